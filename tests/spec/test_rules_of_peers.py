@@ -18,6 +18,7 @@ pytestmark = pytest.mark.trio
 
 
 FLOOD = 10_000
+"""The allowance refills while a flood lasts, so any one message of it may be taken. Only their number is certain."""
 
 
 async def admission_of_north(nursery: trio.Nursery) -> Any:
@@ -71,7 +72,7 @@ async def test_who_says_too_much_costs_no_other_its_word(nursery: trio.Nursery) 
     admission = await admission_of_north(nursery)
     flood = [admission.at_pace(message_of("south", [TOPIC], 10)) for _ in range(FLOOD)]
     assert flood[0]
-    assert not flood[-1]
+    assert sum(flood) < FLOOD / 2
     assert admission.at_pace(message_of("east", [TOPIC], 10))
 
 
@@ -81,6 +82,6 @@ async def test_who_forwards_too_much_costs_no_other_its_word(nursery: trio.Nurse
     south, east = peer_id_of(key_of("south")), peer_id_of(key_of("east"))
     flood = [admission.worth_verifying(south) for _ in range(FLOOD)]
     assert flood[0]
-    assert not flood[-1]
+    assert sum(flood) < FLOOD / 2
     assert admission.worth_verifying(east)
     assert admission.at_pace(message_of("south", [TOPIC], 10))
