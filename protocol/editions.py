@@ -38,6 +38,8 @@ class Edition(enum.IntEnum):
     """Release 1: small intents. Their asks name every record that is needed to check an input."""
     SECOND = 2
     """Intents as large as real projects. Asks rely on the lineage of all inputs without naming it."""
+    THIRD = 3
+    """Rules follow the data: into the tables that are made from it, and into other coalitions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,11 +65,13 @@ class Bounds:
     late_s: int
 
 
+_WIDE: Final = Bounds(
+    CLASSES_MAX, COLUMNS_MAX, COLUMN_CHARS_MAX, INPUTS_MAX, RANGES_MAX, VOTE_BYTES_MAX, SIGNING_S_MAX
+)
 BOUNDS: Final = {
     Edition.FIRST: Bounds(32, 1_024, NAME_BYTES_MAX, 64, 512, 65_536, LEASE_S),
-    Edition.SECOND: Bounds(
-        CLASSES_MAX, COLUMNS_MAX, COLUMN_CHARS_MAX, INPUTS_MAX, RANGES_MAX, VOTE_BYTES_MAX, SIGNING_S_MAX
-    ),
+    Edition.SECOND: _WIDE,
+    Edition.THIRD: _WIDE,
 }
 
 
@@ -94,17 +98,17 @@ def engine_for(accepted: Iterable[bytes], engines: Mapping[bytes, Edition]) -> t
 def excess(body: Form, edition: Edition, size: int = 0) -> Excess | None:
     """The first value in a body that is beyond an edition's bounds, or None.
 
-    Members that only know the first edition cannot read a record beyond it, and refuse everything that comes with it.
+    Members that only know this edition cannot read a record beyond it, and refuse everything that comes with it.
 
     Args:
         size: the number of bytes of the body, if the body is already encoded.
     """
-    measured = _measured(body, BOUNDS[edition], size)
+    measured = _measured(body, edition, size)
     return next((found for found in measured if found.count > found.most), None)
 
 
-def _measured(body: Form, bounds: Bounds, size: int) -> Iterator[Excess]:
-    second = int(bounds is not BOUNDS[Edition.FIRST])
+def _measured(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
+    bounds, second = BOUNDS[edition], int(edition >= Edition.SECOND)
     match body:
         case Intent():
             yield Excess("classes", len(body.classes), bounds.classes)

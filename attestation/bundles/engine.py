@@ -23,6 +23,11 @@ from comity.protocol.execution import Vote
 from comity.protocol.identifiers import sha256
 
 NEWEST: Final = max(Edition)
+_RELEASED: Final = {
+    bytes.fromhex("0c4d864b6295807d41ca21173aa42b8f24efcb9d3dce6b8fa80fba16c155e35b"): Edition.FIRST,
+    bytes.fromhex("c994ec159152df0ed37a72004b6b29620476d3b2412ee781e5b6ce6161385ceb"): Edition.SECOND,
+}
+"""The ids that earlier editions had when they were released. They only say which id to compute first."""
 
 
 def vectors_file(edition: Edition) -> str:
@@ -66,10 +71,10 @@ def results_digest(data: bytes, edition: Edition = NEWEST) -> bytes:
 
 
 class _Engines(Mapping[bytes, Edition]):
-    """The engines by id. Ids are computed when they are first needed, newest first: each takes a third of a second."""
+    """The engines by id. An id is computed when it is first needed: each takes a third of a second."""
 
     def __getitem__(self, engine: bytes) -> Edition:
-        for edition in reversed(Edition):
+        for edition in (_RELEASED.get(engine, NEWEST), *reversed(Edition)):
             if engine_id(edition) == engine:
                 return edition
         raise KeyError(engine)

@@ -186,7 +186,7 @@ def _chain(bundle: Bundle) -> tuple[EpochState, ...]:
 
 def _verified(bundle: Bundle, epochs: Iterable[EpochState]) -> Holdings:
     """All records, verified under the keys of the chain."""
-    holdings = Holdings({b"": Edition.SECOND}, examines=False)
+    holdings = Holdings({b"": max(Edition)}, examines=False)
     for state in epochs:
         holdings.adopt(state.verified.record, commits=state.commits)
     # Records that vouch for keys come first, so that no record has to wait for its authority.
@@ -406,7 +406,7 @@ def case_of(vote: VerifiedRecord[Vote], held: dict[bytes, AnyRecord], governance
 
 
 def read_unpinned(
-    data: bytes, edition: Edition = Edition.SECOND
+    data: bytes, edition: Edition = Edition.THIRD
 ) -> tuple[dict[bytes, AnyRecord], dict[bytes, Governance]]:
     """The records of a bundle that is trusted by other means, verified, and the governance of its epochs.
 

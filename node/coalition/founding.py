@@ -144,7 +144,7 @@ def require_readable(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) 
         found = excess(entry.policy, edition)
         if found is not None:
             said = f"the policy {entry.name} is too large: {in_words(found)}"
-            raise ConfigError(said if edition is max(BOUNDS) else said + wider)
+            raise ConfigError(said if excess(entry.policy, max(BOUNDS)) else said + wider)
 
 
 def write_epoch(author: Author, body: Epoch, now: int, number: int) -> SignedRecord:

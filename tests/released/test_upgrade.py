@@ -137,22 +137,41 @@ def upgrade_one_by_one(members: list[Organization]) -> None:
     assert (use["asset"], use["steps"]) == (f"{first.member}/plain/reader", 1)
 
 
+def found_under(edition: Edition, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Draft each genesis as the release does whose newest edition this is."""
+    monkeypatch.setattr("comity.node.coalition.founding.engine_id", lambda: engine_id(edition))
+    monkeypatch.setattr("comity.node.coalition.founding.vectors_digest", lambda: vectors_digest(edition))
+
+
+def upgrade_the_rules(members: list[Organization]) -> None:
+    first, *others = members
+    draft = first.home.parent / "next.toml"
+    first.comity("coalition", "upgrade", "--out", draft)
+    for each in others:
+        comity("coalition", "sign", draft, "--yes", "--home", each.home)
+    for each in members:
+        each.comity("coalition", "join", draft)
+
+
 @pytest.mark.parametrize("released", [SECOND], indirect=True)
-def test_members_of_the_second_release_upgrade_one_by_one(released: Path) -> None:
+def test_members_of_the_second_release_upgrade_one_by_one(
+    released: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     Released.source = released
+    found_under(Edition.SECOND, monkeypatch)
     with founded_organizations(kind=Released, names=FOUR[:2]) as members:
+        monkeypatch.undo()
         upgrade_one_by_one(list(members.values()))
+        upgrade_the_rules(list(members.values()))
+        first = members[FOUR[0]]
+        assert first.step("plain/later", "plain/before").outcome == "execute"
 
 
 def test_members_upgrade_one_by_one_while_they_decide(
     released: Path, monkeypatch: pytest.MonkeyPatch, *, thorough: bool
 ) -> None:
     Released.source = released
-    old = engine_id(Edition.FIRST)
-    monkeypatch.setattr("comity.node.coalition.founding.engine_id", lambda: old)
-    monkeypatch.setattr(
-        "comity.node.coalition.founding.vectors_digest", lambda: vectors_digest(Edition.FIRST)
-    )
+    found_under(Edition.FIRST, monkeypatch)
     with founded_organizations(kind=Released) as members:
         monkeypatch.undo()
         upgrade_one_by_one(list(members.values()))
@@ -163,12 +182,7 @@ def test_members_upgrade_one_by_one_while_they_decide(
         ) as told:
             client.submit_step(many(most + 8, "early"))
         assert "comity coalition upgrade" in told.value.hint
-        draft = first.home.parent / "next.toml"
-        first.comity("coalition", "upgrade", "--out", draft)
-        for each in others:
-            comity("coalition", "sign", draft, "--yes", "--home", each.home)
-        for each in members.values():
-            each.comity("coalition", "join", draft)
+        upgrade_the_rules([first, *others])
         answer = client.submit_step(many(most + 8, "large"))
         assert answer.outcome == "execute", answer
         assert len(answer.outputs) == most + 8

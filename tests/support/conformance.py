@@ -84,6 +84,7 @@ def build(edition: Edition) -> Bundle:
         _marks,
         _descendants,
         *(() if edition is Edition.FIRST else (_unbound, _parents, _begun_together)),
+        *((_followed,) if edition >= Edition.THIRD else ()),
         _epochs,
     )
     for part in parts:
@@ -455,6 +456,12 @@ def _begun_together(telling: _Telling) -> None:
         permit = permit_of(world, institute.intent(groups=(group,), run=run))
         made = institute.actuate(permit, last=last, partition="2")
         telling.ask(institute.intent("plain/next", inputs=(made.id,), run=run))
+
+
+def _followed(telling: _Telling) -> None:
+    """Columns that one asset classes, in tables that nobody classed."""
+    institute = telling.world[INSTITUTE]
+    telling.ask(institute.intent("plain/copy", inputs=telling.inputs, columns=COLUMNS, run="followed"))
 
 
 def _epochs(telling: _Telling) -> None:

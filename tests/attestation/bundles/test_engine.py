@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from comity.attestation.bundles import engine as engine_module
 from comity.attestation.bundles.engine import ENGINES, engine_id, results_digest, vectors, vectors_digest
 from comity.attestation.judgement import judge as judgement_module
 from comity.protocol.editions import Edition, engine_for
@@ -36,7 +37,18 @@ def test_the_oldest_engine_that_an_epoch_accepts_judges() -> None:
     old, new = engine_id(Edition.FIRST), engine_id(Edition.SECOND)
     assert engine_for([old], ENGINES) == engine_for([new, old], ENGINES) == (old, Edition.FIRST)
     assert engine_for([new], ENGINES) == engine_for([bytes(32), new], ENGINES) == (new, Edition.SECOND)
-    assert engine_for([bytes(32)], ENGINES) == (new, Edition.SECOND)
+    assert engine_for([engine_id(), new], ENGINES) == (new, Edition.SECOND)
+    assert engine_for([bytes(32)], ENGINES) == (engine_id(), Edition.THIRD)
+
+
+@pytest.mark.parametrize("edition", Edition)
+def test_a_node_computes_only_the_engine_id_that_its_epoch_names(
+    edition: Edition, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    accepted, computed = engine_id(edition), set()
+    monkeypatch.setattr(engine_module, "engine_id", lambda each: computed.add(each) or engine_id(each))
+    assert engine_for([accepted], ENGINES) == (accepted, edition)
+    assert computed == {edition}
 
 
 def test_an_engine_that_judges_otherwise_has_another_id(monkeypatch: pytest.MonkeyPatch) -> None:
