@@ -43,11 +43,12 @@ from comity.dagster_bridge.dev_selection import (
 from comity.dagster_bridge.gate.govern import govern
 from comity.dagster_bridge.gate.governed_step import CONTENT
 from comity.dagster_bridge.gate.kept_content import DATA
-from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial
+from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial, with_samples
 from comity.dagster_bridge.io_managers.files_io_manager import GovernedFilesIOManager
 from comity.dagster_bridge.node_access.measurement import code_root
 from comity.dagster_bridge.storage.files import SIDECAR_ENDING
-from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
+from comity.dagster_bridge.ungoverned_tests import in_test, ungoverned_tests
+from comity.node.client.local_node import local_node_for
 from comity.protocol.errors import ConfigError
 
 LoadAssets: TypeAlias = Callable[[Sequence[ModuleType]], Sequence[Any]]
@@ -123,7 +124,9 @@ def definitions_in(file: str, module: str, search: Sequence[str]) -> tuple[dg.De
     """
     sys.path[:0] = [each for each in search if each not in sys.path]
     found = _imported(file) if file else importlib.import_module(module)
-    return _definitions_of(found), code_root(Path(found.__file__ or file))
+    definitions, root = _definitions_of(found), code_root(Path(found.__file__ or file))
+    # Without a node, `partner_assets` has returned nothing.
+    return with_samples(definitions, local_node_for(root)) if in_test() else definitions, root
 
 
 def _imported(file: str) -> ModuleType:

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 ASSET_KEY: Final = "comity/asset"
 """Metadata of an external asset that is a partner's: its whole id, `<member>/<path>`."""
+SET_APART: Final = "comity/set_apart"
+"""Metadata of an asset that a trial only reads. Its `ASSET_KEY` is a name that no policy covers, and no partner's."""
 EXTERNAL_EFFECT: Final = "comity/external_effect"
 """Metadata of an asset: True if making it has an outside effect that cannot be undone, such as sending a message."""
 COLUMN_SCHEMA: Final = "dagster/column_schema"
@@ -53,6 +55,11 @@ def asset_name(key: dg.AssetKey, metadata: Mapping[str, Any]) -> str:
     if not isinstance(text, str) or "/" not in text:
         raise ConfigError(f"{ASSET_KEY} of {key.to_user_string()} is {text!r}, not `<member>/<path>`")
     return asset_spelled(text)
+
+
+def is_partners(metadata: Mapping[str, Any]) -> bool:
+    """Whether the metadata of an asset say that a partner makes it."""
+    return ASSET_KEY in metadata and SET_APART not in metadata
 
 
 @dataclass(frozen=True, slots=True)

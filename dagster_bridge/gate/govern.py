@@ -12,6 +12,7 @@ import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.gate_facts import GateFacts, announce
 from comity.dagster_bridge.dagster_facts.internals import (
+    assets_defs_of,
     gate_of,
     observed_sources,
     ops_of,
@@ -28,7 +29,7 @@ from comity.dagster_bridge.gate.gate import Gate, GateOptions
 from comity.dagster_bridge.gate.kept_content import DataPlace
 from comity.dagster_bridge.gate.output_stores import PreviewWrites, Reads, Unbound, Writes
 from comity.dagster_bridge.gate.project_stores import ProjectStores
-from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial
+from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial, with_samples
 from comity.dagster_bridge.node_access.measurement import (
     CELLS,
     CodeMeasurement,
@@ -122,10 +123,15 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
 
 
 def _kept_apart(definitions: dg.Definitions, place: NodePlace | None) -> dg.Definitions:
-    """The definitions, with results that are kept in the folder of a local node instead of their real place."""
-    if not isinstance(place, LocalNode) or not place.ruled or in_test():
+    """The definitions for a local node: samples stand for partners' assets, and rules keep results in its folder."""
+    if not isinstance(place, LocalNode) or in_test():
+        return definitions
+    definitions = with_samples(definitions, place, apart=place.ruled)
+    if not place.ruled:
         return definitions
     keys = {output.io_manager_key for op in ops_of(definitions) for output in op.output_defs} | {IO_MANAGER}
+    # Dagster cannot replace an IO manager that an asset brings itself. The gate refuses the steps that write with it.
+    keys -= {key for assets in assets_defs_of(definitions) for key in assets.resource_defs}
     return for_trial(definitions, dg.FilesystemIOManager(base_dir=str(place.data)), OUTSIDE, keys)
 
 

@@ -6,13 +6,15 @@ these assets get names that no policy covers.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY
+from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, SET_APART
 from comity.dagster_bridge.dagster_facts.gate_facts import GATE_PREFIX
+from comity.dagster_bridge.gate.partner_samples import SAMPLES, Samples, with_stand_ins
+from comity.node.client.local_node import LocalNode
 
 IO_MANAGER: Final = "io_manager"
 """The key of the default IO manager, for outputs that name none."""
@@ -34,17 +36,41 @@ def for_trial(
     """
     resources = dict(definitions.resources or {})
     own = {key: OUTSIDE_MANAGER + key.removeprefix(IO_MANAGER) for key in keys if key in resources}
-    return dg.Definitions(
-        assets=list(_set_apart(definitions, outside, own)) if outside else definitions.assets,
-        schedules=definitions.schedules,
-        sensors=definitions.sensors,
-        jobs=definitions.jobs,
-        resources={
+    return _changed(
+        definitions,
+        list(_set_apart(definitions, outside, own)) if outside else definitions.assets,
+        {
             **{name: resources[key] for key, name in own.items()},
             # A cell of a notebook may pass the same definitions again. They have the project's own managers already.
             **resources,
             **dict.fromkeys(keys, manager),
         },
+    )
+
+
+def with_samples(definitions: dg.Definitions, project: LocalNode, *, apart: bool = True) -> dg.Definitions:
+    """The definitions with stand-ins for partners' assets; the same definitions if they have none.
+
+    Args:
+        apart: whether results are kept in another place. Otherwise made-up rows could replace real data.
+    """
+    assets = with_stand_ins(definitions)
+    if assets is None:
+        return definitions
+    lacking = "" if apart else f"write rules (comity policy template {project.rules} --dagster .), and "
+    samples = Samples(project.rules / "samples", lacking)
+    return _changed(definitions, assets, {**(definitions.resources or {}), SAMPLES: samples})
+
+
+def _changed(
+    definitions: dg.Definitions, assets: Iterable[Any] | None, resources: Mapping[str, Any]
+) -> dg.Definitions:
+    return dg.Definitions(
+        assets=assets,
+        schedules=definitions.schedules,
+        sensors=definitions.sensors,
+        jobs=definitions.jobs,
+        resources=resources,
         executor=definitions.executor,
         loggers=definitions.loggers,
         asset_checks=definitions.asset_checks,
@@ -87,5 +113,5 @@ def _set_apart(definitions: dg.Definitions, outside: str, own: Mapping[str, str]
             yield asset
 
 
-def _named(outside: str, key: dg.AssetKey) -> dict[str, str]:
-    return {ASSET_KEY: "/".join((outside, *key.path))}
+def _named(outside: str, key: dg.AssetKey) -> dict[str, Any]:
+    return {ASSET_KEY: "/".join((outside, *key.path)), SET_APART: True}

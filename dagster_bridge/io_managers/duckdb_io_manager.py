@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 import dagster as dg
 from pydantic import Field, field_validator
 
-from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, asset_name
+from comity.dagster_bridge.dagster_facts.asset_facts import asset_name, is_partners
 from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager
 from comity.dagster_bridge.storage.duckdb_connection import BUSY_MAX_S, BUSY_MOST_S
 from comity.dagster_bridge.storage.duckdb_input import FoundTable, TableInput
@@ -59,7 +59,7 @@ class GovernedDuckDBIOManager(GovernedIOManager):
 
     def _input(self, key: dg.AssetKey, metadata: Mapping[str, Any]) -> TableInput:
         name = asset_name(key, metadata)
-        if ASSET_KEY in metadata:
+        if is_partners(metadata):
             raise ConfigError(
                 f"{name} is a partner's, and partners exchange files: have it read by GovernedFilesIOManager"
                 " (partner_assets(io_manager_key=...))"

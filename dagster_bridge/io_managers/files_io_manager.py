@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Final
 import dagster as dg
 from pydantic import Field, field_validator
 
-from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, asset_name
+from comity.dagster_bridge.dagster_facts.asset_facts import asset_name, is_partners
 from comity.dagster_bridge.gate.verified_read import Reader
 from comity.dagster_bridge.io_managers.given_away import published_by, say_given_away
 from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager, Publish
@@ -104,7 +104,7 @@ class GovernedFilesIOManager(GovernedIOManager):
 
     def _input(self, key: dg.AssetKey, metadata: Mapping[str, Any]) -> FileInput | PartnerInput:
         name = asset_name(key, metadata)
-        if ASSET_KEY in metadata:
+        if is_partners(metadata):
             # The partner decides about the format of its files.
             forms = tuple(FORMATS.values())
             shared = self._locations(self.read_from or self.exchange)

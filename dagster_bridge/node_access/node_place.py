@@ -46,10 +46,14 @@ def local_place(code: Path, *, notebook: bool) -> LocalNode | None:
     Args:
         code: the folder of the project's code.
     """
+    return local_node_for(code) if is_local(notebook=notebook) else None
+
+
+def is_local(*, notebook: bool = False) -> bool:
+    """Whether a project whose options name no node gets a local node."""
     # An empty variable is usually one that could not be filled.
-    if any(name in os.environ for name in (HOME_VARIABLE, *WORKER_VARIABLES)):
-        return None
-    return local_node_for(code) if is_development(os.environ, notebook=notebook) else None
+    is_named = any(name in os.environ for name in (HOME_VARIABLE, *WORKER_VARIABLES))
+    return not is_named and is_development(os.environ, notebook=notebook)
 
 
 def client_of(place: NodePlace | None, timeout_s: float = TIMEOUT_S) -> NodeClient:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import inspect
 import logging
 import secrets
 from collections.abc import Iterable, Mapping
@@ -17,7 +18,8 @@ import msgspec
 from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, COLUMN_SCHEMA
 from comity.dagster_bridge.gate.failures import term_values
 from comity.dagster_bridge.node_access.governed_assets import WORKER_WAIT_S, read_governed_assets
-from comity.dagster_bridge.node_access.node_place import NodePlace, client_of, node_place
+from comity.dagster_bridge.node_access.measurement import CELLS
+from comity.dagster_bridge.node_access.node_place import NodePlace, client_of, is_local, node_place
 from comity.dagster_bridge.node_access.patient_client import PatientClient
 from comity.dagster_bridge.storage.exchange import EVERYBODY, Exchange
 from comity.dagster_bridge.storage.file_names import slot_of_file
@@ -63,6 +65,8 @@ def partner_assets(
     An asset is published if it is in the exchange with its records. The node says which published assets have sound
     lineage. Assets that Dagster cannot hold are left out, with a warning in the log, so that all others can be loaded.
 
+    A developer's local node has no partners. The list is empty then, and `govern` adds stand-ins that read samples.
+
     Args:
         home: the home of this organization's node; otherwise the node that the environment names.
         exchange: the location that is shared with partners, or a dict of locations by member, as the IO manager has
@@ -78,7 +82,7 @@ def partner_assets(
         FileError: a store cannot be listed, and never was.
         NodeError: the node gives no answer, and has given none before.
     """
-    if in_test():
+    if in_test() or (not home and client is None and is_local(notebook=_called_by_notebook())):
         return []
     shared = shared_locations(exchange, exchange_options) if exchange is not None else None
     client, place = client_and_place(home, client)
@@ -112,6 +116,14 @@ def partner_assets(
         for asset, rows in groupby(ordered, key=lambda each: each.asset)
     )
     return [spec for spec in specs if spec is not None]
+
+
+def _called_by_notebook() -> bool:
+    """Whether a cell of a notebook has called the function that asks."""
+    here = inspect.currentframe()
+    caller = here.f_back.f_back if here is not None and here.f_back is not None else None
+    names = caller.f_globals if caller is not None else {}
+    return "__file__" not in names and isinstance(names.get(CELLS), list)
 
 
 def newest_of_partners(

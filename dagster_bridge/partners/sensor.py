@@ -12,6 +12,7 @@ from typing import Any, Final
 import dagster as dg
 import msgspec
 
+from comity.dagster_bridge.node_access.node_place import is_local
 from comity.dagster_bridge.partners.assets import client_and_place, newest_of_partners
 from comity.dagster_bridge.storage.files import FileError
 from comity.dagster_bridge.storage.shared_locations import Locations, shared_locations
@@ -71,7 +72,9 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
     Raises:
         ConfigError: `watch` is empty or names something that is not a partner's asset, or `exchange` is no location.
     """
-    shared = shared_locations(exchange, exchange_options) if exchange is not None else None
+    # A developer may not have the keys of the exchange.
+    local = not home and client is None and is_local()
+    shared = shared_locations(exchange, exchange_options) if exchange is not None and not local else None
     watched = tuple(dict.fromkeys(watch))
     if not watched:
         raise ConfigError(f"the sensor {name} watches nothing: watch=['partner.example/asset']")
@@ -80,6 +83,8 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
         raise ConfigError(f"the sensor {name} watches {wrong!r}: a partner's asset is MEMBER/PATH")
 
     def look(context: dg.SensorEvaluationContext) -> dg.SensorResult | dg.SkipReason:
+        if local:
+            return dg.SkipReason("a local node has no partners: set COMITY_HOME to watch their assets")
         try:
             asked, place = client_and_place(home, client)
             rows = newest_of_partners(asked, place, shared)

@@ -175,11 +175,15 @@ def test_a_governed_project_is_tried_under_the_other_node(node: FakeNode, tmp_pa
     text = f"""{ASSET}
 from comity.dagster_bridge import govern, partner_assets
 
-defs = govern(dg.Definitions([table, *partner_assets()]), purpose="analytics")
+@dg.asset(ins={{"south": dg.AssetIn(["south.example", "released"])}})
+def pooled(table, south): assert list(south) == ["days"]
+
+defs = govern(dg.Definitions([table, pooled, *partner_assets()]), purpose="analytics")
 """
+    written(tmp_path / "comity" / "samples" / "south.example" / "released.csv", "days\n7\n")
     definitions = governed(node, tmp_path / "own", file=written(tmp_path / "w.py", text))
     assert definitions.resolve_implicit_global_asset_job_def().execute_in_process().success
-    assert [(each.step, each.purpose) for each in node.steps] == [("table", "dev")]
+    assert [(each.step, each.purpose) for each in node.steps] == [("table", "dev"), ("pooled", "dev")]
 
 
 def test_what_cannot_be_bound_is_said_before_it_is_run(node: FakeNode, tmp_path: Path) -> None:

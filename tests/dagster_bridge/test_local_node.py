@@ -14,7 +14,7 @@ import dagster as dg
 import pandas as pd
 import pytest
 
-from comity.dagster_bridge import govern
+from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets, partner_sensor
 from comity.dagster_bridge.node_access.governed_assets import GOVERNED_FILE, read_governed_assets
 from comity.dagster_bridge.node_access.node_place import local_place
 from comity.node.client.local_node import LocalNode, is_development, local_node_for
@@ -184,6 +184,80 @@ def test_with_rules_a_developer_sees_what_production_would_withhold(project: Pat
         os.kill(node, signal.SIGKILL)
     assert list(run(project).asset_value("counted")) == ["name"]
     assert "(columns days)" in comity("why", "released").output
+
+
+def with_partners(project: Path) -> dg.Definitions:
+    """An institute's project. Its developer does not have the key of the exchange."""
+    exchange: dict[str, Any] = {"exchange": "s3://study/x", "exchange_options": {"key": dg.EnvVar("NO_KEY")}}
+
+    @dg.asset(ins={"south": dg.AssetIn(["south.example", "released"])})
+    def pooled(south: pd.DataFrame, north: pd.DataFrame) -> pd.DataFrame:
+        return pd.concat([south, north])
+
+    @dg.asset
+    def own(earlier: pd.DataFrame) -> pd.DataFrame:
+        return earlier
+
+    (project / "data").mkdir(exist_ok=True)
+    pd.DataFrame({"days": [3]}).to_parquet(project / "data" / "earlier.parquet")
+    north = dg.AssetSpec("north", metadata={"comity/asset": "north.example/released"})
+    given = dg.Definitions(
+        [pooled, own, north, dg.AssetSpec("earlier"), *partner_assets(**exchange)],
+        sensors=[partner_sensor("pooling", watch=["south.example/released"], target="pooled", **exchange)],
+        resources={"io_manager": GovernedFilesIOManager(base=str(project / "data"))},
+    )
+    return govern(given, code_root=project)
+
+
+def run_with_partners(project: Path) -> dg.ExecuteInProcessResult:
+    job = with_partners(project).resolve_implicit_global_asset_job_def()
+    return job.execute_in_process(raise_on_error=False)
+
+
+def write_sample(project: Path, member: str) -> None:
+    (project / "comity" / "samples" / member).mkdir(parents=True)
+    (project / "comity" / "samples" / member / "released.csv").write_text("days\n7\n")
+
+
+def test_a_project_with_partners_loads_and_starts_no_node(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    defs = with_partners(project)
+    dg.Definitions.validate_loadable(defs)
+    skipped = defs.resolve_sensor_def("pooling")(dg.build_sensor_context())
+    assert "a local node has no partners" in str(skipped)
+    assert not (project.parent / "state").exists()
+    notebook = {"In": [], "partner_assets": partner_assets}
+    monkeypatch.delenv("COMITY_LOCAL")
+    assert eval("partner_assets()", notebook) == []  # noqa: S307
+
+
+@pytest.mark.slow
+def test_steps_read_samples_of_partners_assets_under_rules_only(project: Path) -> None:
+    write_sample(project, "south.example")
+    # Without rules the results lie in their real place, where made-up rows must not get.
+    observed = run_with_partners(project)
+    assert made(observed) == {"own"}
+    assert "write rules (comity policy template" in errors(observed)
+
+    write_rules(project)
+    lacking = run_with_partners(project)
+    assert made(lacking) == {"own"}
+    advice = f"put made-up rows into {project}/comity/samples/north.example/released.csv"
+    assert advice in errors(lacking)
+    assert advice in " ".join(comity("why", "pooled").output.split())
+    write_sample(project, "north.example")
+    assert list(run_with_partners(project).asset_value("pooled")["days"]) == [7, 7]
+    assert not list((project / "data").glob("pooled*"))
+
+
+def test_an_io_manager_of_one_asset_does_not_stop_the_project_from_loading(project: Path) -> None:
+    write_rules(project)
+    store = Kept(place=str(project))
+    alone = dg.asset(name="alone", io_manager_def=store)(lambda: [1])
+    bound = dg.with_resources([dg.asset(name="bound")(lambda: [1])], {"io_manager": store})
+    for assets in ([alone], bound):
+        dg.Definitions.validate_loadable(govern(dg.Definitions(assets), code_root=project))
 
 
 def test_rules_that_are_not_in_force_may_govern_any_asset(project: Path) -> None:
