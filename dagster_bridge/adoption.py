@@ -22,7 +22,6 @@ from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, asset_nam
 from comity.dagster_bridge.dagster_facts.instance import project_instance
 from comity.dagster_bridge.dagster_facts.internals import gate_of, ops_of
 from comity.dagster_bridge.dagster_facts.project_managers import ValuesThrough
-from comity.dagster_bridge.dev_location import definitions_in
 from comity.dagster_bridge.dev_selection import ProjectError, selections_of
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
 from comity.dagster_bridge.gate.kept_content import (
@@ -46,6 +45,7 @@ from comity.dagster_bridge.node_access.permitted_work import (
     record_kept,
 )
 from comity.dagster_bridge.node_access.preview_choice import preview_of
+from comity.dagster_bridge.project_program import definitions_in
 from comity.dagster_bridge.storage.loaded_content import UNBOUND
 from comity.dagster_bridge.storage.port import Measured
 from comity.dagster_bridge.tables.formats import UnhashableError

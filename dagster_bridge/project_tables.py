@@ -1,43 +1,24 @@
 """Read from the definitions of projects which tables they make, with which columns, and where their data go.
 
-`comity init` proposes rules from the answer. Nothing is run, and no data are read. As a program:
-
-    python -m comity.dagster_bridge.project_tables --answer FILE LOCATION...
-
-Each location is a JSON object: `file`, `module` and `search` as for `definitions_in`, and the current `directory`; or
-`workspace`, a `workspace.yaml` that names several. Each of several locations is loaded in a process of its own, because
-two projects can have a module of the same name.
+`comity init` proposes rules from the answer. Nothing is run, and no data are read.
 """
 
 from __future__ import annotations
 
-import argparse
 import ast
-import contextlib
 import inspect
-import json
-import os
 import re
-import subprocess
-import sys
-import tempfile
 import textwrap
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass
-from pathlib import Path
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
 import dagster as dg
-import msgspec
 
 from comity.dagster_bridge.dagster_facts.asset_facts import COLUMN_SCHEMA, DBT_ID, EXTERNAL_EFFECT
-from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, function_of, variables_in
-from comity.dagster_bridge.dev_location import definitions_in, shown_traceback
+from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, function_of
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER
 from comity.dagster_bridge.io_managers.given_away import published_by
-from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
-from comity.protocol.errors import ConfigError
 
 _MANIFEST: Final = "dagster_dbt/manifest"
 _COLUMNS: Final = (COLUMN_SCHEMA, "dataframe_columns")
@@ -193,105 +174,3 @@ def _names(values: Sequence[ast.expr | None]) -> list[str]:
     """The texts of a list; nothing if one of its entries is something else."""
     texts = [each.value for each in values if isinstance(each, ast.Constant) and isinstance(each.value, str)]
     return texts if len(texts) == len(values) else []
-
-
-# As a program
-
-
-class _Named(msgspec.Struct, frozen=True):
-    """A code location in a `workspace.yaml`, with its options."""
-
-    relative_path: str = ""
-    module_name: str = ""
-    package_name: str = ""
-    working_directory: str = ""
-
-
-class _Workspace(msgspec.Struct, frozen=True):
-    load_from: list[dict[str, str | _Named]]
-
-
-def _locations(given: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
-    """The code locations that a `workspace.yaml` names, or the one that is given.
-
-    Raises:
-        ConfigError: the file does not list code locations.
-    """
-    if "workspace" not in given:
-        yield dict(given)
-        return
-    path = Path(given["workspace"])
-    try:
-        entries = msgspec.yaml.decode(path.read_bytes(), type=_Workspace).load_from
-    except (OSError, msgspec.MsgspecError) as exc:
-        raise ConfigError(f"{path} does not list code locations as Dagster reads them: {exc}") from exc
-    for kind, said in (pair for entry in entries for pair in entry.items()):
-        named = _Named(said, said, said) if isinstance(said, str) else said
-        directory = str(path.parent / named.working_directory)
-        is_file = kind == "python_file"
-        file = str(path.parent / named.relative_path) if is_file else ""
-        module = "" if is_file else named.module_name or named.package_name
-        yield {"file": file, "module": module, "search": [directory], "directory": directory}
-
-
-def _read(location: Mapping[str, Any]) -> dict[str, Any]:
-    """Load one code location and describe it. Any error of the project becomes a part of the answer."""
-    try:
-        os.chdir(location["directory"])
-        os.environ |= variables_in(Path(location["directory"])) | os.environ
-        # A project that is governed already needs no node for this.
-        with ungoverned_tests(), contextlib.ExitStack() as opened:
-            definitions, _ = definitions_in(location["file"], location["module"], location["search"])
-            instance = None
-            if os.environ.get("DAGSTER_HOME"):
-                with contextlib.suppress(Exception):
-                    instance = opened.enter_context(dg.DagsterInstance.get())
-            tables = tables_of(definitions, instance)
-            graph = definitions.resolve_asset_graph()
-            return {
-                "tables": [asdict(each) for each in tables],
-                "read": sorted("/".join(key.path) for key in graph.external_asset_keys),
-            }
-    except (Exception, SystemExit) as exc:  # noqa: BLE001  a project may raise anything, and its author is to see it
-        lines = [] if isinstance(exc, ConfigError) else shown_traceback(exc)
-        said = str(exc) if isinstance(exc, ConfigError) else f"it does not load: {type(exc).__name__}"
-        return {"problem": said, "traceback": lines}
-
-
-def _read_apart(location: Mapping[str, Any]) -> dict[str, Any]:
-    """Load one code location in a process of its own, because modules of several can have one name."""
-    with tempfile.TemporaryDirectory(prefix="comity-init-") as place:
-        answer = Path(place) / "answer.json"
-        words = [sys.executable, "-m", "comity.dagster_bridge.project_tables", "--answer", str(answer)]
-        ended = subprocess.run(  # noqa: S603  this Python, and the code location that was named
-            [*words, json.dumps(location)], stdin=subprocess.DEVNULL, check=False
-        )
-        if not answer.exists():
-            return {"problem": f"its process has ended with status {ended.returncode}"}
-        (said,) = json.loads(answer.read_text(encoding="utf-8"))
-        return {name: value for name, value in said.items() if name != "location"}
-
-
-def main(argv: Sequence[str]) -> int:
-    parser = argparse.ArgumentParser(prog="comity.dagster_bridge.project_tables")
-    parser.add_argument("--answer", required=True)
-    parser.add_argument("locations", nargs="+", type=json.loads)
-    words = parser.parse_args(argv)
-    try:
-        locations = [each for given in words.locations for each in _locations(given)]
-    except ConfigError as exc:
-        answer: list[dict[str, Any]] = [{"location": "", "problem": str(exc)}]
-    else:
-        if len(locations) == 1:
-            read = [_read(locations[0])]
-        else:
-            with ThreadPoolExecutor(os.cpu_count()) as threads:
-                read = list(threads.map(_read_apart, locations))
-        named = [each["file"] or each["module"] for each in locations]
-        answer = [{"location": name, **said} for name, said in zip(named, read, strict=True)]
-    Path(words.answer).write_text(json.dumps(answer), encoding="utf-8")
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -25,9 +25,9 @@ from comity.node.cli.terminal import (
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from comity.node.dev.dagster_processes import ProjectLoader, ProjectWork
+    from comity.node.dev.dagster_processes import ProjectWork
     from comity.node.dev.folder import DevFolder
-    from comity.node.dev.processes import DevProcesses
+    from comity.node.dev.processes import Child, DevProcesses
 
 app = new_app()
 
@@ -136,7 +136,7 @@ def _work(
     """
     from comity.node.dev.dagster_processes import ProjectWork
     from comity.node.dev.founding import require_free_port
-    from comity.node.dev.project import find_project, require_module, require_packages
+    from comity.node.dev.project import find_project, require_packages
 
     if dagster is None:
         if once or materialize or partition:
@@ -151,8 +151,8 @@ def _work(
     if not runs:
         require_free_port(port, "choose another one with --port")
     require_packages(webserver=not runs)
-    require_module(project)
-    return ProjectWork(project, runs, once, materialize or "*", partition, port, unbound)
+    run = {"job": once, "select": materialize or "*", "partition": partition}
+    return ProjectWork(project, run if runs else None, port, unbound)
 
 
 @dataclass
@@ -163,7 +163,12 @@ class _Session:
     work: ProjectWork | None
     as_json: bool
     began: float
-    bench: ProjectLoader | None = None
+    program: Child | None = None
+    """The program that loads the project, and runs it once if that is asked for."""
+
+    @property
+    def runs(self) -> bool:
+        return self.work is not None and self.work.run is not None
 
     def run(self) -> None:
         from comity.node.dev.interrupts import heed_interrupts, ignore_interrupts
@@ -171,7 +176,6 @@ class _Session:
 
         heed_interrupts()
         household = DevProcesses(self.folder)
-        runs = self.work is not None and self.work.once
         resumed, ready = self.folder.mark.exists(), False
         end: dict[str, Any] = {"reason": "failed"}
         try:
@@ -180,7 +184,7 @@ class _Session:
             if self.as_json:
                 print_json(made)
             else:
-                say_ready(console(), made, runs=runs)
+                say_ready(console(), made, runs=self.runs)
             end = self._last(household)
         except KeyboardInterrupt:
             end = {"reason": "interrupted"}
@@ -196,9 +200,9 @@ class _Session:
             "folder": str(self.folder.path),
             "kept": self.folder.kept and (ready or resumed),
         }
-        show(end, self.as_json, lambda out: say_end(out, end, runs=runs))
+        show(end, self.as_json, lambda out: say_end(out, end, runs=self.runs))
         if end["reason"] == "interrupted":
-            if runs or not ready:
+            if self.runs or not ready:
                 raise typer.Exit(INTERRUPTED)
         elif not end.get("run", {}).get("success"):
             raise typer.Exit(NEGATIVE)
@@ -206,7 +210,7 @@ class _Session:
     def _set_up(self, household: DevProcesses, *, resumed: bool) -> dict[str, Any]:
         """Load the project, and start three nodes. Without a project, they make a first decision."""
         from comity.node.coalition.coalition_file import read_coalition
-        from comity.node.dev.dagster_processes import load, serve
+        from comity.node.dev.dagster_processes import answer_of, load, serve
         from comity.node.dev.folder import COALITION, REALM
         from comity.node.dev.founding import (
             FIRST_ASSET,
@@ -221,8 +225,8 @@ class _Session:
         if resumed:
             require_resumable(folder)
         folder.make()
-        bench = self.bench = load(household, self.work) if self.work is not None else None
-        if bench is not None:
+        if self.work is not None:
+            self.program = load(household, self.work)
             self._say("Loading the project")
         if resumed:
             file = read_coalition(folder.coalition)
@@ -230,10 +234,10 @@ class _Session:
             self._say(f"Founding a coalition of three throw-away members in {folder.path}")
             file = found(folder)
         # A mistake in the project, or in what is to be made of it, is told before any node starts.
-        project = bench.wait_until_loaded() if bench is not None else None
+        project = answer_of(self.program) if self.program is not None else None
         if project is not None and not self.as_json:
             in_danger = say_real_stores(console(), project)
-            if in_danger and self.work is not None and self.work.once and sys.stdin.isatty():
+            if in_danger and self.runs and sys.stdin.isatty():
                 typer.confirm("Go on?", abort=True)
         self._say("Starting three nodes")
         household.start_nodes()
@@ -257,25 +261,30 @@ class _Session:
                 for each in folder.members
             ],
         }
-        if self.work is None or bench is None:
+        if self.work is None:
             answer = make_first_asset(folder)
             made["first"] = {"asset": FIRST_ASSET, "intent": answer.intent, "outcome": answer.outcome}
         else:
             made["project"] = project
             made["unbound"] = self.work.unbound
-            if not self.work.once:
-                made["webserver"] = serve(household, self.work)
+            if not self.runs:
+                made["webserver"] = serve(household, self.work.port)
         write_file(folder.mark, (json_line({"realm": REALM, "coalition": coalition}) + "\n").encode())
         made["seconds"] = round(time.time() - self.began, 1)
         return made
 
     def _last(self, household: DevProcesses) -> dict[str, Any]:
         """Run the project once, or wait until something ends the command."""
-        from comity.node.dev.dagster_processes import first_made
+        from comity.node.dev.dagster_processes import RUN_S_MAX, answer_of
+        from comity.node.dev.lifeline import END_S
 
-        if self.work is not None and self.work.once and self.bench is not None:
-            said = self.bench.run()
-            at = first_made(said["outcomes"])
+        if self.runs and self.program is not None:
+            self.program.tell("go")
+            said = answer_of(self.program, RUN_S_MAX)
+            # The project may have something to do at its exit.
+            self.program.end(time.monotonic() + END_S)
+            made = [each for each in said["outcomes"] if each["outcome"] in ("execute", "restrict")]
+            at = min((float(each["at"]) for each in made if each["at"]), default=0.0)
             said["first_made_s"] = round(at - self.began, 1) if at else None
             return {"reason": "done", "run": said}
         gone: set[str] = set()

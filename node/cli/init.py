@@ -15,17 +15,20 @@ from comity.node.cli.progress import work
 from comity.node.cli.terminal import Here, argument, command, counted, new_app, option, show, table
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER, local_node_for
 from comity.node.messages.escaping import word
-from comity.protocol.errors import ComityError, ConfigError
+from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from comity.node.dev.dagster_processes import Location
     from comity.node.home.home import Home
     from comity.node.maintenance.new_home import NewHome
 
 app = new_app()
 
 PORT: Final = 4001
+_SIGNS: Final = ("workspace.yaml", "definitions.py", "dg.toml", "pyproject.toml")
+"""A folder without any of these files is not read, unless somebody names it."""
 DagsterOption = Annotated[
     Path | None, option("DIR", "The folder of a Dagster project to propose rules for.", "--dagster")
 ]
@@ -148,19 +151,17 @@ def propose_rules(folder: Path, dagster: Path | None, *, as_json: bool) -> dict[
     """
     from comity.node.coalition.governance_files import read_policy
     from comity.node.coalition.proposed_rules import additions, proposed_files, write_missing
-    from comity.node.dev.project_tables import read_project_tables
+    from comity.node.dev.dagster_processes import ProjectFailedError
 
     ruled = (folder / POLICY_FILE).exists()
-    project, unread = None, list[dict[str, Any]]()
-    try:
-        with work("reading the Dagster project", as_json=as_json):
-            project = read_project_tables(dagster or Path(), named=dagster is not None)
-    except ComityError as exc:
-        if not ruled:
-            raise
-        problem, *lines = str(exc).splitlines()
-        unread.append({"location": str(dagster or Path.cwd()), "problem": problem, "traceback": lines})
-    tables = project.tables if project is not None else ()
+    with work("reading the Dagster project", as_json=as_json):
+        found = _read_project(dagster)
+    read = {name: each for name, each in found.items() if not each.problem}
+    unread = {name: each.problem.split("\n  ") for name, each in found.items() if each.problem}
+    if unread and not read and not ruled:
+        name, (problem, *lines) = next(iter(unread.items()))
+        raise ProjectFailedError("\n  ".join([f"{name}: {problem}; nothing was made", *lines]))
+    tables = tuple({table.asset: table for each in read.values() for table in each.tables}.values())
     lacking: dict[str, str] = {}
     if ruled and tables:
         source = read_policy(folder / POLICY_FILE)
@@ -170,21 +171,37 @@ def propose_rules(folder: Path, dagster: Path | None, *, as_json: bool) -> dict[
             for path, text in zip((folder / POLICY_FILE, source.rules_path), texts, strict=True)
             if text
         }
-    files, notable = proposed_files(tables, project.read if project is not None else ())
+    files, notable = proposed_files(tables, {name for each in read.values() for name in each.read})
     return {
         "written": list(map(str, write_missing(folder, files))),
         "ruled": ruled,
         "policy": str(folder / POLICY_FILE),
-        "locations": list(project.locations) if project is not None else [],
+        "locations": list(read),
         "assets": len(tables),
         "proposals": [] if ruled else [each.value() for each in notable],
         "additions": lacking,
-        "unread": unread
-        + [
-            {"location": each.location, "problem": each.problem, "traceback": list(each.traceback)}
-            for each in (project.unread if project is not None else ())
+        "unread": [
+            {"location": name, "problem": why[0], "traceback": why[1:]} for name, why in unread.items()
         ],
     }
+
+
+def _read_project(dagster: Path | None) -> dict[str, Location]:
+    """The code locations in the named folder, or else in the current folder if it has a Dagster project."""
+    from comity.node.dev.dagster_processes import Location, read_tables
+    from comity.node.dev.project import NoProjectError, find_projects, require_packages
+
+    if dagster is None and not any(Path(sign).exists() for sign in _SIGNS):
+        return {}
+    try:
+        if dagster is not None and not dagster.is_dir():
+            raise ConfigError("there is no such folder; name that of the Dagster project")
+        projects = list(find_projects(dagster or Path()))
+        require_packages(webserver=False)
+    except ConfigError as exc:
+        is_other = dagster is None and isinstance(exc, NoProjectError)
+        return {} if is_other else {str(dagster or Path.cwd()): Location(problem=str(exc))}
+    return read_tables(projects)
 
 
 def _say_made(out: Console, made: dict[str, Any], home: Home) -> None:

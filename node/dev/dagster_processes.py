@@ -1,34 +1,49 @@
-"""`comity dev --dagster`: starts the processes of Dagster beside the three nodes, and reads their answers."""
+"""The processes that load a Dagster project: the bridge's program, which describes or runs it, and the webserver."""
 
 from __future__ import annotations
 
 import http.client
-import json
+import os
+import sys
+import tempfile
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final, Literal
 
-from comity.node.dev.folder import DevFolder
-from comity.node.dev.processes import POLL_S, Child, DevProcesses, ProcessEndedError, environment, tail_of
-from comity.node.dev.project import (
-    Project,
-    answer_file,
-    bridge_words,
-    dagster_environment,
-    webserver_words,
-    write_location,
+import msgspec
+
+from comity.node.coalition.proposed_rules import MadeTable
+from comity.node.dev.folder import OUTSIDE, PURPOSE, DevFolder
+from comity.node.dev.lifeline import guarded
+from comity.node.dev.processes import (
+    POLL_S,
+    Child,
+    DevProcesses,
+    ProcessEndedError,
+    end_processes,
+    environment,
+    start_process,
 )
-from comity.node.home.owner_files import read_file
+from comity.node.dev.project import Project
+from comity.node.home.owner_files import write_file
 from comity.protocol.errors import ConfigError
 
-LOAD_S: Final = 120.0
-"""Importing Dagster and the project."""
+LOAD_S: Final = 300.0
+"""Importing Dagster and a code location, or starting the webserver."""
 RUN_S_MAX: Final = 24 * 3_600.0
 """One run of `--once` or `--materialize` may take a day."""
-SERVE_S: Final = 120.0
-"""Until the webserver answers."""
 ASK_S: Final = 2.0
-ANSWER_BYTES_MAX: Final = 16 * 1_048_576
+_PROGRAM: Final = "comity.dagster_bridge.project_program"
+"""Runs as a program. Nothing here imports it."""
+_LOCATION: Final = f'''\
+"""Made by `comity dev` at every start: the definitions of a project, governed by a throw-away node."""
+
+from {_PROGRAM} import governed_project
+
+defs = governed_project(**{{!r}})
+'''
 
 
 class ProjectFailedError(ConfigError):
@@ -37,115 +52,133 @@ class ProjectFailedError(ConfigError):
     of_lines = True
 
 
+def _words(**request: object) -> tuple[str, ...]:
+    return (sys.executable, "-P", "-m", _PROGRAM, msgspec.json.encode(request).decode())
+
+
+def answer_of(program: Child, within_s: float = LOAD_S) -> Any:
+    """The next answer of the bridge's program.
+
+    Raises:
+        ProjectFailedError: the project does not load, or does not have the part that was asked for.
+        ProcessEndedError: the program gives no answer.
+    """
+    said: Any = msgspec.json.decode(program.line(within_s))
+    if "problem" in said:
+        raise ProjectFailedError("\n  ".join([said["problem"], *said.get("traceback", [])]))
+    return said
+
+
+# For `comity init`
+
+
+class Location(msgspec.Struct, frozen=True):
+    """One code location, as the bridge describes it.
+
+    Attributes:
+        read: the assets that it reads and does not make.
+        problem: why it could not be loaded, and in further lines the traceback; empty if it was loaded.
+    """
+
+    tables: tuple[MadeTable, ...] = ()
+    read: tuple[str, ...] = ()
+    problem: str = ""
+
+
+def read_tables(projects: list[Project]) -> dict[str, Location]:
+    """Read the tables of code locations, by their file or module.
+
+    Each is loaded in a process of its own, because two can have a module of the same name.
+    """
+    found: dict[str, Location] = {}
+    at_once = os.cpu_count() or 1
+    with tempfile.TemporaryDirectory(prefix="comity-init-") as logs:
+        programs: list[Child] = []
+        try:
+            for number, project in enumerate(projects):
+                for each in projects[len(programs) : number + at_once]:
+                    log = Path(logs, str(len(programs)))
+                    programs.append(
+                        start_process("Dagster", _words(project=each), log, os.environ, speaks=True)
+                    )
+                name = project.file or project.module
+                name = f"{name} in {project.directory}" if name in found else name
+                try:
+                    found[name] = msgspec.convert(answer_of(programs[number]), Location)
+                except (ProjectFailedError, ProcessEndedError) as exc:
+                    found[name] = Location(problem=str(exc))
+        finally:
+            end_processes(programs)
+    return found
+
+
+# For `comity dev`
+
+
 @dataclass(frozen=True, slots=True)
 class ProjectWork:
     """The options for a project.
 
     Attributes:
-        once: run once and end, instead of starting the webserver.
-        job: the job to run. Empty for the assets of `select`.
+        run: the `job`, `select` and `partition` to run once. None to start the webserver.
     """
 
     project: Project
-    once: bool
-    job: str
-    select: str
-    partition: str
+    run: Mapping[str, str] | None
     port: int
     unbound: Literal["refuse", "allow"]
 
 
-@dataclass(slots=True)
-class ProjectLoader:
-    """The program that loads the project while the nodes start. It may then run a part of the project."""
-
-    folder: DevFolder
-    work: ProjectWork
-    child: Child
-
-    def wait_until_loaded(self) -> Any:
-        """Wait for the project's description.
-
-        Raises:
-            ProjectFailedError: the project does not load.
-        """
-        deadline = time.monotonic() + LOAD_S
-        while not answer_file(self.folder).exists() and self.child.process.poll() is None:
-            self._require_before(deadline, LOAD_S, "to load the project")
-            time.sleep(POLL_S)
-        return self._answer()
-
-    def run(self) -> Any:
-        """Run the part of the project that was asked for, and wait for the result.
-
-        Raises:
-            ProjectFailedError: the project does not have that part.
-        """
-        self.child.tell("go")
-        deadline = time.monotonic() + RUN_S_MAX
-        while self.child.process.poll() is None:
-            self._require_before(deadline, RUN_S_MAX, "to run")
-            time.sleep(POLL_S)
-        said = self._answer()
-        if "outcomes" not in said:
-            raise ProcessEndedError(f"{self.child.name} has ended within the run{self.child.tail()}")
-        return said
-
-    def _require_before(self, deadline: float, within_s: float, what: str) -> None:
-        if time.monotonic() > deadline:
-            raise ProcessEndedError(f"waited {within_s:g} s for {self.child.name} {what}{self.child.tail()}")
-
-    def _answer(self) -> Any:
-        path = answer_file(self.folder)
-        if not path.exists():
-            raise ProcessEndedError(f"{self.child.name} has ended without an answer{self.child.tail()}")
-        said: Any = json.loads(read_file(path, ANSWER_BYTES_MAX)[0])
-        if "problem" in said:
-            raise ProjectFailedError("\n  ".join([said["problem"], *said.get("traceback", [])]))
-        return said
-
-
-def load(household: DevProcesses, work: ProjectWork) -> ProjectLoader:
-    """Begin to load the project, governed.
+def load(household: DevProcesses, work: ProjectWork) -> Child:
+    """Write the governed code location, and begin to load it. The program runs the project when it gets a line.
 
     Raises:
         ConfigError: the generated code location cannot be written.
         ProcessEndedError: Python cannot be started.
     """
     folder = household.folder
-    write_location(folder, work.project, work.unbound)
-    answer_file(folder).unlink(missing_ok=True)
-    more = ("--job", work.job, "--select", work.select, "--partition", work.partition) if work.once else ()
-    words = bridge_words("once" if work.once else "describe", folder, *more)
-    log = folder.logs / "dagster.log"
-    child = household.start("Dagster", words, log, _environment(folder))
-    return ProjectLoader(folder, work, child)
+    # The coalition of a folder that an earlier release has kept has no such domain.
+    has_outside = not folder.coalition.exists() or OUTSIDE in folder.coalition.read_text(encoding="utf-8")
+    project = msgspec.structs.asdict(work.project) | {"directory": str(Path.cwd())}
+    trial = {
+        "home": str(folder.first.home.path),
+        "base": str(folder.assets),
+        "purpose": PURPOSE,
+        "unbound": work.unbound,
+        "outside": OUTSIDE if has_outside else "",
+    }
+    write_file(folder.location, _LOCATION.format(project | trial).encode())
+    write_file(folder.dagster_home / "dagster.yaml", b"telemetry:\n  enabled: false\n")
+    words = _words(project=project, trial=trial, run=work.run)
+    return household.start("Dagster", words, folder.logs / "dagster.log", _environment(folder), speaks=True)
 
 
-def serve(household: DevProcesses, work: ProjectWork) -> str:
+def serve(household: DevProcesses, port: int) -> str:
     """Start Dagster's webserver and daemon. Returns the address of the webserver as soon as it answers.
 
     Raises:
         ProcessEndedError: the webserver does not answer.
     """
     folder = household.folder
-    log = folder.logs / "webserver.log"
-    words = webserver_words(folder, work.port)
+    location, log = folder.location, folder.logs / "webserver.log"
+    words = guarded(
+        sys.executable, "-m", "dagster", "dev", "-f", str(location), "-h", "127.0.0.1", "-p", str(port)
+    )
     # Dagster reads `.env` in its directory. That of the project may name another instance, with real runs.
-    place = folder.location.parent
-    child = household.start("Dagster's webserver", words, log, _environment(folder), cwd=place)
-    deadline = time.monotonic() + SERVE_S
-    while not _answers(work.port):
+    child = household.start("Dagster's webserver", words, log, _environment(folder), cwd=location.parent)
+    deadline = time.monotonic() + LOAD_S
+    while not _answers(port):
         if child.process.poll() is not None:
-            raise ProcessEndedError(f"{child.name} has ended{tail_of(log)}")
+            raise ProcessEndedError(f"{child.name} has ended{child.tail()}")
         if time.monotonic() > deadline:
-            raise ProcessEndedError(f"{child.name} does not answer within {SERVE_S:g} s{tail_of(log)}")
+            raise ProcessEndedError(f"{child.name} does not answer within {LOAD_S:g} s{child.tail()}")
         time.sleep(POLL_S)
-    return f"http://127.0.0.1:{work.port}"
+    return f"http://127.0.0.1:{port}"
 
 
 def _environment(folder: DevFolder) -> dict[str, str]:
-    return environment(**dagster_environment(folder))
+    home, instance = str(folder.first.home.path), str(folder.dagster_home)
+    return environment(COMITY_HOME=home, DAGSTER_HOME=instance, DAGSTER_DISABLE_TELEMETRY="1")
 
 
 def _answers(port: int) -> bool:
@@ -157,11 +190,3 @@ def _answers(port: int) -> bool:
         return False
     finally:
         connection.close()
-
-
-def first_made(outcomes: list[Any]) -> float:
-    """The time of the first governed materialization, in seconds since 1970. 0 if there is none."""
-    times = [
-        float(each["at"]) for each in outcomes if each["outcome"] in ("execute", "restrict") and each["at"]
-    ]
-    return min(times, default=0.0)

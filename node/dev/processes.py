@@ -30,7 +30,8 @@ MEET_S: Final = 60.0
 """Until all nodes are connected and vote. They dial again, and begin to vote, some seconds after their start."""
 POLL_S: Final = 0.05
 """Time between two looks at a condition that nothing announces."""
-LINE_BYTES_MAX: Final = 1_048_576
+LINE_BYTES_MAX: Final = 16 * 1_048_576
+"""The description of a project with some ten thousand assets is one line."""
 TAIL_LINES: Final = 12
 TAIL_BYTES: Final = 8_192
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-from pathlib import Path
 from typing import Any
 
 import dagster as dg
@@ -15,7 +13,7 @@ from dagster_dbt.asset_utils import (
 from dagster_dbt.dagster_dbt_translator import DbtManifestWrapper
 
 from comity.dagster_bridge import GovernedFilesIOManager
-from comity.dagster_bridge.project_tables import MadeTable, _locations, main, tables_of
+from comity.dagster_bridge.project_tables import MadeTable, tables_of
 
 SCHEMA = dg.TableSchema([dg.TableColumn("email"), dg.TableColumn("time")])
 
@@ -131,30 +129,3 @@ def test_stores_and_effects() -> None:
     assert found["feed"].store == ["drop", "Bucket", "partner"]
     assert [name for name, each in found.items() if each.published] == ["graph"]
     assert [name for name, each in found.items() if each.external_effect] == ["letters"]
-
-
-def test_a_workspace_names_its_code_locations(tmp_path: Path) -> None:
-    workspace = tmp_path / "workspace.yaml"
-    workspace.write_text("""
-load_from:
-  - python_file: north.py
-  - python_file: {relative_path: south/defs.py, working_directory: south}
-  - python_module: {module_name: east.definitions}
-  - python_package: west
-""")
-    found = list(_locations({"workspace": str(workspace)}))
-    assert [(each["file"], each["module"], each["directory"]) for each in found] == [
-        (str(tmp_path / "north.py"), "", str(tmp_path)),
-        (str(tmp_path / "south/defs.py"), "", str(tmp_path / "south")),
-        ("", "east.definitions", str(tmp_path)),
-        ("", "west", str(tmp_path)),
-    ]
-
-
-def test_a_workspace_that_is_none_is_named(tmp_path: Path) -> None:
-    workspace, answer = tmp_path / "workspace.yaml", tmp_path / "answer"
-    for text in ("load_from: 3", "- a", "load_from:\n  - [python_file]", "{"):
-        workspace.write_text(text)
-        assert main(["--answer", str(answer), json.dumps({"workspace": str(workspace)})]) == 0
-        (said,) = json.loads(answer.read_text())
-        assert f"{workspace} does not list code locations" in said["problem"]

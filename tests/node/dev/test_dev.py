@@ -21,7 +21,6 @@ import pytest
 
 from comity.node.cli.dev_words import say_real_stores
 from comity.node.cli.terminal import console
-from comity.node.dev.project import find_project, require_module
 from comity.node.home.home import SOCKET_BYTES_MAX
 from comity_process import PIPE, ComityProcess
 from command_line import comity
@@ -349,20 +348,6 @@ def test_a_path_that_is_none(place: Path) -> None:
     assert said in wrong("--dagster", place)
 
 
-def test_a_module_that_is_none_is_told_before_anything_starts(
-    place: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(place)
-    (place / "shop").mkdir()
-    (place / "shop" / "__init__.py").write_text("raise SystemExit('nothing is imported')")
-    (place / "shop" / "definitions.py").write_text("")
-    for name, missing in (("shopp", "shopp"), ("shop.definition", "shop.definition"), ("shop.a.b", "shop.a")):
-        assert f"there is no module {missing}" in wrong("--dagster", name, "--materialize", "*")
-    require_module(find_project("shop.definitions"))
-    (place / "pyproject.toml").write_text("[tool.dagster]\nmodule_name = 'shop.defs'\n")
-    assert "there is no module shop.defs" in wrong("--dagster", place, "--materialize", "*")
-
-
 @pytest.mark.parametrize(
     ("words", "said"),
     [
@@ -435,7 +420,10 @@ def test_help_teaches() -> None:
 def test_a_node_ends_with_the_input_of_who_started_it(place: Path) -> None:
     """Without a home it ends at once, so the rope is looked at by itself: a program that waits for ever."""
     words = [sys.executable, "-P", "-m", "comity.node.dev.lifeline", sys.executable, "-c"]
-    waits = "import os, signal; print(os.getpid(), flush=True); signal.pause()"
+    # A shell starts background jobs with SIGINT ignored.
+    waits = (
+        "import os, signal; signal.signal(2, signal.SIG_DFL); print(os.getpid(), flush=True); signal.pause()"
+    )
     guard = subprocess.Popen(
         [*words, waits], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=dict(os.environ)
     )

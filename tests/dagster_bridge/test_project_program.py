@@ -11,7 +11,7 @@ import dagster as dg
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager
-from comity.dagster_bridge.dev_location import (
+from comity.dagster_bridge.project_program import (
     ProjectError,
     described,
     governed_project,
@@ -82,6 +82,17 @@ def test_a_module_by_its_name(node: FakeNode, tmp_path: Path) -> None:
     assert names(governed(node, tmp_path / "own", module="named", search=[str(tmp_path / "src")])) == [
         "table"
     ]
+
+
+def test_a_module_that_is_missing_is_named(node: FakeNode, tmp_path: Path) -> None:
+    written(tmp_path / "shop" / "__init__.py", "")
+    written(tmp_path / "shop" / "definitions.py", "import sho")
+    for name, missing in (("shopp", "shopp"), ("shop.definition", "shop.definition"), ("shop.a.b", "shop.a")):
+        with pytest.raises(ProjectError, match=f"there is no module {missing}:"):
+            governed(node, tmp_path / "own", module=name, search=[str(tmp_path)])
+    # A mistake within the project keeps its traceback.
+    with pytest.raises(ModuleNotFoundError):
+        governed(node, tmp_path / "own", module="shop.definitions")
 
 
 def test_it_has_the_directory_and_the_variables_of_the_project(
@@ -285,6 +296,6 @@ def test_a_traceback_begins_in_the_project(node: FakeNode, tmp_path: Path) -> No
         governed(node, tmp_path / "own", file=file)
     lines = shown_traceback(raised.value)
     assert lines[-1] == "ZeroDivisionError: division by zero"
-    shown = [line for line in lines if line.strip().startswith("File") and "test_dev_location" not in line]
+    shown = [line for line in lines if line.strip().startswith("File") and "test_project_program" not in line]
     assert all(str(file) in line for line in shown)
     assert len(shown) == 2

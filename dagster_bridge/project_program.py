@@ -1,32 +1,33 @@
-"""Run an existing Dagster project under the temporary node of `comity dev`, without changing the project's files.
+"""The program that loads a Dagster project for `comity init` and `comity dev`, without changing the project's files.
 
-The generated code location calls `governed_project`. As a program, this module loads that code location. Then it
-describes the project, or runs a part of it once:
+    python -m comity.dagster_bridge.project_program REQUEST
 
-    python -m comity.dagster_bridge.dev_location describe LOCATION --answer FILE
-    python -m comity.dagster_bridge.dev_location once LOCATION --answer FILE [--job NAME | --select SELECTION] ...
+| the JSON object has | with the arguments of | the answer is |
+|---|---|---|
+| `project` | `loaded` | the tables of the project |
+| also `trial` | `governed_project` | the description of the governed project |
+| also `run` | `run_once` | that description; then, after a line on the standard input, the outcome of the run |
 
-The answer is one JSON object in a file, because the project may print to standard output. `once` first answers with the
-description, and waits for a line on its standard input. Then it runs, and answers again. The program ends when its
+Each answer is one line of JSON. The output of the project goes to the standard error. The program ends when its
 standard input ends.
 """
 
 from __future__ import annotations
 
-import argparse
+import contextlib
 import importlib
 import importlib.util
 import json
 import os
-import runpy
 import sys
 import sysconfig
 import threading
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Final, Literal, TypeAlias, cast
+from typing import Any, Final, TypeAlias, cast
 
 import dagster as dg
 
@@ -46,8 +47,9 @@ from comity.dagster_bridge.gate.kept_content import DATA
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial, with_samples
 from comity.dagster_bridge.io_managers.files_io_manager import GovernedFilesIOManager
 from comity.dagster_bridge.node_access.measurement import code_root
+from comity.dagster_bridge.project_tables import tables_of
 from comity.dagster_bridge.storage.files import SIDECAR_ENDING
-from comity.dagster_bridge.ungoverned_tests import in_test, ungoverned_tests
+from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
 from comity.node.client.local_node import local_node_for
 from comity.protocol.errors import ConfigError
 
@@ -55,8 +57,6 @@ LoadAssets: TypeAlias = Callable[[Sequence[ModuleType]], Sequence[Any]]
 
 FRAMES_MAX: Final = 6
 """Most frames of a traceback that are shown: the last ones, which are nearest to the error."""
-LOCATION: Final = "comity_dev_location.py"
-"""The generated code location."""
 _OWN_VARIABLES: Final = ("COMITY_", "DAGSTER_HOME")
 """Variables of the trial, which a project does not change."""
 LISTED_MAX: Final = 1_000
@@ -67,43 +67,51 @@ _INPUT_BYTES: Final = 4_096
 # Loading
 
 
-def governed_project(
-    *,
-    file: str,
-    module: str,
-    search: Sequence[str],
-    directory: str = "",
-    home: str,
-    base: str,
-    purpose: str,
-    unbound: Literal["refuse", "allow"] = "refuse",
-    outside: str = "",
-) -> dg.Definitions:
-    """The definitions of a project, governed. Outputs that name no IO manager are kept in files below `base`.
-
-    The project's own `io_manager` is replaced, so that results of a preview never reach the place of the real data.
+def loaded(
+    file: str, module: str, search: Sequence[str], directory: str = "", kept: tuple[str, ...] = ()
+) -> tuple[dg.Definitions, Path]:
+    """The definitions of a project and the directory with its code, loaded as `dagster dev` does. No node is asked.
 
     Args:
         file: the file with the definitions, absolute; empty for a module.
         module: the module with the definitions; empty for a file.
         search: folders that are put before the import path.
-        directory: the current directory of the project, whose `.env` is read, as `dagster dev` does.
-        home: the home of the member's node.
-        base: folder for the results.
-        unbound: whether steps may read and write past an IO manager that binds content (see `govern`).
-        outside: the domain for assets that the project reads and does not make.
+        directory: the current directory of the project, whose `.env` is read.
+        kept: the beginnings of the variables that `.env` does not set.
 
     Raises:
-        ConfigError: there are no definitions, or they cannot be governed.
+        ProjectError: there are no definitions.
     """
     if directory:
         os.chdir(directory)
         sys.path += [directory] if directory not in sys.path else []
         named = variables_in(Path(directory))
-        os.environ |= {name: value for name, value in named.items() if not name.startswith(_OWN_VARIABLES)}
-    # The project may be governed already, by a node that is not asked here.
+        os.environ |= {name: value for name, value in named.items() if not name.startswith(kept)}
     with ungoverned_tests():
-        definitions, found = definitions_in(file, module, search)
+        definitions, root = definitions_in(file, module, search)
+    # Without a node, `partner_assets` has returned nothing.
+    return with_samples(definitions, local_node_for(root)), root
+
+
+def governed_project(
+    *, home: str, base: str, purpose: str, unbound: str = "refuse", outside: str = "", **project: Any
+) -> dg.Definitions:
+    """The definitions of a project, governed. The generated code location of `comity dev` calls this function.
+
+    The project's own `io_manager` is replaced, so that results of a preview never reach the place of the real data.
+
+    Args:
+        home: the home of the member's node.
+        base: folder for the results.
+        unbound: `allow` if steps may read and write past an IO manager that binds content (see `govern`).
+        outside: the domain for assets that the project reads and does not make.
+        project: the arguments of `loaded`.
+
+    Raises:
+        ConfigError: there are no definitions, or they cannot be governed.
+    """
+    definitions, found = loaded(**project, kept=_OWN_VARIABLES)
+    # The project may be governed already, by a node that is not asked here.
     for op in ops_of(definitions):
         remove_gate(op)
     return govern(
@@ -117,16 +125,20 @@ def governed_project(
 
 
 def definitions_in(file: str, module: str, search: Sequence[str]) -> tuple[dg.Definitions, Path]:
-    """The definitions of a project, and the directory with its code. The parameters are as in `governed_project`.
+    """The definitions of a project, and the directory with its code. The parameters are as in `loaded`.
 
     Raises:
         ProjectError: there are none.
     """
     sys.path[:0] = [each for each in search if each not in sys.path]
-    found = _imported(file) if file else importlib.import_module(module)
-    definitions, root = _definitions_of(found), code_root(Path(found.__file__ or file))
-    # Without a node, `partner_assets` has returned nothing.
-    return with_samples(definitions, local_node_for(root)) if in_test() else definitions, root
+    try:
+        found = _imported(file) if file else importlib.import_module(module)
+    except ModuleNotFoundError as exc:
+        if not f"{module}.".startswith(f"{exc.name}."):
+            raise
+        advice = "name one that Python finds from here, or the file with the definitions"
+        raise ProjectError(f"there is no module {exc.name}: {advice}") from None
+    return _definitions_of(found), code_root(Path(found.__file__ or file))
 
 
 def _imported(file: str) -> ModuleType:
@@ -194,6 +206,21 @@ def _manager(base: str, home: str) -> object:
 
 
 # Describing
+
+
+def _tables(definitions: dg.Definitions) -> dict[str, Any]:
+    """The tables that a project makes, and the assets that it only reads."""
+    with contextlib.ExitStack() as opened:
+        instance = None
+        if os.environ.get("DAGSTER_HOME"):
+            with contextlib.suppress(Exception):
+                instance = opened.enter_context(dg.DagsterInstance.get())
+        return {
+            "tables": [asdict(each) for each in tables_of(definitions, instance)],
+            "read": sorted(
+                "/".join(key.path) for key in definitions.resolve_asset_graph().external_asset_keys
+            ),
+        }
 
 
 def described(definitions: dg.Definitions) -> dict[str, Any]:
@@ -367,54 +394,48 @@ def _failed(event: dg.DagsterEvent, planned: Mapping[str, str]) -> dict[str, Any
 # As a program
 
 
-def main(argv: Sequence[str]) -> int:
-    parser = argparse.ArgumentParser(prog="comity.dagster_bridge.dev_location")
-    parser.add_argument("action", choices=("describe", "once"))
-    parser.add_argument("location")
-    parser.add_argument("--answer", required=True)
-    parser.add_argument("--job", default="")
-    parser.add_argument("--select", default="*")
-    parser.add_argument("--partition", default="")
-    words = parser.parse_args(argv)
-    answer = _answered(words)
-    _write(words.answer, answer)
-    return 1 if "problem" in answer else 0
+def main(request: Mapping[str, Any]) -> None:
+    # The project gets neither the pipe for the answers nor the one from the parent process.
+    answers, parent, asked = os.fdopen(os.dup(1), "w"), os.dup(0), threading.Event()
+    os.register_at_fork(after_in_child=answers.close)
+    os.dup2(2, 1)
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    threading.Thread(target=_end_with_input, args=(parent, asked), daemon=True).start()
+    for answer in _answers(asked, **request):
+        print(json.dumps(answer), file=answers, flush=True)
 
 
-def _write(path: str, answer: Mapping[str, Any]) -> None:
-    """Write the answer at once, so that a reader sees the whole answer or none."""
-    beside = Path(f"{path}.next")
-    beside.write_text(json.dumps(answer), encoding="utf-8")
-    beside.replace(path)
-
-
-def _answered(words: argparse.Namespace) -> dict[str, Any]:
-    """Do what the command line asks for. This is the one place that turns any error of the project into an answer."""
+def _answers(
+    asked: threading.Event, project: Any, trial: Any = None, run: Any = None
+) -> Iterator[dict[str, Any]]:
+    """Do what the request asks for. This is the one place that turns any error of the project into an answer."""
     try:
-        definitions: dg.Definitions = runpy.run_path(words.location)["defs"]
-        answer = described(definitions)
-        if words.action == "describe":
-            return answer
+        if trial is None:
+            yield _tables(loaded(**project)[0])
+            return
+        definitions = governed_project(**project, **trial)
+        if run is None:
+            yield described(definitions)
+            return
         # Report a job or selection that cannot run before any node is asked.
         with dg.DagsterInstance.get() as instance:
-            part = _wanted(definitions, words.job, words.select, words.partition, instance)
-        answer["selected"] = sorted(key.to_user_string() for key in part.job.asset_layer.selected_asset_keys)
-        _write(words.answer, answer)
-        if not os.read(0, _INPUT_BYTES):
-            return {"problem": "nobody waits for it any more"}
-        threading.Thread(target=_end_with_input, daemon=True).start()
-        return run_once(definitions, words.job, words.select, words.partition)
+            selected = _wanted(definitions, instance=instance, **run).job.asset_layer.selected_asset_keys
+        yield described(definitions) | {"selected": sorted(key.to_user_string() for key in selected)}
+        asked.wait()
+        yield run_once(definitions, **run)
     except ConfigError as exc:
-        return {"problem": str(exc)}
+        yield {"problem": str(exc)}
     except (Exception, SystemExit) as exc:  # noqa: BLE001  a project may raise anything, and its author is to see it
-        said = f"the project does not run: {type(exc).__name__}"
-        return {"problem": said, "traceback": shown_traceback(exc)}
+        yield {
+            "problem": f"the project does not run: {type(exc).__name__}",
+            "traceback": shown_traceback(exc),
+        }
 
 
-def _end_with_input() -> None:
+def _end_with_input(parent: int, asked: threading.Event) -> None:
     """Exit at once when the parent process ends. A preview's run needs no clean end."""
-    while os.read(0, _INPUT_BYTES):
-        pass
+    while os.read(parent, _INPUT_BYTES):
+        asked.set()
     os._exit(1)
 
 
@@ -439,8 +460,8 @@ def _is_own(file: str) -> bool:
     """Whether a file is one of the project: neither installed, nor of Python, nor of Comity."""
     others = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
     others.append(str(Path(__file__).parent))
-    return not file.startswith(("<", *others)) and Path(file).name != LOCATION
+    return not file.startswith(("<", *others))
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    main(json.loads(sys.argv[1]))

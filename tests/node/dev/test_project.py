@@ -1,0 +1,48 @@
+"""The code locations of a folder are found as Dagster finds them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from comity.node.dev.project import find_project, find_projects
+from comity.protocol.errors import ConfigError
+
+
+def test_a_workspace_names_its_code_locations(tmp_path: Path) -> None:
+    (tmp_path / "workspace.yaml").write_text("""
+load_from:
+  - python_file: north.py
+  - python_file: {relative_path: south/defs.py, working_directory: south}
+  - python_module: {module_name: east.definitions}
+  - python_package: west
+""")
+    assert [(each.file, each.module, each.directory) for each in find_projects(tmp_path)] == [
+        (str(tmp_path / "north.py"), "", str(tmp_path)),
+        (str(tmp_path / "south/defs.py"), "", str(tmp_path / "south")),
+        ("", "east.definitions", str(tmp_path)),
+        ("", "west", str(tmp_path)),
+    ]
+
+
+@pytest.mark.parametrize("text", ["load_from: 3", "- a", "load_from:\n  - [python_file]", "{"])
+def test_a_workspace_that_is_none_is_named(tmp_path: Path, text: str) -> None:
+    (tmp_path / "workspace.yaml").write_text(text)
+    with pytest.raises(ConfigError, match=r"workspace\.yaml does not list code locations"):
+        list(find_projects(tmp_path))
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "module"),
+    [
+        ("pyproject.toml", "[tool.dagster]\nmodule_name = 'shop'", "shop"),
+        ("dg.toml", "[project]\nroot_module = 'shop'", "shop.definitions"),
+        ("dg.toml", "[project]\nroot_module = 'shop'\ncode_location_target_module = 'shop.a'", "shop.a"),
+    ],
+)
+def test_both_commands_find_the_same_module(tmp_path: Path, file: str, text: str, module: str) -> None:
+    (tmp_path / file).write_text(text)
+    assert [find_project(str(tmp_path)).module, *(each.module for each in find_projects(tmp_path))] == [
+        module
+    ] * 2
