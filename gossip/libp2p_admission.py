@@ -64,8 +64,11 @@ class MessageAdmission:
             and len(msg.data) <= NOTICE_BYTES_MAX
             and msg.ByteSize() <= len(msg.data) + ENVELOPE_BYTES_MAX
             and list(msg.topicIDs) == [self._topic]
-            and self._members.name_of(PeerId(msg.from_id)) is not None
+            and self.is_member(PeerId(msg.from_id))
         )
+
+    def is_member(self, peer_id: PeerId) -> bool:
+        return self._members.name_of(peer_id) is not None
 
     def worth_verifying(self, forwarder: PeerId) -> bool:
         """Whether one more signature is verified for this forwarder now."""

@@ -188,6 +188,10 @@ class OneTopicPubsub(Pubsub):
         self._handle_dead_peer(peer_id)
 
     async def stream_handler(self, stream: INetStream) -> None:
+        if not self._admission.is_member(stream.muxed_conn.peer_id):
+            # The peer is connected for another coalition.
+            await stream.reset()
+            return
         self._inbound.add(stream)
         try:
             await super().stream_handler(stream)

@@ -72,7 +72,8 @@ HANDSHAKES_PER_HOST_MAX: Final = 32
 CONNECTIONS_PER_PEER_MAX: Final = 2
 """Two nodes that dial each other at once get two connections, and both are good. The newest connections are kept."""
 STREAMS_PER_PEER_MAX: Final = 8
-"""Streams that a peer may have open towards us: one that we answer, and some that it is about to replace."""
+"""Streams that a peer may have open towards us: one that we answer, and some that it is about to replace. Each further
+coalition of this node adds one."""
 READ_BYTES: Final = 65_536
 WINDOW_BYTES: Final = 1_048_576
 """Bytes that a peer may send on a stream before we read them: enough for an ask with its records."""
@@ -159,6 +160,7 @@ class MembersSwarm(Swarm):
 
     Attributes:
         members: the peers that may connect.
+        coalitions: the number of coalitions that share the swarm.
         on_inbound: called for every connection that a member has opened to us.
     """
 
@@ -193,6 +195,7 @@ class MembersSwarm(Swarm):
         )
         self.auto_connector = NoAutoConnector(self)
         self.members: frozenset[PeerId] = frozenset()
+        self.coalitions = 1
         self.on_inbound: Callable[[PeerId], None] = lambda _peer: None
         self._sockets: dict[PeerId, WeakSet[BufferedSocket]] = {}
         self._handshakes: dict[str, int] = {}
@@ -260,7 +263,7 @@ class MembersSwarm(Swarm):
         async def contained(stream: INetStream) -> None:
             peer_id = stream.muxed_conn.peer_id
             open_streams = self._streams.get(peer_id, 0)
-            if peer_id not in self.members or open_streams >= STREAMS_PER_PEER_MAX:
+            if peer_id not in self.members or open_streams >= STREAMS_PER_PEER_MAX + self.coalitions - 1:
                 await stream.reset()
                 return
             self._streams[peer_id] = open_streams + 1

@@ -3,6 +3,8 @@
 For every peer one task keeps the stream on which we ask. It dials if there is no connection, and opens the stream.
 When the stream breaks, it begins again after a growing pause. The node with the smaller transport key dials first and
 the other a moment later, so two nodes rarely dial each other at once. If they do, both connections are good.
+
+A node in several coalitions has a transport for each, with its own peers and streams. They share one host.
 """
 
 from __future__ import annotations
@@ -10,12 +12,14 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Sequence
+from contextlib import nullcontext
 from random import Random
 from typing import Final
 
 import trio
 from libp2p.abc import IMuxedConn, INetStream
 from libp2p.custom_types import TProtocol
+from libp2p.host.basic_host import BasicHost
 
 from comity.gossip.libp2p_gossip import GossipSettings, Libp2pGossip
 from comity.gossip.libp2p_host import (
@@ -45,8 +49,14 @@ from comity.gossip.transport import (
     check_peers,
 )
 from comity.protocol.errors import LocalProtocolError, TransportError
+from comity.protocol.identifiers import DIGEST_BYTES
 
 PROTOCOL: Final = TProtocol("/comity/request/1.0.0")
+"""Streams that name no coalition. Nodes of earlier releases know only these."""
+NAMED_PROTOCOL: Final = TProtocol("/comity/request/2.0.0")
+"""Streams that begin with the id of their coalition. The id is not a part of the name, because any peer can list the
+names that a host knows."""
+ACCEPTED: Final = b"\x01"
 TURN_S: Final = 0.5
 """The head start of the node with the smaller key: longer than a handshake takes between continents."""
 DIAL_S: Final = 3 * HANDSHAKE_S
@@ -109,16 +119,86 @@ class _Contact:
             await self.arrived.wait()
 
 
+class _SharedHost:
+    """The host of a node, with the transports of its coalitions. It gives each new stream to the one that is meant."""
+
+    def __init__(self, host: BasicHost) -> None:
+        network = host.get_network()
+        if not isinstance(network, MembersSwarm):
+            raise LocalProtocolError("a host without a swarm of members")
+        self.host, self.swarm = host, network
+        self.transports: list[Libp2pTransport] = []
+        network.on_inbound = self._on_inbound
+        host.set_stream_handler(PROTOCOL, self._accept)
+
+    def add(self, transport: Libp2pTransport) -> None:
+        self.transports.append(transport)
+        self.swarm.coalitions = len(self.transports)
+        if transport.coalition is not None:
+            self.host.set_stream_handler(NAMED_PROTOCOL, self._accept)
+
+    def knowing(self, peer_id: PeerId) -> list[Libp2pTransport]:
+        """The transports that have a peer. Streams that name no coalition belong to the first."""
+        return [each for each in self.transports if each.name_of(peer_id) is not None]
+
+    def _on_inbound(self, peer_id: PeerId) -> None:
+        for each in self.transports:
+            each.wake(peer_id)
+
+    async def _accept(self, stream: INetStream) -> None:
+        """Answer on a stream. A coalition that the peer is not in gets the same answer as one that is unknown here."""
+        peer_id, pipe = stream.muxed_conn.peer_id, MuxedByteStream(stream)
+        try:
+            meant = self.knowing(peer_id)
+            if stream.get_protocol() == NAMED_PROTOCOL:
+                named = await _opening(pipe, DIGEST_BYTES)
+                meant = [each for each in self.knowing(peer_id) if each.coalition == named]
+                if meant:
+                    await pipe.write(ACCEPTED)
+            if meant:
+                await meant[0].answer_on(peer_id, pipe)
+        finally:
+            await pipe.abandon()
+
+
+async def _opening(pipe: MuxedByteStream, count: int) -> bytes:
+    """The first bytes of a stream, after which its writer waits. There are fewer if the stream ends or stalls."""
+    data = b""
+    with trio.move_on_after(HANDSHAKE_S):
+        while len(data) < count and (more := await pipe.read()):
+            data += more
+    return data
+
+
+async def _name(pipe: MuxedByteStream, coalition: bytes) -> None:
+    """Say which coalition a new stream is for.
+
+    Raises:
+        TransportError: the peer does not accept the stream.
+    """
+    accepted = False
+    try:
+        await pipe.write(coalition)
+        accepted = await _opening(pipe, len(ACCEPTED)) == ACCEPTED
+    finally:
+        if not accepted:
+            await pipe.abandon()
+    if not accepted:
+        raise TransportError("the peer does not count this node among the nodes of this coalition")
+
+
 class Libp2pTransport:
-    """The transport of one node. It works while `run` runs, and `run` may run only once.
+    """The transport of one node in one coalition. It works while `run` runs, and `run` may run only once.
 
     Args:
-        seed: 32 bytes, the seed of the Ed25519 transport key; never of a key that signs records.
+        seed: 32 bytes, the seed of the Ed25519 transport key; never of a key that signs records. Or the host of
+            another transport, as `for_coalition` passes it.
         listen: addresses to listen on, e.g. `/ip4/0.0.0.0/tcp/4001`; port 0 takes a free one. May be empty.
         handler: answers requests; at most `bounds.in_flight` of one peer at once.
         rng: varies the pauses before redialling. It decides nothing else.
         security: the protocol to propose first.
         gossip: the settings of gossip; None for a node without gossip.
+        coalition: the id of the coalition. Without it, streams name no coalition.
 
     Attributes:
         gossip: the gossip port; None for a node without gossip.
@@ -129,7 +209,7 @@ class Libp2pTransport:
 
     def __init__(
         self,
-        seed: bytes,
+        seed: bytes | _SharedHost,
         listen: Sequence[str],
         handler: Handler,
         rng: Random,
@@ -137,14 +217,11 @@ class Libp2pTransport:
         security: Security = "noise",
         bounds: Bounds | None = None,
         gossip: GossipSettings | None = None,
+        coalition: bytes | None = None,
     ) -> None:
-        self._host = new_host(seed, security)
-        network = self._host.get_network()
-        if not isinstance(network, MembersSwarm):
-            raise LocalProtocolError("a host without a swarm of members")
-        self._swarm = network
-        self._swarm.on_inbound = self._on_inbound
-        self._host.set_stream_handler(PROTOCOL, self._accept)
+        self._shared = _SharedHost(new_host(seed, security)) if isinstance(seed, bytes) else seed
+        self._host, self._swarm = self._shared.host, self._shared.swarm
+        self.coalition = coalition
         self._key = self._host.get_public_key().to_bytes()
         self._listen = tuple(listen)
         self._handler = handler
@@ -156,6 +233,11 @@ class Libp2pTransport:
         self._taken_over = _Rivals()
         self._nursery: trio.Nursery | None = None
         self.gossip = None if gossip is None else Libp2pGossip(self._host, self._swarm, gossip, self)
+        self._shared.add(self)
+
+    def for_coalition(self, coalition: bytes, handler: Handler) -> Libp2pTransport:
+        """The transport of another coalition over the same connections, without gossip. Run it while this one runs."""
+        return Libp2pTransport(self._shared, (), handler, self._rng, bounds=self._bounds, coalition=coalition)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Listen, and keep a connection to every peer, until cancelled.
@@ -163,7 +245,9 @@ class Libp2pTransport:
         Raises:
             ConfigError: an address cannot be bound.
         """
-        async with running(self._host, self._swarm, self._listen), trio.open_nursery() as nursery:
+        is_first = self._shared.transports[0] is self
+        host = running(self._host, self._swarm, self._listen) if is_first else nullcontext()
+        async with host, trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
                 for contact in self._contacts.values():
@@ -238,7 +322,7 @@ class Libp2pTransport:
             self._by_id[contact.peer_id] = contact
             if self._nursery is not None:
                 self._nursery.start_soon(self._keep, contact)
-        self._swarm.members = frozenset(self._by_id)
+        self._swarm.members |= self._by_id.keys()
 
     def _set(self, name: PeerName, *, up: bool) -> None:
         self._presence.set(name, up=up)
@@ -249,35 +333,36 @@ class Libp2pTransport:
         del self._contacts[name]
         del self._by_id[contact.peer_id]
         self._set(name, up=False)
-        self._swarm.members -= {contact.peer_id}
         contact.scope.cancel()
         if contact.answering is not None:
             contact.answering.cancel()
-        self._swarm.sever(contact.peer_id)
+        if not self._shared.knowing(contact.peer_id):
+            self._swarm.members -= {contact.peer_id}
+            self._swarm.sever(contact.peer_id)
 
-    def _on_inbound(self, peer_id: PeerId) -> None:
+    def wake(self, peer_id: PeerId) -> None:
+        """End the pause before the next stream to a peer, because the peer has connected."""
         contact = self._by_id.get(peer_id)
         if contact is not None:
             contact.arrived.set()
 
-    async def _accept(self, stream: INetStream) -> None:
+    async def answer_on(self, peer_id: PeerId, pipe: MuxedByteStream) -> None:
         """Answer on a stream that a peer opened. Only the newest counts, because the peer gave up the older ones."""
-        contact = self._by_id.get(stream.muxed_conn.peer_id)
-        pipe = MuxedByteStream(stream)
-        try:
-            if contact is None:
-                return
-            if contact.answering is not None:
-                contact.rivals.note()
-                contact.answering.cancel()
-            with trio.CancelScope() as scope:
-                contact.answering = scope
-                await pipe.widen()
-                await AnswerStream(contact.peer.name, pipe, self._handler, self._bounds).run()
-            if contact.answering is scope:
-                contact.answering = None
-        finally:
-            await pipe.abandon()
+        contact = self._by_id.get(peer_id)
+        if contact is None:
+            return
+        if contact.answering is not None:
+            contact.rivals.note()
+            contact.answering.cancel()
+        elif contact.turned_away:
+            # The peer has joined this coalition meanwhile.
+            contact.arrived.set()
+        with trio.CancelScope() as scope:
+            contact.answering = scope
+            await pipe.widen()
+            await AnswerStream(contact.peer.name, pipe, self._handler, self._bounds).run()
+        if contact.answering is scope:
+            contact.answering = None
 
     async def _keep(self, contact: _Contact) -> None:
         """Keep a stream open for requests to this peer, until it is no longer a peer."""
@@ -306,14 +391,20 @@ class Libp2pTransport:
         Raises:
             TransportError: the peer refuses the stream, or has ended the connection.
         """
+        protocols = [NAMED_PROTOCOL] if self.coalition is not None else []
+        if self._shared.knowing(contact.peer_id)[:1] == [self]:
+            protocols.append(PROTOCOL)
         try:
             with foreign_errors(contact.peer.name):
-                return await self._host.new_stream(contact.peer_id, [PROTOCOL])
+                stream = await self._host.new_stream(contact.peer_id, protocols)
+            if self.coalition is not None and stream.get_protocol() == NAMED_PROTOCOL:
+                await _name(MuxedByteStream(stream), self.coalition)
         except TransportError:
             contact.turned_away += 1
             if contact.turned_away >= TURNED_AWAY_MIN:
                 contact.fault = PeerFault(Fault.TURNED_AWAY)
             raise
+        return stream
 
     async def _connect(self, contact: _Contact) -> None:
         """Wait for the peer's connection, or dial its addresses one after the other.

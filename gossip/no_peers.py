@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 import trio
 
 from comity.gossip.gossip import Gossip
-from comity.gossip.transport import Peer, PeerEvent, PeerFault, PeerName, Reason, RequestError
+from comity.gossip.transport import Handler, Peer, PeerEvent, PeerFault, PeerName, Reason, RequestError
 
 
 class NoPeers:
@@ -24,6 +24,9 @@ class NoPeers:
     @property
     def gossip(self) -> Gossip | None:
         return None
+
+    def for_coalition(self, coalition: bytes, handler: Handler) -> NoPeers:  # noqa: ARG002
+        return NoPeers()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()

@@ -5,18 +5,21 @@ A process makes the routes once, however many nodes it runs. Each request brings
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Annotated, Any, Final, Literal, TypeAlias, TypeVar
+from urllib.parse import unquote
 
 import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from comity.node.api.coalition_meant import core_knowing, core_named
 from comity.node.api.openapi import answer_named
 from comity.node.api.operations import Made, Operations
 from comity.node.api.worker_bounds import require_within
+from comity.node.client.coalition_choice import COALITION
 from comity.node.client.node_client import REPEATS
 from comity.node.client.problems import Problem, Refused, id_in_form
 from comity.node.core.core import Core
@@ -29,6 +32,7 @@ from comity.node.intents.launches import RefusedRepeats
 from comity.node.intents.observing import Observer
 from comity.node.telemetry.metrics_facts import Facts
 from comity.node.views import lineage as ancestry
+from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import DIGEST_BYTES
 
 T = TypeVar("T")
@@ -67,6 +71,8 @@ class Surroundings:
         facts: the metrics.
         page_link: makes a link that lets one browser into the web page, once.
         home: the node's home, for notes that its doctor reads.
+        desks: the context of each coalition of the node, by its id.
+        open_joined: opens coalitions that the home has joined while the node runs.
     """
 
     config: Config
@@ -77,11 +83,13 @@ class Surroundings:
     facts: Facts
     page_link: Callable[[PageRole], str]
     home: Home
+    desks: Mapping[bytes, RequestContext]
+    open_joined: Callable[[], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
 class RequestContext:
-    """The node that a request is for.
+    """The node that a request is for, in one of its coalitions.
 
     Attributes:
         repeats: recently refused work that nobody started by hand.
@@ -109,7 +117,53 @@ class RequestContext:
             Refused: `outside_of_token`.
         """
         if self.worker is not None:
-            await self.service.call(partial(require_within, self.core, self.worker, asked))
+            for core in self.core.coalitions:
+                await self.service.call(partial(require_within, core, self.worker, asked))
+
+    def of(self, core: Core) -> RequestContext:
+        """The same request, in another coalition of the node.
+
+        Raises:
+            Refused: `starting`: the coalition is being opened.
+        """
+        if core is self.core:
+            return self
+        desk = self.surroundings.desks.get(core.coalition)
+        if desk is None:
+            raise Refused("starting", f"the node is opening the coalition {core.name}", 503)
+        return replace(desk, worker=self.worker, repeats_s=self.repeats_s)
+
+    async def named(self, coalition: str) -> RequestContext:
+        """The same request, in the coalition with a name or an id.
+
+        Raises:
+            Refused: `not_a_member`, `coalition_missing`.
+        """
+        try:
+            await self.surroundings.open_joined()
+        except ConfigError as exc:
+            problem = Refused("not_a_member", str(exc), 409, "`comity node doctor` says more")
+        else:
+            problem = None
+        try:
+            return self.of(await self.service.call(partial(core_named, self.core, coalition)))
+        except Refused as exc:
+            raise problem or exc from None
+
+    async def about(self, subject: str = "") -> RequestContext:
+        """The same request, in the only coalition that knows a record, an asset or a run.
+
+        Raises:
+            Refused: `coalition_missing`.
+        """
+        if not self.core.coalitions.are_several:
+            return self
+        return self.of(await self.service.call(partial(core_knowing, self.core, subject)))
+
+    async def meant(self, request: Request, subject: str = "") -> RequestContext:
+        """The same request, in the coalition that it names, or else as `about` finds it."""
+        named = request.headers.get(COALITION)
+        return await (self.named(unquote(named)) if named else self.about(subject))
 
     def sent_since(self) -> int | None:
         """The time since which the same request may have been answered before; None if it is no repetition."""
@@ -167,8 +221,15 @@ def _seconds(text: str) -> float:
     return value
 
 
+async def _meant(request: Request) -> RequestContext:
+    subject = next(iter(request.path_params.values()), "")
+    return await (await _desk(request)).meant(request, subject)
+
+
 At: TypeAlias = Annotated[RequestContext, Made(_desk)]
-"""The parameter by which a route gets the node."""
+"""The parameter by which a route gets the whole node. The context is that of the first coalition."""
+In: TypeAlias = Annotated[RequestContext, Made(_meant)]
+"""The parameter by which a route gets the coalition that the request names, or that knows what its path names."""
 
 
 def routes_for(visitor: Visitor, prefix: str = "/v1") -> Operations:

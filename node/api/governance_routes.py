@@ -11,7 +11,7 @@ from typing import Annotated
 import msgspec
 from starlette.responses import Response
 
-from comity.node.api.context import At, id_of, routes_for
+from comity.node.api.context import In, id_of, routes_for
 from comity.node.api.openapi import answer_named
 from comity.node.api.step_requests import defaults_of, prepare
 from comity.node.client.forms import ExplainAnswer
@@ -30,7 +30,7 @@ proposals = routes_for("operator")
     summary="Explain what would be decided under a draft of policies",
 )
 async def explain(
-    at: At, form: StepTrialForm, tier: Annotated[int, msgspec.Meta(ge=0, le=3)] | None = None
+    at: In, form: StepTrialForm, tier: Annotated[int, msgspec.Meta(ge=0, le=3)] | None = None
 ) -> Response:
     await prepare(at.service, perhaps_read(form.step))
     reachable = at.service.connected() | {at.core.identity.member}
@@ -48,7 +48,7 @@ async def explain(
     responses=answer_named("DecisionTrialAnswer"),
     summary="Judge past decisions again, under a draft of policies",
 )
-async def decisions(at: At, form: DecisionTrialForm) -> Response:
+async def decisions(at: In, form: DecisionTrialForm) -> Response:
     return await at.answer(partial(try_decisions, at.core, form))
 
 
@@ -57,7 +57,7 @@ async def decisions(at: At, form: DecisionTrialForm) -> Response:
     responses=answer_named("EpochProposal"),
     summary="Propose the next epoch, or hand in more signatures for it",
 )
-async def propose(at: At, form: ProposalForm) -> Response:
+async def propose(at: In, form: ProposalForm) -> Response:
     return await at.answer(partial(proposing.propose, at.core, form))
 
 
@@ -66,5 +66,5 @@ async def propose(at: At, form: ProposalForm) -> Response:
     responses=answer_named("EpochProposal"),
     summary="Withdraw a proposal of the next epoch, or decline one of another member",
 )
-async def withdraw(at: At, form: DeclineForm) -> Response:
+async def withdraw(at: In, form: DeclineForm) -> Response:
     return await at.answer(partial(proposing.withdraw, at.core, id_of(form.draft), form.reason))

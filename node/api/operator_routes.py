@@ -9,9 +9,10 @@ from functools import partial
 from typing import Annotated
 
 import msgspec
+from starlette.requests import Request
 from starlette.responses import Response
 
-from comity.node.api.context import At, id_of, routes_for
+from comity.node.api.context import At, In, RequestContext, id_of, routes_for
 from comity.node.api.openapi import answer_named
 from comity.node.client.forms import VerificationForm, WithdrawalForm
 from comity.node.client.problems import Refused
@@ -19,6 +20,8 @@ from comity.node.intents import filing as steps
 from comity.node.intents.submissions import submit_record
 from comity.node.views import verifications
 from comity.node.views.withheld_values import withheld_page
+from comity.protocol.envelope import decode_record
+from comity.protocol.errors import DecodeError
 from comity.protocol.limits import INT_MAX
 
 routes = routes_for("operator")
@@ -41,7 +44,17 @@ async def submit(at: At, form: RecordForm) -> Response:
         data = base64.b64decode(form.record, validate=True)
     except (binascii.Error, ValueError) as exc:
         raise Refused("form_invalid", "record: not base64", 422) from exc
+    at = await _for_record(at, data)
     return await at.answer(partial(submit_record, at.core, data))
+
+
+async def _for_record(at: RequestContext, data: bytes) -> RequestContext:
+    """The coalition that a record names. If the node has no such coalition, the first one says what is wrong."""
+    try:
+        record = decode_record(data)
+        return await at.named((record.header.coalition or record.id).hex())
+    except (DecodeError, Refused):
+        return at
 
 
 @routes.get(
@@ -50,7 +63,7 @@ async def submit(at: At, form: RecordForm) -> Response:
     summary="The rows that obligations left out of this organization's tables, and their values",
 )
 async def withheld(
-    at: At, asset: str = "", skip: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)] = 0
+    at: In, asset: str = "", skip: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)] = 0
 ) -> Response:
     days = at.surroundings.config.withheld_days
     return await at.answer(partial(withheld_page, at.core, days, asset, skip))
@@ -60,6 +73,7 @@ async def withheld(
     "/intents/withdrawals", responses=answer_named("WithdrawalAnswer"), summary="Withdraw an undecided intent"
 )
 async def withdraw(at: At, form: WithdrawalForm) -> Response:
+    at = await at.about(form.record)
     return await at.answer(partial(steps.withdraw, at.core, id_of(form.record)))
 
 
@@ -68,7 +82,8 @@ async def withdraw(at: At, form: WithdrawalForm) -> Response:
     responses=answer_named("VerificationAnswer"),
     summary="Report for this organization what was found in a version",
 )
-async def verify(at: At, form: VerificationForm) -> Response:
+async def verify(at: At, form: VerificationForm, request: Request) -> Response:
+    at = await at.meant(request, form.name)
     return await at.answer(partial(verifications.verify_version, at.core, form))
 
 
@@ -78,4 +93,5 @@ async def verify(at: At, form: VerificationForm) -> Response:
     summary="Withdraw a report of this node about a version",
 )
 async def withdraw_verification(at: At, form: WithdrawalForm) -> Response:
+    at = await at.about(form.record)
     return await at.answer(partial(verifications.withdraw, at.core, id_of(form.record)))

@@ -15,6 +15,7 @@ from comity.node.api.context import (
     CODE_S,
     FETCH_S,
     At,
+    In,
     PageRole,
     RecordId,
     RequestContext,
@@ -52,7 +53,7 @@ BUNDLE_TYPE: Final = "application/vnd.comity.bundle.v1+msgpack"
 @routes.get(
     "/status", responses=answer_named("NodeStatus"), summary="The state of the node and its connections"
 )
-async def status(at: At) -> Response:
+async def status(at: In) -> Response:
     connected, seen = at.service.connected(), at.surroundings.seen()
     return await at.answer(partial(views.status, at.core, connected, at.surroundings.listens(), seen))
 
@@ -60,14 +61,14 @@ async def status(at: At) -> Response:
 @routes.get(
     "/coalition", responses=answer_named("Coalition"), summary="The members of the coalition and its rules"
 )
-async def coalition(at: At) -> Response:
+async def coalition(at: In) -> Response:
     return await at.answer(partial(views.coalition, at.core, at.surroundings.addresses()))
 
 
 @routes.get(
     "/credentials", responses=page_named("CredentialEntry"), summary="The credentials that this node holds"
 )
-async def credentials(at: At, chosen: Chosen) -> Response:
+async def credentials(at: In, chosen: Chosen) -> Response:
     return await listed(at, lists.credentials, chosen)
 
 
@@ -76,12 +77,12 @@ async def credentials(at: At, chosen: Chosen) -> Response:
     responses=page_named("RevocationEntry"),
     summary="The newest revocations, and which members have acknowledged them",
 )
-async def taken_back(at: At, chosen: Chosen) -> Response:
+async def taken_back(at: In, chosen: Chosen) -> Response:
     return await listed(at, lists.revocations, chosen)
 
 
 @routes.get("/intents", responses=page_named("IntentSummary"), summary="The newest intents")
-async def intents(at: At, chosen: Chosen) -> Response:
+async def intents(at: In, chosen: Chosen) -> Response:
     return await listed(at, lists.intents, chosen)
 
 
@@ -90,12 +91,12 @@ async def intents(at: At, chosen: Chosen) -> Response:
     responses=answer_named("IntentDetails"),
     summary="One intent, with votes, causes and needs",
 )
-async def intent(at: At, intent: RecordId) -> Response:
+async def intent(at: In, intent: RecordId) -> Response:
     return await at.answer(partial(views.intent, at.core, await at.held(id_of(intent))))
 
 
 @routes.get("/decisions", responses=page_named("DecisionSummary"), summary="The newest permits and refusals")
-async def decisions(at: At, chosen: Chosen) -> Response:
+async def decisions(at: In, chosen: Chosen) -> Response:
     return await listed(at, lists.decisions, chosen)
 
 
@@ -104,7 +105,7 @@ async def decisions(at: At, chosen: Chosen) -> Response:
     responses=answer_named("DecisionDetails"),
     summary="One decision, or the newest decision on an intent",
 )
-async def decision(at: At, decision: RecordId) -> Response:
+async def decision(at: In, decision: RecordId) -> Response:
     return await at.answer(partial(views.decision, at.core, id_of(decision)))
 
 
@@ -113,19 +114,19 @@ async def decision(at: At, decision: RecordId) -> Response:
     responses=answer_named("DecisionWorkings"),
     summary="How the votes of a decision or an intent, or one vote, came about",
 )
-async def workings_of(at: At, named: RecordId) -> Response:
+async def workings_of(at: In, named: RecordId) -> Response:
     return json_answer(await _workings(at, id_of(named)))
 
 
 @routes.get(
     "/waiting", responses=page_named("WaitingIntent"), summary="Everything that waits, and what would help"
 )
-async def waiting(at: At, chosen: Chosen) -> Response:
+async def waiting(at: In, chosen: Chosen) -> Response:
     return await listed(at, lists.waiting, chosen)
 
 
 @routes.get("/records/{record}", responses=answer_named("RecordDetails"), summary="One record, decoded")
-async def record(at: At, record: RecordId) -> Response:
+async def record(at: In, record: RecordId) -> Response:
     return await at.answer(partial(views.record, at.core, await at.held(id_of(record))))
 
 
@@ -134,7 +135,7 @@ async def record(at: At, record: RecordId) -> Response:
     responses=list_named("EpochProposal"),
     summary="The proposals of the next epoch, with who has signed them",
 )
-async def proposals(at: At) -> Response:
+async def proposals(at: In) -> Response:
     return await at.answer(partial(proposing.proposals, at.core))
 
 
@@ -143,7 +144,7 @@ async def proposals(at: At) -> Response:
     responses=answer_named("Departure"),
     summary="The data, credentials and intents that are concerned if a member leaves",
 )
-async def departures(at: At, member: str) -> Response:
+async def departures(at: In, member: str) -> Response:
     return await at.answer(partial(departure, at.core, member))
 
 
@@ -152,7 +153,7 @@ async def departures(at: At, member: str) -> Response:
     responses=page_named("TransitionEntry"),
     summary="Statements by which owners release data or allow a lower trust tier",
 )
-async def transitions(at: At, chosen: Chosen) -> Response:
+async def transitions(at: In, chosen: Chosen) -> Response:
     return await listed(at, lists.transitions, chosen)
 
 
@@ -161,7 +162,7 @@ async def transitions(at: At, chosen: Chosen) -> Response:
     responses=page_named("ReleaseEntry"),
     summary="The agreements to copies for partners, and the copies that wait for one",
 )
-async def copies_agreed(at: At, chosen: Chosen) -> Response:
+async def copies_agreed(at: In, chosen: Chosen) -> Response:
     return await listed(at, lists.releases, chosen)
 
 
@@ -171,7 +172,9 @@ async def copies_agreed(at: At, chosen: Chosen) -> Response:
     summary="The records whose id begins with these digits",
 )
 async def ids(at: At, beginning: str) -> Response:
-    return await at.answer(partial(ancestry.ids_from, at.core, beginning))
+    return await at.answer(
+        lambda: [found for core in at.core.coalitions for found in ancestry.ids_from(core, beginning)]
+    )
 
 
 @routes.get(
@@ -179,7 +182,7 @@ async def ids(at: At, beginning: str) -> Response:
     responses=answer_named("Lineage", "PartitionList"),
     summary="The lineage of an asset or a version",
 )
-async def lineage(at: At, name: str, chosen: Chosen, partition: str | None = None) -> Response:
+async def lineage(at: In, name: str, chosen: Chosen, partition: str | None = None) -> Response:
     slots = await at.service.call(partial(ancestry.slots_of, at.core, name)) if partition is None else []
     if len(slots) > 1:
         return await at.answer(partial(ancestry.partitions, at.core, slots))
@@ -192,7 +195,7 @@ async def lineage(at: At, name: str, chosen: Chosen, partition: str | None = Non
     summary="A bundle that anybody can verify",
     responses={200: {"content": {BUNDLE_TYPE: {}}}},
 )
-async def bundle(at: At, name: str, partition: str | None = None) -> Response:
+async def bundle(at: In, name: str, partition: str | None = None) -> Response:
     target = await at.brought(name, partition)
     data = await at.service.call(partial(ancestry.bundle, at.core, target))
     return Response(data, media_type=BUNDLE_TYPE)
@@ -203,7 +206,7 @@ async def bundle(at: At, name: str, partition: str | None = None) -> Response:
     responses=answer_named("VersionReports"),
     summary="The reports for and against a version",
 )
-async def said(at: At, name: str, partition: str | None = None) -> Response:
+async def said(at: In, name: str, partition: str | None = None) -> Response:
     target = await at.brought(name, partition)
     return await at.answer(partial(verifications.said_of, at.core, target))
 
@@ -213,7 +216,7 @@ async def said(at: At, name: str, partition: str | None = None) -> Response:
     responses=answer_named("Reasons"),
     summary="The intents behind a run, an asset or an id, with their decisions",
 )
-async def because(at: At, name: str) -> Response:
+async def because(at: In, name: str) -> Response:
     named = _whole_id(name)
     if named is not None:
         await at.held(named)
@@ -225,7 +228,7 @@ async def because(at: At, name: str) -> Response:
     responses=answer_named("AssetUses"),
     summary="The uses of an asset with their purposes, and the copies that partners got",
 )
-async def uses(at: At, name: str, since: Time = 0, before: Time = INT_MAX) -> Response:
+async def uses(at: In, name: str, since: Time = 0, before: Time = INT_MAX) -> Response:
     period = asset_uses.Period(since, before)
     return json_answer(await in_turns(at.service, asset_uses.uses(at.core, name, period)))
 
@@ -235,7 +238,7 @@ async def uses(at: At, name: str, since: Time = 0, before: Time = INT_MAX) -> Re
     responses=answer_named("AssetsMade"),
     summary="The assets that were made from an asset, directly or through several steps",
 )
-async def made_from(at: At, name: str, since: Time = 0, before: Time = INT_MAX) -> Response:
+async def made_from(at: In, name: str, since: Time = 0, before: Time = INT_MAX) -> Response:
     period = asset_uses.Period(since, before)
     return json_answer(await in_turns(at.service, asset_uses.made_from(at.core, name, period)))
 
@@ -245,7 +248,7 @@ async def made_from(at: At, name: str, since: Time = 0, before: Time = INT_MAX) 
     responses=answer_named("ObservationReport"),
     summary="How steps under observation would have been decided",
 )
-async def observations(at: At, pattern: str = "", since: Annotated[int, msgspec.Meta(ge=0)] = 0) -> Response:
+async def observations(at: In, pattern: str = "", since: Annotated[int, msgspec.Meta(ge=0)] = 0) -> Response:
     return await at.answer(partial(observation_report, at.core, pattern, since))
 
 
@@ -254,7 +257,7 @@ async def observations(at: At, pattern: str = "", since: Annotated[int, msgspec.
     responses=list_named("OwnerPolicyEntry"),
     summary="How owners consent to the use of their data",
 )
-async def consents(at: At) -> Response:
+async def consents(at: In) -> Response:
     return await at.answer(partial(owner_words.owner_policies, at.core))
 
 

@@ -23,6 +23,7 @@ from comity.node.cli import init as cli_init
 from comity.node.cli import intent as cli_intent
 from comity.node.cli import launch as cli_launch
 from comity.node.cli import lineage as cli_lineage
+from comity.node.cli import memberships as cli_memberships
 from comity.node.cli import node as cli_node
 from comity.node.cli import observe as cli_observe
 from comity.node.cli import page as cli_page
@@ -62,6 +63,7 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
 )
 cli_node.app.add_typer(cli_custody.nodes)
+cli_coalition.app.add_typer(cli_memberships.app)
 cli_coalition.app.add_typer(cli_successors.app)
 cli_coalition.app.add_typer(cli_proposals.app)
 cli_node.app.add_typer(cli_doctor.app)

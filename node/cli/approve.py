@@ -47,7 +47,7 @@ HoursOption = Annotated[
 ]
 
 
-@command(app, "waiting", "comity waiting", "comity waiting --json")
+@command(app, "waiting", "comity waiting", "comity waiting --json", in_each=True)
 def waiting(at: Lister) -> None:
     """List what waits, for what, and what you can do about it.
 

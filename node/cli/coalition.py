@@ -19,6 +19,7 @@ from comity.node.cli.coalition_words import (
     say_standing,
     say_warnings,
 )
+from comity.node.cli.memberships import say_further
 from comity.node.cli.proposals import require_kept, require_open
 from comity.node.cli.terminal import (
     NEGATIVE,
@@ -154,7 +155,7 @@ def sign(
     from comity.node.cli.consequences import consequences
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.coalition_file import read_coalition, write_coalition
-    from comity.node.coalition.founding import require_author, require_same_coalition, sign_draft, verified
+    from comity.node.coalition.founding import require_author, sign_draft, verified
     from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
     from comity.node.coalition.signed_successors import keep_to_successor
     from comity.node.coalition.view import changes_of, standing_of
@@ -165,11 +166,10 @@ def sign(
     hand = at.hand()
     require_kept(hand, file)
     given = read_coalition(file)
+    hand = hand.within(given.coalition)
     with naming(file):
         verified(given)
         require_author(given)
-        if hand.home.coalition.exists():
-            require_same_coalition(hand.coalition(), given)
         require_open(hand, given, "sign")
         changes = changes_of(given)
         _require_visible(given)
@@ -349,7 +349,7 @@ def join(
     """Join a coalition: check its file, and write coalition.toml, roots.toml and roots/ into this home.
 
     If the home belongs to the coalition already, the command takes a newer epoch from the file. A running node uses
-    it at once.
+    it at once. If the home belongs to other coalitions, this one is added, in a folder of its own.
     """
     from comity.node.coalition.view import standing_of
     from comity.node.maintenance.joining import join_coalition
@@ -357,6 +357,7 @@ def join(
     hand = at.hand()
     with naming(file):
         joined = join_coalition(hand, file, fingerprint)
+    hand = hand.within(joined.file.coalition)
     left = joined.left
     value = standing_of(joined.file) | {
         "home": str(hand.home.path),
@@ -391,6 +392,8 @@ def join(
             console.print(
                 f"Then, in another terminal: comity node status --home {hand.home.word} --until all"
             )
+        if joined.is_further:
+            say_further(console, hand, joined.file)
         if left is not None:
             console.print(f"Only epoch {value['epoch']} was joined: {left}.")
             console.print(left.todo)

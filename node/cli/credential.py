@@ -240,7 +240,13 @@ def _say_issued(console: Console, record: SignedRecord, body: Credential, done: 
         console.print("  only runs that name it use it; runs in production use other credentials")
 
 
-@command(app, "list", "comity credential list", "comity credential list --member clinic-south.example")
+@command(
+    app,
+    "list",
+    "comity credential list",
+    "comity credential list --member clinic-south.example",
+    in_each=True,
+)
 def list_credentials(at: Lister) -> None:
     """List the credentials that the local node holds: the subject, what it may do, and whether it is in force."""
     show_listed(
@@ -345,7 +351,9 @@ def _reached(row: RevocationEntry) -> str:
     return f"not effective yet: {count}, {row['quorum']} are needed; missing: {', '.join(row['missing'])}"
 
 
-@command(app, "revocations", "comity credential revocations", "comity credential revocations --json")
+@command(
+    app, "revocations", "comity credential revocations", "comity credential revocations --json", in_each=True
+)
 def list_revocations(at: Lister) -> None:
     """List what was revoked or suspended, and whether a quorum has acknowledged it, which makes it effective.
 

@@ -194,7 +194,9 @@ def _misnamed(hand: Hand, words: StepWords, drafts: Iterable[Path], *, near_only
     )
 
 
-@command(app, "list", "comity intent list", "comity intent list --outcome refused --since 2026-01-31")
+@command(
+    app, "list", "comity intent list", "comity intent list --outcome refused --since 2026-01-31", in_each=True
+)
 def list_intents(at: Lister) -> None:
     """List the newest intents that the local node holds, its own and partners', with their standing.
 
@@ -253,7 +255,11 @@ def withdraw(at: Here, intent: IntentArgument) -> None:
 
 
 @command(
-    decision, "list", "comity decision list", "comity decision list --asset 'reports/**' --person operator/me"
+    decision,
+    "list",
+    "comity decision list",
+    "comity decision list --asset 'reports/**' --person operator/me",
+    in_each=True,
 )
 def list_decisions(at: Lister) -> None:
     """List the newest permits and refusals that the local node holds: its own, and partners' that reached it.

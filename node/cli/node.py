@@ -240,8 +240,9 @@ def transport_for(house: HomeContents) -> MakeTransport:
     from comity.node.coalition.founding import epoch_of
     from comity.node.run import libp2p_transport
 
-    members = epoch_of(house.file.epochs[-1]).members if house.file.epochs else ()
-    if len(members) == 1 and importlib.util.find_spec("libp2p") is None:
+    files = [each.file for each in (house, *house.further) if not each.is_past]
+    is_alone = all(file.epochs and len(epoch_of(file.epochs[-1]).members) == 1 for file in files)
+    if is_alone and importlib.util.find_spec("libp2p") is None:
         return lambda _house, _handler: NoPeers()
     return libp2p_transport
 
@@ -293,7 +294,9 @@ def _ready_value(said: Ready) -> dict[str, object]:
     }
 
 
-@command(app, "status", "comity node status", "comity node status --until all --within 30 --json")
+@command(
+    app, "status", "comity node status", "comity node status --until all --within 30 --json", in_each=True
+)
 def status(
     at: Here,
     until: Annotated[

@@ -117,6 +117,7 @@ def _in_words(patterns: list[str]) -> str:
     "comity observe report",
     "comity observe report --asset 'reports/**' --days 7",
     "comity observe report --json",
+    in_each=True,
 )
 def report(
     at: Here,

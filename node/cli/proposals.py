@@ -78,8 +78,8 @@ def propose(
     from comity.node.coalition.founding import require_author, verified
     from comity.node.signing.hand import now
 
-    hand = at.hand()
     given = read_coalition(file)
+    hand = at.hand().within(given.coalition)
     with naming(file):
         verified(given)
         require_author(given)
@@ -171,7 +171,8 @@ def require_kept(hand: Hand, file: Path) -> None:
     Raises:
         ConfigError: the node has removed the file, because the proposal is over.
     """
-    if file.resolve().parent == hand.home.proposals.resolve() and not file.exists():
+    folders = {each.proposals.resolve() for each in hand.home.coalitions()}
+    if file.resolve().parent in folders and not file.exists():
         raise ConfigError(
             f"{file}: this proposal is not open any more: it was chosen or withdrawn, another one was chosen, or it has"
             " ended. Open ones: comity coalition proposals"
@@ -199,6 +200,7 @@ def hand_in(hand: Hand, file: CoalitionFile, *, until: int = 0, reason: str = ""
     "proposals",
     "comity coalition proposals",
     "comity coalition proposals --json",
+    in_each=True,
 )
 def proposals(at: Here) -> None:
     """List the proposals of the next epoch: who has signed, who has declined, and until when they are open.

@@ -44,7 +44,7 @@ def prune(
     from comity.protocol.errors import ConfigError
 
     home = at.hand().home
-    path = read_config(home.config).store_path(home.path)
+    path = home.store_at(read_config(home.config).store)
     before = now() - older_than * DAY_S
     with open_store(path) as store:
         if yes and not store.is_free:

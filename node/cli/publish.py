@@ -108,7 +108,7 @@ def publish_transition(
     _deliver(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)
 
 
-@command(transition, "list", "comity transition list", "comity transition list --json")
+@command(transition, "list", "comity transition list", "comity transition list --json", in_each=True)
 def list_transitions(at: Lister) -> None:
     """List the transitions that the local node holds: whose they are, for which outputs, and whether they count."""
     show_listed(

@@ -123,7 +123,7 @@ def withdraw(
     show(done, at.as_json, lambda console: console.print(f"{author.member} withdraws {short(record)}."))
 
 
-@command(app, "list", "comity release list", "comity release list --json")
+@command(app, "list", "comity release list", "comity release list --json", in_each=True)
 def list_releases(at: Lister) -> None:
     """List the releases that were approved, and those that wait for somebody.
 

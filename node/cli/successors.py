@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 from comity.node.cli.coalition_words import replaced_draft, say_drafted
+from comity.node.cli.memberships import leave_at_once
 from comity.node.cli.terminal import (
     DraftFileOption,
     ForceOption,
@@ -258,12 +259,25 @@ def dismiss(
     "leave",
     "comity coalition leave --out next.toml",
     "comity coalition propose next.toml",
+    "comity coalition leave --coalition study --at-once",
 )
-def leave(at: Signer, out: DraftFileOption = Path("next.toml"), force: ForceOption = False) -> None:
-    """Draft the next epoch, without this organization.
+def leave(
+    at: Signer,
+    out: DraftFileOption = Path("next.toml"),
+    force: ForceOption = False,
+    at_once: Annotated[
+        bool,
+        flag("--at-once", "Take no part from now on, without an epoch. The home needs another coalition."),
+    ] = False,
+) -> None:
+    """Leave a coalition: draft the next epoch, without this organization.
 
-    The others sign it as any change. Until it is in force, your node goes on as before.
+    The others sign it as any change. Until it is in force, your node goes on as before. With --at-once it stops to
+    vote there, and the others count it as silent until they dismiss it. Your node keeps the records either way.
     """
+    if at_once:
+        leave_at_once(at)
+        return
     _leave(at, at.hand().config().member, out, force=force)
 
 

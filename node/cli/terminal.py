@@ -80,6 +80,16 @@ HomeOption = Annotated[
     Path | None,
     option("DIR", "The home folder of the node. Default: COMITY_HOME, or else ~/.comity.", "--home"),
 ]
+CoalitionOption = Annotated[
+    str,
+    typer.Option(
+        "--coalition",
+        metavar="NAME",
+        envvar="COMITY_COALITION",
+        show_envvar=False,
+        help="The coalition that is meant, if the home has several: its name or its id. Default: COMITY_COALITION.",
+    ),
+]
 OrganizationKeyOption = Annotated[
     Path | None,
     option("FILE", "The organization's private key, if it is kept outside the home.", "--organization-key"),
@@ -159,29 +169,30 @@ def new_app(name: str = "", text: str = "") -> typer.Typer:
 
 
 def command(
-    group: typer.Typer, name: str, *examples: str, statuses: str = STATUSES
+    group: typer.Typer, name: str, *examples: str, statuses: str = STATUSES, in_each: bool = False
 ) -> Callable[[Callable[P, None]], Callable[P, None]]:
     """Add a command to a group. Errors of the command become a message and an exit status.
 
     Args:
         examples: command lines, for its help.
         statuses: what its exit status says, for its help.
+        in_each: whether the command answers people for each coalition, if several could be meant.
     """
     listed = "\n\n".join(f"[cyan]{line}[/cyan]" for line in examples)
 
     def add(function: Callable[P, None]) -> Callable[P, None]:
-        run = _reported(function)
+        run = _reported(_in_each(function) if in_each else function)
         group.command(name, epilog=f"[bold]Examples[/bold]\n\n{listed}\n\n{statuses}")(run)
         return run
 
     return add
 
 
-def hand_of(home: Path | None, passphrase_file: Path | None = None) -> Hand:
+def hand_of(home: Path | None, passphrase_file: Path | None = None, coalition: str = "") -> Hand:
     """The home that a command works with."""
     from comity.node.signing.hand import Hand
 
-    return Hand.of(home, passphrase_file)
+    return Hand.of(home, passphrase_file, coalition)
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,10 +201,11 @@ class Here:
 
     home: HomeOption = None
     as_json: JsonOption = False
+    coalition: CoalitionOption = ""
 
     def hand(self, passphrase_file: Path | None = None) -> Hand:
         """The home that the command works with."""
-        return hand_of(self.home, passphrase_file)
+        return hand_of(self.home, passphrase_file, self.coalition)
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,7 +217,7 @@ class Signer(Here):
 
     def hand(self, passphrase_file: Path | None = None) -> Hand:
         """The home that the command works with, and the passphrase of its keys."""
-        return hand_of(self.home, passphrase_file or self.passphrase_file)
+        return hand_of(self.home, passphrase_file or self.passphrase_file, self.coalition)
 
 
 @dataclass(frozen=True, slots=True)
@@ -442,6 +454,22 @@ def _flags_take_no_value(command: Any) -> None:
         _flags_take_no_value(each)
 
 
+def _in_each(command: Callable[P, None]) -> Callable[P, None]:
+    """Wrap a command that only looks. Programs get one JSON value, so they have to name a coalition."""
+    function: Callable[..., None] = command
+
+    @functools.wraps(function)
+    def run(at: Here, **given: Any) -> None:
+        if at.as_json or at.hand().home.undecided is None:
+            function(at=at, **given)
+            return
+        from comity.node.cli.several import run_in_each
+
+        run_in_each(at, lambda one: function(at=one, **given))
+
+    return cast("Callable[P, None]", run)
+
+
 def _reported(command: Callable[P, None]) -> Callable[P, None]:
     """Wrap a command: its errors become a message and an exit status, and its parameter `at` becomes options."""
     function: Callable[..., None] = command
@@ -516,6 +544,7 @@ def described(exc: ComityError) -> tuple[str, str, str]:
 def status_of(exc: ComityError) -> int:
     """Return the exit status for an error."""
     from comity.node.client import FormInvalidError, NodeUnreachableError, RoleForbiddenError, TokenWrongError
+    from comity.node.client.coalition_choice import UNDECIDED, UNKNOWN
     from comity.node.client.dagster_webserver import OrchestratorUnreachableError
 
     if isinstance(exc, NodeUnreachableError | OrchestratorUnreachableError):
@@ -523,5 +552,7 @@ def status_of(exc: ComityError) -> int:
     if isinstance(exc, ConfigError | StoreError | TokenWrongError | RoleForbiddenError):
         return USAGE
     if isinstance(exc, FormInvalidError) and exc.code == FormInvalidError.default_code:
+        return USAGE
+    if described(exc)[0] in (UNDECIDED, UNKNOWN):
         return USAGE
     return NEGATIVE

@@ -40,6 +40,7 @@ app = new_app()
     "comity uses patients --since 2026-01-31",
     "comity uses clinic-north.example/released --json",
     "comity uses patients --made",
+    in_each=True,
 )
 def uses(
     at: Here,

@@ -146,6 +146,7 @@ def _say_page(out: Console, page: CausePage) -> None:
     "comity why clinic-north.example/orders@2026-01-02",
     "comity why 7d0ad2f4-3f6b-4b1e-9d5c-2f2f6d1f9a10",
     "comity why INTENT --json",
+    in_each=True,
 )
 def why(
     at: Here,

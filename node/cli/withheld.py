@@ -16,7 +16,7 @@ VALUES_SHOWN_MAX: Final = 10
 app = new_app()
 
 
-@command(app, "withheld", "comity withheld", "comity withheld monthly --json")
+@command(app, "withheld", "comity withheld", "comity withheld monthly --json", in_each=True)
 def withheld(
     at: Here,
     asset: Annotated[str, argument("ASSET[@PARTITION]", "Only this asset, or this partition of it.")] = "",

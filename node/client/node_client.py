@@ -8,6 +8,7 @@ extras has.
 from __future__ import annotations
 
 import base64
+import copy
 import http.client
 import os
 import shlex
@@ -18,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
 
 import msgspec
 
+from comity.node.client.coalition_choice import COALITION
 from comity.node.client.connections import (
     AT_A_WORKER,
     NODE_VARIABLE,
@@ -163,6 +165,7 @@ class NodeClient:
         self._token = token
         self._token_file: Path | None = None
         self._local: LocalNode | None = None
+        self._coalition = ""
 
     @classmethod
     def of_home(cls, home: Path | str, role: Role = "bridge", timeout_s: float = TIMEOUT_S) -> NodeClient:
@@ -214,6 +217,12 @@ class NodeClient:
         address = access.address()
         client = cls(Path(), access.token, timeout_s)
         client._address = address
+        return client
+
+    def within(self, coalition: str) -> NodeClient:
+        """A client that means one of the node's coalitions, by its name or its id. It never chooses who decides."""
+        client = copy.copy(self)
+        client._coalition = coalition  # an object of this class
         return client
 
     @property
@@ -511,6 +520,8 @@ class NodeClient:
         headers = {"Authorization": f"Bearer {self._token}", "Accept": "application/json"}
         if body is not None:
             headers["Content-Type"] = "application/json"
+        if self._coalition:
+            headers[COALITION] = _quoted(self._coalition)
         if repeats_s is not None:
             headers[REPEATS] = f"{repeats_s:.3f}"
         connection = self._address.connection(timeout_s)

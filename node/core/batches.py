@@ -6,12 +6,18 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+import structlog
+
+from comity.attestation.machines.holdings import Admission, Holdings
 from comity.protocol.envelope import SignedRecord, decode_record, id_of
+from comity.protocol.errors import StoreError
 from comity.protocol.kinds import kinds_with
 from comity.protocol.limits import FRAME_BYTES_MAX
 
 PORTION_RECORDS_MAX: Final = 16
 """Records that are admitted before waiting calls get a turn: some milliseconds, and one flush to the disk."""
+log = structlog.get_logger("comity.node")
+
 FRAME_RECORDS_BYTES_MAX: Final = FRAME_BYTES_MAX - 65_536
 """Bytes of records that fit into a frame, beside its other content."""
 _WITH_RULES: Final = kinds_with("has_rules")
@@ -68,3 +74,30 @@ def next_portion(
         if are_dear(portion[-1:]):
             break
     return portion, position
+
+
+def admit_unharmed(holdings: Holdings, offered: list[SignedRecord], source: str) -> Admission:
+    """Admit records. If a record makes the machines fail, it is logged, and the others are still admitted."""
+    try:
+        return holdings.admit(offered, source)
+    except StoreError:
+        # The disk failed, not a record: the node stops.
+        raise
+    except Exception:
+        log.exception("record_unbearable")
+    parts: list[Admission] = []
+    for record in offered:
+        try:
+            parts.append(holdings.admit([record], source))
+        except StoreError:
+            raise
+        except Exception:
+            log.exception("record_unbearable", record=record.id.hex(), member=record.header.member)
+    # Records that the first try admitted are held already, and have to be stored, too.
+    held = (found for record in offered if (found := holdings.peek(record.id)) is not None)
+    admitted = {r.id: r for r in (*held, *(a for part in parts for a in part.admitted))}
+    return Admission(
+        tuple(admitted.values()),
+        tuple(r for part in parts for r in part.parked),
+        tuple(r for part in parts for r in part.rejected),
+    )

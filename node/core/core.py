@@ -39,8 +39,9 @@ from comity.node.client.forms import RefusalForm
 from comity.node.client.observed import Observed
 from comity.node.clock import Clock
 from comity.node.core.aftermath import Unsettled, aftermath_to_publish
-from comity.node.core.batches import in_frames
+from comity.node.core.batches import admit_unharmed, in_frames
 from comity.node.core.choosing import Choosing, stored_commits
+from comity.node.core.coalitions import Coalitions
 from comity.node.core.heads import heads_among
 from comity.node.core.identity import Identity
 from comity.node.core.intent_state import decode_state
@@ -62,7 +63,7 @@ from comity.node.store.port import Head, Store, about_of_all, launch_subject, sl
 from comity.protocol.contradictions import Slot, slot_of
 from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord, decode_record
-from comity.protocol.errors import DecodeError, StoreError, VerificationError
+from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.frames import (
     DeclineFrame,
     OfferFrame,
@@ -118,6 +119,8 @@ class Core:
         self.clock = clock
         self.observed: Callable[[], Observed] = Observed
         """Reads which assets are under observation. The setting can change at any time."""
+        self.has_left: Callable[[], bool] = bool
+        """Reads whether the organization has left the coalition without waiting for an epoch."""
         self.refusals: deque[tuple[int, RefusalForm]] = deque(maxlen=REFUSALS_MAX)
         """The refusals of the bridge itself since this node started, each with its time."""
         self.outbox: list[Outgoing] = []
@@ -127,7 +130,7 @@ class Core:
         self._asked_of_people: AskedOfPeople | None = None
         self._untold = False
         self._standings: Counter[str] | None = None
-        self._unsettled = Unsettled()
+        self.unsettled = Unsettled()
         self._lets_go_at = 0.0
         self.holdings = Holdings(engines, self._load, self._load_about, self._load_slot, self._load_launches)
         for number, record in enumerate(epochs):
@@ -140,9 +143,19 @@ class Core:
         self._read_governance()
         # Type checkers meet this class under two names: here, and as `comity.node.core.core.Core`.
         self.choosing = Choosing(cast("Any", self))
+        self.coalitions = Coalitions(cast("Any", self))
         self.voter = Voter(identity.author, self.holdings, clock.started, catches_up=catches_up)
         load = partial(past_pursuit, store, self.holdings, identity.author)
         self.requester = Requester(identity.author, self.holdings, clock.started, load)
+
+    @property
+    def name(self) -> str:
+        return self.holdings.epoch.body.coalition_name
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether this organization is the only member of the coalition."""
+        return self.holdings.epoch.members.keys() == {self.identity.member}
 
     def _load(self, record_id: bytes) -> SignedRecord | None:
         found = self.store.get([record_id])
@@ -174,7 +187,7 @@ class Core:
 
     def maintain(self) -> None:
         """Do the maintenance of the store. It takes time, so call it between requests."""
-        if not self._unsettled and not self.holdings.acknowledged.owes:
+        if not self.unsettled and not self.holdings.acknowledged.owes:
             self._verified.follow(len(self.holdings.state), self._is_verified)
         if self.clock.monotonic() >= self._lets_go_at:
             self._lets_go_at = self.clock.monotonic() + UNUSED_S
@@ -191,13 +204,18 @@ class Core:
 
     def _note(self, records: Iterable[AnyRecord]) -> None:
         for record in records:
-            self._unsettled.add(record, self.holdings.peek)
+            self.unsettled.add(record, self.holdings.peek)
             if record.header.kind == "vote":
                 self._note_vote(record.record)
 
     def _note_vote(self, vote: SignedRecord) -> None:
         if self._asked_of_people is not None:
             self._asked_of_people.note(vote)
+
+    @property
+    def has_work(self) -> bool:
+        """Whether a call of another core of this node has left something for `drain`."""
+        return bool(self.outbox or self.unsettled)
 
     def drain(self) -> list[Outgoing]:
         """Empty the outbox, and return its messages.
@@ -213,12 +231,12 @@ class Core:
         said = (
             *proofs_to_publish(self.holdings, author, now),
             *(() if self._untold else acknowledge(self.holdings, author, now)),
-            *aftermath_to_publish(self._unsettled, self.holdings, self.store, author, now),
+            *aftermath_to_publish(self.unsettled, self.holdings, self.store, author, now),
         )
         if said:
             self.publish(said)
         self.choosing.go_on()
-        if self._unsettled and self.holdings.governance() is not None:
+        if self.unsettled and self.holdings.governance() is not None:
             self.outbox.append(Wake(self.clock.seconds()))
         outgoing, self.outbox = self.outbox, []
         return outgoing
@@ -377,7 +395,7 @@ class Core:
         for draft in (record for record in offered if record.header.kind == "epoch"):
             self.adopt(draft)
         offered = [record for record in offered if record.header.kind != "epoch"]
-        admission = self._admission(offered, source)
+        admission = admit_unharmed(self.holdings, offered, source)
         kept = [record.record for record in admission.admitted]
         # An actuation that was held already may have come with an ask, and may be a head that was not raised yet.
         held = (self.holdings.peek(record.id) for record in offered if record.header.kind == "actuation")
@@ -401,31 +419,6 @@ class Core:
         if tell:
             self.tell_news()
         return admission
-
-    def _admission(self, offered: list[SignedRecord], source: str) -> Admission:
-        """Admit records. If a record makes the machines fail, it is logged, and the others are still admitted."""
-        try:
-            return self.holdings.admit(offered, source)
-        except StoreError:
-            # The disk failed, not a record: the node stops.
-            raise
-        except Exception:
-            log.exception("record_unbearable")
-        parts: list[Admission] = []
-        for record in offered:
-            try:
-                parts.append(self.holdings.admit([record], source))
-            except StoreError:
-                raise
-            except Exception:
-                log.exception("record_unbearable", record=record.id.hex(), member=record.header.member)
-        # Records that the first try admitted are held already, and have to be stored, too.
-        admitted = {r.id: r for r in (*self._held(offered), *(a for part in parts for a in part.admitted))}
-        return Admission(
-            tuple(admitted.values()),
-            tuple(r for part in parts for r in part.parked),
-            tuple(r for part in parts for r in part.rejected),
-        )
 
     def _held(self, records: Iterable[SignedRecord]) -> list[AnyRecord]:
         return [held for record in records if (held := self.holdings.peek(record.id)) is not None]

@@ -17,12 +17,7 @@ import structlog
 import trio
 
 from comity.attestation.machines.gathering import votes_wait_s
-from comity.attestation.machines.nodes_in_force import (
-    certificates_in_force,
-    ended_certificates,
-    former_certificates,
-)
-from comity.gossip.transport import PEERS_MAX, Peer, PeerName, RequestError, Transport
+from comity.gossip.transport import PeerName, RequestError, Transport
 from comity.node.core.answering import answer_peer
 from comity.node.core.batches import Brought
 from comity.node.core.core import Core
@@ -47,11 +42,9 @@ from comity.protocol.frames import (
     decode_answer,
     encode_frame,
 )
-from comity.protocol.governance import NodeCertificate
 from comity.protocol.identifiers import PRODUCTION, member_of
-from comity.protocol.limits import FETCH_IDS_MAX, NODES_PER_MEMBER_MAX
+from comity.protocol.limits import FETCH_IDS_MAX
 from comity.protocol.toml_values import date_of
-from comity.protocol.verified import VerifiedRecord
 from comity.protocol.ways import APART
 
 T = TypeVar("T")
@@ -100,6 +93,8 @@ class Service:
         self._governance = trio.Event()
         self._failure: StoreError | None = None
         self._failed = trio.Event()
+        self.beside: Sequence[Service] = ()
+        """The services of the node's other coalitions. A call may concern their cores, too."""
         self.on_news: Callable[[News], None] | None = None
         self.read_to_end: dict[str, int] = {}
         """By member: the time when the records of one of its nodes were last read to the end, by this node's clock."""
@@ -133,9 +128,10 @@ class Service:
     async def call(self, function: Callable[[], T]) -> T:
         """Run a function in the worker's thread, and send the messages that it leaves in the outbox."""
 
-        def run() -> tuple[T, list[Outgoing]]:
-            result = function()
-            return result, self._core.drain()
+        def run() -> tuple[T, list[tuple[Service, list[Outgoing]]]]:
+            result, own = function(), self._core.drain()
+            others = [each for each in self.beside if each.core.has_work]
+            return result, [(self, own), *((each, each.core.drain()) for each in others)]
 
         try:
             result, outgoing = await self._runner.run(run)
@@ -146,7 +142,8 @@ class Service:
             self._failure = exc
             self._failed.set()
             raise
-        self._carry(outgoing)
+        for service, messages in outgoing:
+            service._carry(messages)  # an object of this class
         return result
 
     @property
@@ -539,59 +536,3 @@ class Service:
             # again.
             with trio.move_on_after(min(delay, CLOCK_READ_EVERY_S)):
                 await self._woken.wait()
-
-
-def ends_of(core: Core) -> dict[PeerName, int]:
-    """The other members' nodes that are peers although their certificate has ended, each with its end."""
-    ended = ended_certificates(core.holdings, core.clock.now())
-    return {r.body.node: r.body.not_after for r in ended if r.member != core.identity.member}
-
-
-def former_of(core: Core) -> frozenset[PeerName]:
-    """The nodes of organizations that have left the coalition and may not know it yet."""
-    return frozenset(r.body.node for r in former_certificates(core.holdings, core.clock.now()))
-
-
-def peers_from(core: Core, addresses: dict[str, tuple[str, ...]]) -> list[Peer]:
-    """The other members' nodes, by their newest certificates, with the addresses that are known for them.
-
-    Nodes whose certificates have ended are among them (`Service.ended`), so that they can bring a new one.
-
-    If a member certifies too many nodes, or a node with another member's transport key, no other member loses its
-    connection.
-
-    Args:
-        addresses: node name to addresses, from the coalition file and the configuration.
-    """
-    now = core.clock.now()
-    certificates = [
-        *certificates_in_force(core.holdings, now),
-        *ended_certificates(core.holdings, now),
-        *former_certificates(core.holdings, now),
-    ]
-    own = {r.body.transport_key for r in certificates if r.member == core.identity.member}
-    nodes: dict[str, dict[str, VerifiedRecord[NodeCertificate]]] = {}
-    for record in certificates:
-        of_member = nodes.setdefault(record.member, {})
-        if record.member != core.identity.member and len(of_member) < NODES_PER_MEMBER_MAX:
-            of_member.setdefault(record.body.node, record)
-    chosen = [record for of_member in nodes.values() for record in of_member.values()]
-    # If two nodes claim one transport key, the node with a certificate in force wins, then the one with a known
-    # address, then the older certificate: a copied key was read in an earlier certificate. Members come first.
-    members = core.holdings.epoch.members
-    chosen.sort(
-        key=lambda r: (
-            r.member not in members,
-            r.body.not_after <= now,
-            r.body.node not in addresses,
-            r.header.at,
-            r.id,
-        )
-    )
-    peers: dict[bytes, Peer] = {}
-    for record in chosen:
-        body = record.body
-        if body.transport_key not in own:
-            peer = Peer(body.node, body.transport_key, addresses.get(body.node, ()))
-            peers.setdefault(body.transport_key, peer)
-    return sorted(list(peers.values())[:PEERS_MAX], key=lambda peer: peer.name)

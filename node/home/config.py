@@ -277,6 +277,7 @@ class Config:
         object.__setattr__(self, "peers", MappingProxyType(dict(self.peers)))
 
     def store_path(self, home: Path) -> Path:
+        """The store of the home's first coalition. `Home.store_at` finds that of each."""
         return home / self.store
 
 

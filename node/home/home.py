@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -18,9 +18,10 @@ from comity.node.client.observed import OBSERVED_FILE, Observed
 from comity.node.client.process_lock import LOCK_FILE
 from comity.node.home.owner_files import write_file
 from comity.node.messages.escaping import word
-from comity.protocol.errors import ConfigError
+from comity.protocol.errors import ComityError, ConfigError
 
 HOME_VARIABLE: Final = "COMITY_HOME"
+COALITION_FILE: Final = "coalition.toml"
 NODE_KEY: Final = "node"
 TRANSPORT_KEY: Final = "transport"
 BALLOT_KEY: Final = "ballot"
@@ -30,6 +31,8 @@ ROLES: Final = ("bridge", "operator", "reader")
 """The roles that have a token."""
 SOCKET_BYTES_MAX: Final = 103
 """Bytes in the path of a Unix socket. With the zero at its end, macOS and the BSDs allow 104, and Linux 108."""
+COALITIONS_MAX: Final = 64
+"""Coalitions of one home. Each has a store with two open connections, and a stream to each of its peers."""
 _OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 _IGNORE: Final = b"*\n"
 """With it, a `.gitignore` leaves out everything in its folder, and itself."""
@@ -37,9 +40,44 @@ _IGNORE: Final = b"*\n"
 
 @dataclass(frozen=True, slots=True)
 class Home:
-    """The folder of one node."""
+    """The folder of one node, and the coalition that is meant in it.
+
+    The files of the first coalition lie in the home itself. Each further coalition has a folder in `coalitions`.
+
+    Attributes:
+        within: the name of that folder; empty for the first coalition.
+        undecided: if nobody has said which of several coalitions is meant, the error for all that need one.
+    """
 
     path: Path
+    within: str = ""
+    undecided: ComityError | None = field(default=None, compare=False)
+
+    @property
+    def folder(self) -> Path:
+        """The folder with the files of the coalition.
+
+        Raises:
+            ComityError: it is not known which coalition is meant.
+        """
+        if self.undecided is not None:
+            raise self.undecided
+        return self.further / self.within if self.within else self.path
+
+    @property
+    def further(self) -> Path:
+        return self.path / "coalitions"
+
+    def coalitions(self) -> list[Home]:
+        """This home once for each of its coalitions, beginning with the first."""
+        further = sorted(path.parent.name for path in self.further.glob(f"*/{COALITION_FILE}"))
+        homes = (Home(self.path, within) for within in ("", *further))
+        return [each for each in homes if each.coalition.exists()]
+
+    def store_at(self, configured: Path) -> Path:
+        """The store of the coalition. Those of further coalitions lie beside the one that the settings name."""
+        first = self.path / configured
+        return first if self.folder == self.path else first.with_stem(f"{first.stem}-{self.within}")
 
     @property
     def word(self) -> str:
@@ -71,7 +109,7 @@ class Home:
 
     @property
     def store(self) -> Path:
-        return self.path / "store.sqlite3"
+        return self.store_at(Path("store.sqlite3"))
 
     @property
     def socket(self) -> Path:
@@ -84,7 +122,17 @@ class Home:
 
     @property
     def coalition(self) -> Path:
-        return self.path / "coalition.toml"
+        return self.folder / COALITION_FILE
+
+    @property
+    def left(self) -> Path:
+        """Exists if the organization has left the coalition without waiting for an epoch."""
+        return self.folder / "left"
+
+    @property
+    def has_run(self) -> Path:
+        """Exists if a node has run in the coalition, so that it may have written records."""
+        return self.folder / "has-run" if self.within else self.governed
 
     @property
     def card(self) -> Path:
@@ -93,11 +141,11 @@ class Home:
 
     @property
     def roots(self) -> Path:
-        return self.path / "roots.toml"
+        return self.folder / "roots.toml"
 
     def roots_of(self, epoch: int) -> Path:
         """The roots file of an epoch, the newest one or an earlier one."""
-        return self.path / "roots" / f"epoch-{epoch}.toml"
+        return self.folder / "roots" / f"epoch-{epoch}.toml"
 
     @property
     def signed_successors(self) -> Path:
@@ -107,7 +155,7 @@ class Home:
     @property
     def proposals(self) -> Path:
         """A coalition file for each proposal of the next epoch, to look at and to sign."""
-        return self.path / "proposals"
+        return self.folder / "proposals"
 
     @property
     def governed(self) -> Path:

@@ -94,7 +94,7 @@ class Examination:
 
     @property
     def store(self) -> Path | None:
-        return self.config.store_path(self.home.path) if self.config is not None else None
+        return self.home.store_at(self.config.store) if self.config is not None else None
 
     @property
     def runs(self) -> bool:

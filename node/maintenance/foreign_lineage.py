@@ -57,7 +57,7 @@ def carried(hand: Hand, old: Home, organization_key: Path | None) -> list[Signed
 
 
 def _records(home: Home, kind: str, coalition: bytes, member: str) -> list[SignedRecord]:
-    path = read_config(home.config).store_path(home.path)
+    path = home.store_at(read_config(home.config).store)
     return records_of_kind(path, kind, coalition=coalition, member=member)
 
 

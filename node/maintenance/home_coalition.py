@@ -43,7 +43,8 @@ def write_roots(home: Home, file: CoalitionFile) -> None:
     """
     folder = home.roots_of(0).parent
     try:
-        folder.mkdir(mode=0o700, exist_ok=True)
+        for each in (home.further, home.folder, folder) if home.within else (folder,):
+            each.mkdir(mode=0o700, exist_ok=True)
     except OSError as exc:
         raise ConfigError(f"{folder}: cannot be made: {exc.strerror}") from exc
     texts = {home.roots_of(number): file.roots(number) for number in range(len(file.epochs))}

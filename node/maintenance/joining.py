@@ -14,7 +14,6 @@ from comity.node.coalition.founding import (
     draft_unsigned,
     newcomers_of,
     require_joinable,
-    require_same_coalition,
     require_successor,
     verified,
 )
@@ -57,6 +56,7 @@ class Joined:
         left: the epoch of the file that was not joined; None if there is none.
         told: whether the running node has the records.
         problem: why the running node did not take them; empty if it did, or if no node runs.
+        is_further: whether the coalition is new to a home that has others.
     """
 
     file: CoalitionFile
@@ -64,6 +64,7 @@ class Joined:
     left: Unsigned | None
     told: bool
     problem: str
+    is_further: bool
 
 
 def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> Joined:
@@ -74,9 +75,9 @@ def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> Joined:
         VerificationError: the fingerprint differs; or the file only has an epoch for this home that lacks signatures.
     """
     given, before = completed(read_coalition(path)), read_card(hand.home.card)
+    hand = hand.within(given.coalition)
     joined = hand.home.coalition.exists()
     held = hand.coalition() if joined else given
-    require_same_coalition(held, given)
     card = card_in(held, given, before)
     left = _unsigned(given, path, hand, before.member)
     if left is not None and (not given.epochs or before.member in newcomers_of(given)):
@@ -93,13 +94,14 @@ def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> Joined:
     # Reading the token may fail, so it comes before anything is written.
     client = hand.operator()
     same = joined and card == before and replace(merged, made=held.made) == held
-    changed = not same or not hand.home.roots_of(len(merged.epochs) - 1).exists()
+    changed = not same or hand.home.left.exists() or not hand.home.roots_of(len(merged.epochs) - 1).exists()
     if changed:
         if card != before:
             write_card(hand.home.card, card)
         keep_coalition(hand.home, merged)
+        hand.home.left.unlink(missing_ok=True)
     told, problem = _tell_node(client, merged)
-    return Joined(merged, changed, left, told, problem)
+    return Joined(merged, changed, left, told, problem, is_further=not joined and bool(hand.home.within))
 
 
 def merged_records(held: CoalitionFile, file: CoalitionFile) -> CoalitionFile:
@@ -136,6 +138,8 @@ def _tell_node(client: NodeClient, file: CoalitionFile) -> tuple[bool, str]:
     epochs = [each for e in file.epochs for each in (*(c for c in commits if e.id in c.header.subject), e)]
     sent = {record.id for record in epochs}
     try:
+        # This also has the node open a coalition that is new to it.
+        client.coalition()
         for record in (*epochs, *(record for record in file.records if record.id not in sent)):
             client.submit_record(record.encoded())
     except NodeNotRunningError:

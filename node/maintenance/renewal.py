@@ -261,7 +261,7 @@ def _known(hand: Hand, file: CoalitionFile, kind: str, member: str) -> list[Sign
     The node takes the records of the file into its store at its next start.
     """
     known = {record.id: record for record in file.of_kind(kind) if record.header.member == member}
-    store = hand.config().store_path(hand.home.path)
+    store = hand.home.store_at(hand.config().store)
     if store.exists():
         stored = records_of_kind(store, kind, coalition=hand.coalition_id(), member=member)
         known |= {record.id: record for record in stored}

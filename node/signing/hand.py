@@ -9,7 +9,7 @@ import base64
 import getpass
 import os
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -68,16 +68,35 @@ def passphrase_from(file: Path | None) -> Passphrase:
 
 @dataclass(frozen=True, slots=True)
 class Hand:
-    """The home that a command works with."""
+    """The home that a command works with.
+
+    Attributes:
+        asks: the id of the coalition that requests to the node name, in hex. If it is empty, the node chooses.
+    """
 
     home: Home
     passphrase: Passphrase
     is_named: bool = True
+    asks: str = ""
 
     @classmethod
-    def of(cls, home: Path | None, passphrase_file: Path | None = None) -> Hand:
+    def of(cls, home: Path | None, passphrase_file: Path | None = None, coalition: str = "") -> Hand:
+        """Raises: Refused: the home has no such coalition."""
         is_named = home is not None or HOME_VARIABLE in os.environ
-        return cls(find_home(home, os.environ), passphrase_from(passphrase_file), is_named)
+        place, asks = find_home(home, os.environ), ""
+        if coalition or place.further.exists():
+            from comity.node.coalition.memberships import meant
+
+            place, asks = meant(place, coalition)
+        return cls(place, passphrase_from(passphrase_file), is_named, asks)
+
+    def within(self, coalition: bytes | None) -> Hand:
+        """The same home, for the coalition that a file or a record belongs to. It may not have joined that yet."""
+        from comity.node.coalition.memberships import place_of
+
+        if coalition is None:
+            return self
+        return replace(self, home=place_of(self.home, coalition), asks=coalition.hex())
 
     def config(self) -> Config:
         """Raises: ConfigError: there is no home, or it has no sound settings."""
@@ -117,7 +136,7 @@ class Hand:
         return found
 
     def domains(self) -> frozenset[str]:
-        """The domains in which members of the coalition write assets, or wrote them. Empty if there is no coalition.
+        """The domains in which members of the home's coalitions write assets, or wrote them.
 
         Raises:
             ConfigError: the coalition's file cannot be read.
@@ -125,10 +144,8 @@ class Hand:
         # Most commands do without it.
         from comity.node.coalition.founding import epoch_of
 
-        if not self.home.coalition.exists():
-            return frozenset()
-        file = read_coalition(self.home.coalition)
-        members = [member for epoch in file.epochs for member in epoch_of(epoch).members]
+        epochs = [epoch for each in self.home.coalitions() for epoch in read_coalition(each.coalition).epochs]
+        members = [member for epoch in epochs for member in epoch_of(epoch).members]
         return frozenset(domain for member in members for domain in member.namespaces)
 
     def organization(self, key: Path | None, coalition: bytes | None) -> Author:
@@ -232,7 +249,7 @@ class Hand:
         # Only commands that ask a node need it.
         from comity.node.client import NodeClient
 
-        return NodeClient.of_home(self.home.path, role)
+        return NodeClient.of_home(self.home.path, role).within(self.asks)
 
     def reader(self) -> NodeClient:
         """A client that only looks. If there is no home, and none is named, it asks the local node of a developer.

@@ -43,6 +43,10 @@ class RunningTransport(Transport, Protocol):
     @property
     def gossip(self) -> Gossip | None: ...
 
+    def for_coalition(self, coalition: bytes, handler: Handler) -> RunningTransport:
+        """The transport of another coalition of the same node, with peers of its own. It works while this one runs."""
+        ...
+
 
 def kind_of(request: bytes) -> str:
     """Return the kind of a request by its first bytes. Only the machines decode it."""
@@ -86,6 +90,9 @@ class WatchedTransport:
     def known(self) -> int:
         """How many peers are known, connected or not."""
         return self._known
+
+    def for_coalition(self, coalition: bytes, handler: Handler) -> WatchedTransport:
+        return WatchedTransport(self._transport.for_coalition(coalition, handler), self._metrics)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         await self._transport.run(task_status=task_status)

@@ -255,14 +255,16 @@ def _rule(rule: AssetRule) -> GovernedAssets:
 
 
 def governed(core: Core) -> dict[str, Any] | None:
-    """The patterns of governed assets. None until every policy in force has arrived."""
-    governance = core.holdings.governance()
-    if governance is None:
-        return None
-    patterns = {rule.pattern for bundle in governance.bundles for rule in bundle.policy.assets}
-    own = core.holdings.epoch.members.get(core.identity.member)
-    namespaces = sorted(own.namespaces) if own is not None else []
-    return {"member": core.identity.member, "patterns": sorted(patterns), "namespaces": namespaces}
+    """The patterns of the assets that any coalition of the node governs. None until every policy has arrived."""
+    member, patterns, namespaces = core.identity.member, set[str](), set[str]()
+    for each in core.coalitions:
+        governance = each.holdings.governance()
+        if governance is None:
+            return None
+        patterns |= {rule.pattern for bundle in governance.bundles for rule in bundle.policy.assets}
+        own = governance.epoch.members.get(member)
+        namespaces.update(own.namespaces if own is not None else ())
+    return {"member": member, "patterns": sorted(patterns), "namespaces": sorted(namespaces)}
 
 
 def governed_form(core: Core) -> GovernedForm:

@@ -18,7 +18,7 @@ from structlog.testing import capture_logs
 
 from api_calls import equip, make, step, submit
 from comity.gossip.transport import Handler
-from comity.node import run
+from comity.node import upkeep
 from comity.node.api.socket_server import open_socket
 from comity.node.clock import ManualClock
 from comity.node.coalition.cards import write_card
@@ -27,10 +27,11 @@ from comity.node.coalition.founding import DAY_S
 from comity.node.core import service
 from comity.node.core.service import Service
 from comity.node.home.home import NODE_KEY, Home
-from comity.node.run import HomeContents, build_core, read_home_contents
+from comity.node.opening import HomeContents, build_core, read_home_contents
 from comity.node.store.port import Store
 from comity.node.store.sqlite import SqliteStore
 from comity.node.telemetry.systemd import Readiness
+from comity.node.upkeep import Upkeep
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ComityError, ConfigError, StoreError
 from command_line import comity
@@ -227,11 +228,11 @@ async def test_a_defect_in_a_refresh_ends_no_node(
         refreshed.append(trio.current_time())
         raise KeyError("a defect")
 
-    monkeypatch.setattr(run._Surroundings, "refresh", refresh)
+    monkeypatch.setattr(Upkeep, "refresh", refresh)
     house = SimpleNamespace(home=Home(place), config=SimpleNamespace(withheld_days=1))
     core = still(World(), NORTH)
-    surroundings = run._Surroundings(house, core, Service(core, Inline()), None, None, None)
-    with trio.move_on_after(run.FOLLOW_EVERY_S + 1):
+    surroundings = Upkeep(house, core, Service(core, Inline()), None)
+    with trio.move_on_after(upkeep.FOLLOW_EVERY_S + 1):
         await surroundings.follow()
     assert len(refreshed) == 2
 
@@ -240,7 +241,7 @@ async def test_members_that_all_moved_meet_with_the_file_of_one_home(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No node can tell another its new address, so a person carries the file."""
-    monkeypatch.setattr(run, "LOOK_EVERY_S", 0.02)
+    monkeypatch.setattr(upkeep, "LOOK_EVERY_S", 0.02)
     homes = found(place, (NORTH, SOUTH))
     moved = ("/dns4/south.example/tcp/4002",)
     async with street() as here:

@@ -23,7 +23,8 @@ from nacl.signing import SigningKey
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.node.core.core import Core
 from comity.node.core.identity import Identity
-from comity.node.core.service import Service, peers_from
+from comity.node.core.peers import peers_from
+from comity.node.core.service import Service
 from comity.protocol.envelope import decode_record
 from comity.protocol.identifiers import sha256
 from memory_store import MemoryStore

@@ -208,7 +208,7 @@ def test_member_that_revokes_anothers_certificate_cuts_nobody_off() -> None:
     from comity.node.clock import ManualClock
     from comity.node.core.core import Core
     from comity.node.core.identity import Identity
-    from comity.node.core.service import peers_from
+    from comity.node.core.peers import peers_from
     from memory_store import MemoryStore
     from world import ENGINES
 

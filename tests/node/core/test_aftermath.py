@@ -403,7 +403,7 @@ async def test_an_owner_marks_what_it_meets_late(autojump: object) -> None:
         await until(lambda: spoken_of(north, a))
         # All that follows of what was said so far is said.
         await let_pass(3)
-        assert not north.core._unsettled
+        assert not north.core.unsettled
         assert marks_by(north, b) == []
         await north.service.call(lambda: north.core.admit(carried))
         await until(lambda: marks_by(north, b) == [NORTH])

@@ -65,7 +65,7 @@ def used(world: World, count: int) -> tuple[Core, SignedRecord, list[SignedRecor
 def settle(core: Core) -> int:
     """Say all that follows. Returns in how many turns."""
     turns = 0
-    while core._unsettled:
+    while core.unsettled:
         core.drain()
         turns += 1
     return turns

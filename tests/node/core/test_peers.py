@@ -9,7 +9,7 @@ from comity.gossip.transport import PEERS_MAX, check_peers
 from comity.node.clock import ManualClock
 from comity.node.core.core import Core
 from comity.node.core.identity import Identity
-from comity.node.core.service import ends_of, former_of, peers_from
+from comity.node.core.peers import ends_of, former_of, peers_from
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.governance import NodeCertificate
 from comity.protocol.identifiers import sha256

@@ -1,0 +1,69 @@
+"""Which of the coalitions of a home is meant. Commands choose by the files, and the node by its cores."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, Literal, TypeAlias
+
+from comity.node.client.problems import Refused, first_of
+
+COALITION: Final = "Comity-Coalition"
+"""The header of a request that names a coalition, by its name in percent-encoding or by its id."""
+COALITION_VARIABLE: Final = "COMITY_COALITION"
+UNDECIDED: Final = "coalition_missing"
+UNKNOWN: Final = "not_a_member"
+DIGITS_MIN: Final = 6
+"""The shortest beginning of an id that names a coalition."""
+
+Part: TypeAlias = Literal["member", "left", "succeeded"]
+"""The part that an organization has in a coalition. `succeeded`: the home also has the successor of the coalition."""
+
+
+@dataclass(frozen=True, slots=True)
+class Belonging:
+    """One coalition of a home. `coalition` is its id in hex."""
+
+    name: str
+    coalition: str
+    part: Part = "member"
+
+
+def present(coalitions: Sequence[Belonging]) -> list[Belonging]:
+    """The coalitions that the organization takes part in, or else all."""
+    return [each for each in coalitions if each.part == "member"] or list(coalitions)
+
+
+def chosen(coalitions: Sequence[Belonging], named: str = "") -> Belonging:
+    """The coalition with a name or an id, or the only one if none is named.
+
+    Raises:
+        Refused: `not_a_member`: no coalition has the name; `coalition_missing`: several could be meant.
+    """
+    is_id = len(named) >= DIGITS_MIN
+    fitting = [
+        each
+        for each in coalitions
+        if named in ("", each.name) or (is_id and each.coalition.startswith(named))
+    ]
+    if not fitting:
+        has = f"It belongs to: {listed(coalitions)}" if coalitions else "It belongs to none yet"
+        raise Refused(
+            UNKNOWN, f"this node has no coalition {named!r:.80}. {has}", 409, "comity coalition list"
+        )
+    first, *others = present(fitting)
+    if others:
+        said = f"several coalitions could be meant: {listed([first, *others])}"
+        raise Refused(UNDECIDED, said, 409, f"name one with --coalition NAME, or with {COALITION_VARIABLE}")
+    return first
+
+
+def label(one: Belonging, coalitions: Sequence[Belonging]) -> str:
+    """The word that chooses a coalition: its name, or the beginning of its id if the name would choose another."""
+    alike = present([each for each in coalitions if each.name == one.name])
+    return one.name if alike == [one] else one.coalition[:16]
+
+
+def listed(coalitions: Sequence[Belonging]) -> str:
+    words = ((each.name, label(each, coalitions)) for each in coalitions)
+    return first_of([name if name == word else f"{word} ({name})" for name, word in words])

@@ -1,0 +1,84 @@
+"""The coalitions of a home, as its files have them: which there are, which one is meant, and where a new one goes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from comity.node.client.coalition_choice import UNDECIDED, Belonging, Part, chosen
+from comity.node.client.problems import Refused
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
+from comity.node.coalition.founding import epoch_of
+from comity.node.home.config import read_config
+from comity.node.home.home import COALITIONS_MAX, Home
+from comity.protocol.errors import ConfigError
+
+
+@dataclass(frozen=True, slots=True)
+class Membership:
+    """One coalition of a home, with its place in the home and its file."""
+
+    home: Home
+    file: CoalitionFile
+    belonging: Belonging
+
+
+def memberships(home: Home) -> list[Membership]:
+    """The coalitions of a home, beginning with the first.
+
+    Raises:
+        ConfigError: the settings or a coalition file cannot be read.
+    """
+    files = {each: read_coalition(each.coalition) for each in home.coalitions()}
+    member = read_config(home.config).member if files else ""
+    succeeded = {epoch_of(file.epochs[0]).founded_from for file in files.values() if file.epochs}
+    found: list[Membership] = []
+    for each, file in files.items():
+        part: Part = "member"
+        members = epoch_of(file.epochs[-1]).members if file.epochs else ()
+        if any(epoch.id in succeeded for epoch in file.epochs):
+            part = "succeeded"
+        elif each.left.exists() or all(other.id != member for other in members):
+            part = "left"
+        found.append(Membership(each, file, Belonging(file.name, (file.coalition or b"").hex(), part)))
+    return found
+
+
+def meant(home: Home, named: str = "") -> tuple[Home, str]:
+    """The home with the coalition that is meant, and the id in hex that tells a node so.
+
+    If several coalitions could be meant, the id is empty, and the home raises an error when a file of one is needed.
+
+    Raises:
+        Refused: `not_a_member`: the home has no coalition of that name.
+        ConfigError: as `memberships`.
+    """
+    if not named and not home.further.exists():
+        return home, ""
+    found = memberships(home)
+    try:
+        one = chosen([each.belonging for each in found], named)
+    except Refused as exc:
+        if named or exc.code != UNDECIDED:
+            raise
+        return replace(home, undecided=exc), ""
+    # Without a name the node chooses: it also finds what belongs to a coalition that the organization has left.
+    return next(each.home for each in found if each.belonging == one), one.coalition if named else ""
+
+
+def place_of(home: Home, coalition: bytes) -> Home:
+    """The place of a coalition in a home, whether or not the home has joined it.
+
+    Raises:
+        ConfigError: the home has as many coalitions as it may have; or a coalition file cannot be read.
+    """
+    first = Home(home.path)
+    further = Home(home.path, coalition.hex()[:32])
+    if further.coalition.exists():
+        return further
+    if not first.coalition.exists() or read_coalition(first.coalition).coalition == coalition:
+        return first
+    if len(home.coalitions()) >= COALITIONS_MAX:
+        raise ConfigError(
+            f"{home.path} has {COALITIONS_MAX} coalitions, and that is the most: use another home"
+        )
+    return further

@@ -1,0 +1,82 @@
+"""The cores of one node, one for each of its coalitions, and what they know of each other.
+
+Each core has a store of its own, so no request of a peer can reach the records of another coalition. All cores run in
+one thread. A version that several coalitions record has the same slot in each: writer, asset, partition, generation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from comity.node.client.coalition_choice import Belonging, Part
+from comity.protocol.contradictions import Slot, slot_of
+from comity.protocol.verified import AnyRecord
+
+if TYPE_CHECKING:
+    from comity.node.core.core import Core
+
+
+class Coalitions:
+    """The cores of a node, beginning with that of its first coalition."""
+
+    def __init__(self, first: Core) -> None:
+        self._cores = [first]
+
+    def add(self, core: Core) -> None:
+        core.coalitions = self
+        # The event loop may be reading the list.
+        self._cores = [*self._cores, core]
+
+    def __iter__(self) -> Iterator[Core]:
+        return iter(self._cores)
+
+    @property
+    def first(self) -> Core:
+        """Its store also keeps what belongs to no coalition, such as held runs."""
+        return self._cores[0]
+
+    @property
+    def are_several(self) -> bool:
+        return len(self._cores) > 1
+
+    def beside(self, core: Core) -> list[Core]:
+        return [each for each in self._cores if each is not core]
+
+    def present(self) -> list[Core]:
+        """The cores of the coalitions that the organization takes part in, or else all."""
+        if not self.are_several:
+            return self._cores
+        return [each for each in self._cores if self.part_in(each) == "member"] or self._cores
+
+    def part_in(self, core: Core) -> Part:
+        founded_from = (other.holdings.chain[0].body.founded_from for other in self.beside(core))
+        if any(epoch is not None and core.holdings.knows_epoch(epoch) for epoch in founded_from):
+            return "succeeded"
+        return (
+            "left" if core.has_left() or core.identity.member not in core.holdings.epoch.members else "member"
+        )
+
+    def belonging(self, core: Core) -> Belonging:
+        return Belonging(core.name, core.coalition.hex(), self.part_in(core))
+
+    def holder(self, record: bytes, otherwise: Core) -> Core:
+        """The core that holds a record."""
+        if not self.are_several or otherwise.store.holds([record]):
+            return otherwise
+        return next((each for each in self.beside(otherwise) if each.store.holds([record])), otherwise)
+
+    def versions_in(self, slot: Slot) -> list[tuple[Core, AnyRecord]]:
+        """The records of one version, each with the core that holds it."""
+        held = (
+            (core, core.holdings.get(i))
+            for core in self._cores
+            for i in sorted(core.holdings.promoted_in(slot))
+        )
+        return [(core, made) for core, made in held if made is not None]
+
+    def twins(self, core: Core, made: AnyRecord) -> list[tuple[Core, AnyRecord]]:
+        """The records that other coalitions have of a version of this organization."""
+        slot = slot_of(made) if self.are_several and made.member == core.identity.member else None
+        found = self.versions_in(slot) if slot is not None else []
+        return [(other, twin) for other, twin in found if other is not core]

@@ -1,0 +1,70 @@
+"""The nodes that this node is connected to in a coalition, by their certificates."""
+
+from __future__ import annotations
+
+from comity.attestation.machines.nodes_in_force import (
+    certificates_in_force,
+    ended_certificates,
+    former_certificates,
+)
+from comity.gossip.transport import PEERS_MAX, Peer, PeerName
+from comity.node.core.core import Core
+from comity.protocol.governance import NodeCertificate
+from comity.protocol.limits import NODES_PER_MEMBER_MAX
+from comity.protocol.verified import VerifiedRecord
+
+
+def ends_of(core: Core) -> dict[PeerName, int]:
+    """The other members' nodes that are peers although their certificate has ended, each with its end."""
+    ended = ended_certificates(core.holdings, core.clock.now())
+    return {r.body.node: r.body.not_after for r in ended if r.member != core.identity.member}
+
+
+def former_of(core: Core) -> frozenset[PeerName]:
+    """The nodes of organizations that have left the coalition and may not know it yet."""
+    return frozenset(r.body.node for r in former_certificates(core.holdings, core.clock.now()))
+
+
+def peers_from(core: Core, addresses: dict[str, tuple[str, ...]]) -> list[Peer]:
+    """The other members' nodes, by their newest certificates, with the addresses that are known for them.
+
+    Nodes whose certificates have ended are among them (`Service.ended`), so that they can bring a new one.
+
+    If a member certifies too many nodes, or a node with another member's transport key, no other member loses its
+    connection.
+
+    Args:
+        addresses: node name to addresses, from the coalition file and the configuration.
+    """
+    now = core.clock.now()
+    certificates = [
+        *certificates_in_force(core.holdings, now),
+        *ended_certificates(core.holdings, now),
+        *former_certificates(core.holdings, now),
+    ]
+    own = {r.body.transport_key for r in certificates if r.member == core.identity.member}
+    nodes: dict[str, dict[str, VerifiedRecord[NodeCertificate]]] = {}
+    for record in certificates:
+        of_member = nodes.setdefault(record.member, {})
+        if record.member != core.identity.member and len(of_member) < NODES_PER_MEMBER_MAX:
+            of_member.setdefault(record.body.node, record)
+    chosen = [record for of_member in nodes.values() for record in of_member.values()]
+    # If two nodes claim one transport key, the node with a certificate in force wins, then the one with a known
+    # address, then the older certificate: a copied key was read in an earlier certificate. Members come first.
+    members = core.holdings.epoch.members
+    chosen.sort(
+        key=lambda r: (
+            r.member not in members,
+            r.body.not_after <= now,
+            r.body.node not in addresses,
+            r.header.at,
+            r.id,
+        )
+    )
+    peers: dict[bytes, Peer] = {}
+    for record in chosen:
+        body = record.body
+        if body.transport_key not in own:
+            peer = Peer(body.node, body.transport_key, addresses.get(body.node, ()))
+            peers.setdefault(body.transport_key, peer)
+    return sorted(list(peers.values())[:PEERS_MAX], key=lambda peer: peer.name)

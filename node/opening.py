@@ -1,0 +1,244 @@
+"""Opens a home: reads its files, and builds the core of each coalition on its store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import structlog
+
+from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.signing import SigningKey
+from comity.attestation.bundles.engine import ENGINES
+from comity.node.client.coalition_choice import present
+from comity.node.client.observed import Observed, read_observed
+from comity.node.clock import Clock
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
+from comity.node.coalition.founding import certificate_for, epoch_of
+from comity.node.coalition.memberships import memberships
+from comity.node.core.core import Core
+from comity.node.core.identity import Identity
+from comity.node.core.lost_records import lost_since
+from comity.node.home.config import Config, read_config
+from comity.node.home.home import NODE_KEY, TRANSPORT_KEY, Home
+from comity.node.home.keystore import load_seed, salt_key_of
+from comity.node.home.owner_files import write_file
+from comity.node.home.tokens import read_secret, read_tokens
+from comity.node.maintenance.kept_proposals import resume_proposals
+from comity.node.store.port import Store
+from comity.node.telemetry.metrics import Metrics
+from comity.node.telemetry.watched_core import WatchedCore
+from comity.protocol.envelope import SignedRecord
+from comity.protocol.errors import ConfigError, VerificationError
+from comity.protocol.identifiers import DIGEST_BYTES
+from comity.protocol.limits import ASK_AHEAD_S
+from comity.protocol.records import decode_body
+from comity.protocol.toml_values import date_of
+
+if TYPE_CHECKING:
+    pass
+
+log = structlog.get_logger("comity.node")
+
+
+@dataclass(frozen=True, slots=True)
+class HomeContents:
+    """Everything that a node reads from its home, for one coalition. The repr leaves out the secrets.
+
+    Attributes:
+        further: for the first coalition, the same for each other one.
+        is_past: whether the organization takes part in other coalitions, and in this one no longer.
+    """
+
+    home: Home
+    config: Config
+    file: CoalitionFile
+    node_seed: bytes = field(repr=False)
+    transport_seed: bytes = field(repr=False)
+    tokens: dict[str, bytes] = field(repr=False)
+    notify_secret: bytes = field(default=b"", repr=False)
+    ballot_seeds: tuple[bytes, ...] = field(default=(), repr=False)
+    further: tuple[HomeContents, ...] = ()
+    is_past: bool = False
+
+
+def read_home_contents(home: Home) -> HomeContents:
+    """Read a home.
+
+    Raises:
+        ConfigError: something is missing, malformed, or readable by others; the message says what to do.
+    """
+    home.require_private()
+    home, config = Home(home.path), read_config(home.config)
+    if not home.coalition.exists():
+        raise ConfigError(
+            f"{home.path} belongs to no coalition yet: found one with `comity coalition new`, or join one with"
+            " `comity coalition join FILE`"
+        )
+    first = HomeContents(
+        home=home,
+        config=config,
+        file=read_coalition(home.coalition),
+        node_seed=load_seed(home.key(NODE_KEY)),
+        transport_seed=load_seed(home.key(TRANSPORT_KEY)),
+        tokens=read_tokens(home),
+        notify_secret=read_secret(home.path, config.notify_secret_file),
+        ballot_seeds=tuple(load_seed(path) for path in home.ballot_keys()),
+    )
+    if not home.further.exists():
+        return first
+    found = memberships(home)
+    taken_part = present([each.belonging for each in found])
+    own, *further = (
+        replace(first, home=each.home, file=each.file, is_past=each.belonging not in taken_part)
+        for each in found
+    )
+    return replace(own, further=tuple(further))
+
+
+def read_membership(first: HomeContents, home: Home) -> HomeContents:
+    """Read a coalition that a home has joined while its node runs.
+
+    Raises:
+        ConfigError: the coalition file cannot be read.
+    """
+    return replace(first, home=home, file=read_coalition(home.coalition), further=(), is_past=False)
+
+
+def open_core(
+    make_store: Callable[[Path], Store], clock: Clock, metrics: Metrics, house: HomeContents
+) -> Core:
+    """Open the store of a coalition, and build the core on it. Runs in the worker's thread.
+
+    Raises:
+        ConfigError: as `build_core`. The store is closed again.
+        StoreError: the disk failed, or another process holds the store.
+    """
+    path = house.home.store_at(house.config.store)
+    store = make_store(path)
+    try:
+        # The file may exist and be empty: an earlier process may have ended right after making it.
+        if not store.ids(bytes(DIGEST_BYTES), b"\xff" * DIGEST_BYTES, 1) and _has_run_before(house):
+            log.warning("store_made_anew", store=str(path))
+            store.take_for_copy(clock.now())
+        metrics.time_commits(store)
+        core = build_core(house, store, clock, metrics)
+    except ConfigError as exc:
+        store.close()
+        is_one = not house.home.further.exists()
+        raise exc if is_one else ConfigError(f"coalition {house.file.name}: {exc}") from exc
+    if house.home.within and not house.home.has_run.exists():
+        write_file(house.home.has_run, b"")
+    return core
+
+
+def _has_run_before(house: HomeContents) -> bool:
+    """Return whether this organization may have run a node before, here or elsewhere.
+
+    Such a node may have written records that a new store lacks.
+    """
+    bodies: list[Any] = [
+        decode_body(record)
+        for record in house.file.of_kind("node_certificate")
+        if record.header.member == house.config.member
+    ]
+    return house.home.has_run.exists() or len({body.key for body in bodies}) > 1
+
+
+def build_core(house: HomeContents, store: Store, clock: Clock, metrics: Metrics | None = None) -> Core:
+    """Build the node's core on its store, and admit the records of the coalition file. Runs in the worker's thread.
+
+    Raises:
+        ConfigError: file, store, keys and clock do not match.
+    """
+    config, file = house.config, house.file
+    signer = SigningKey.from_seed(house.node_seed)
+    coalition = file.coalition
+    if coalition is None or not file.epochs:
+        raise ConfigError(f"{house.home.coalition}: the coalition is not founded yet")
+    epochs = _epochs(file, store.of_kind("epoch", coalition=coalition))
+    certificates = [
+        *file.of_kind("node_certificate"),
+        *store.of_kind("node_certificate", coalition=coalition, member=config.member),
+    ]
+    certificate = certificate_for(certificates, config.node, signer.public)
+    if certificate is None and house.is_past:
+        # The node signs nothing that counts there any more, so its keys may have changed since.
+        certificate = next((each for each in certificates if each.header.member == config.member), None)
+    if certificate is None:
+        raise ConfigError(
+            f"no certificate for {config.node} and the key in {house.home.key(NODE_KEY)}:"
+            " `comity coalition sign FILE` makes one, `comity coalition join FILE` brings it here"
+        )
+    if not house.is_past:
+        _require_time(clock.now(), certificate, epochs)
+    author = Author(config.member, signer, salt_key_of(house.node_seed), certificate.id, coalition)
+    store.put((*file.of_kind("commit"), *epochs), durable=True)
+    try:
+        earlier = tuple(SigningKey.from_seed(seed) for seed in house.ballot_seeds)
+        identity = Identity(config.member, config.node, author, config.automation, earlier)
+        core = WatchedCore(metrics or Metrics(), identity, store, clock, ENGINES, epochs, catches_up=True)
+    except VerificationError as exc:
+        raise ConfigError(f"{house.home.coalition} does not verify: {exc}") from exc
+    admission = core.admit(record for record in file.records if record.header.kind != "epoch")
+    if admission.rejected:
+        raise ConfigError(f"{house.home.coalition} does not verify: {admission.rejected[0][1]}")
+    chain = core.holdings.epochs.values()
+    if not any(config.member in epoch.members for epoch in chain):
+        raise ConfigError(f"{config.member} is no member of epoch {core.holdings.epoch.number}")
+    if config.member not in core.holdings.epoch.members:
+        # The node still shows what it has, and exports bundles.
+        log.warning("member_left", member=config.member, epoch=core.holdings.epoch.number)
+    resume_proposals(core, house.home)
+    lost_since(core)
+    if not house.is_past:
+        core.resume()
+    core.has_left = house.home.left.exists
+    core.observed = partial(_observed, house.home.path)
+    return core
+
+
+def _observed(home: Path) -> Observed:
+    """Return which assets are under observation: none if the file is damaged, because policy is the safe choice."""
+    try:
+        return read_observed(home)
+    except ConfigError as exc:
+        log.warning("observed_unreadable", detail=str(exc))
+        return Observed()
+
+
+def _epochs(file: CoalitionFile, stored: Sequence[SignedRecord]) -> tuple[SignedRecord, ...]:
+    """Return the epochs of the coalition file, followed by newer epochs from the store."""
+    known = {record.header.number: record for record in stored}
+    for record in file.epochs:
+        held = known.setdefault(record.header.number, record)
+        if held.id != record.id:
+            raise ConfigError(
+                f"the store knows another epoch {record.header.number} than the coalition file: one of the two"
+                " is of another coalition, or was tampered with"
+            )
+    chain: list[SignedRecord] = []
+    while len(chain) in known:
+        chain.append(known[len(chain)])
+    return tuple(chain)
+
+
+def _require_time(now: int, certificate: SignedRecord, epochs: tuple[SignedRecord, ...]) -> None:
+    """Check the clock against signed dates: if the clock is wrong, no vote of this node counts."""
+    body: Any = decode_body(certificate)
+    if not body.not_before <= now < body.not_after:
+        raise ConfigError(
+            f"it is {date_of(now)} by this machine's clock, and this node's certificate holds from"
+            f" {date_of(body.not_before)} to {date_of(body.not_after)}: set the clock, or have the organization"
+            " sign a new certificate with `comity coalition sign FILE`, and join with that file"
+        )
+    # The node waits for a later epoch that has not begun. Before epoch 0 there is no coalition.
+    started = epoch_of(epochs[0]).started
+    if now < started - ASK_AHEAD_S:
+        raise ConfigError(
+            f"it is {date_of(now)} by this machine's clock, before epoch 0 was signed ({date_of(started)}):"
+            " set the clock"
+        )

@@ -1,0 +1,172 @@
+"""Keeps the peers of a running node, and the files that it writes for other programs, in line with one coalition."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import structlog
+import trio
+
+from comity.node.coalition.cards import read_card
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
+from comity.node.coalition.node_addresses import joined_addresses, state_addresses, stated_addresses
+from comity.node.core.core import Core
+from comity.node.core.service import Service
+from comity.node.home.owner_files import write_file
+from comity.node.intents.held_runs import withdraw_overtaken
+from comity.node.intents.observing import note_alive
+from comity.node.maintenance.home_coalition import Learned, bring_up_to_date
+from comity.node.maintenance.kept_proposals import files_of, keep_proposals
+from comity.node.telemetry.watched_transport import RunningTransport
+from comity.node.views.asset_records import file_in_turns
+from comity.node.views.node_state import governed
+from comity.node.views.withheld_values import forget_withheld
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    pass
+
+from comity.node.core.peers import ends_of, former_of, peers_from
+from comity.node.opening import HomeContents
+
+log = structlog.get_logger("comity.node")
+
+
+FOLLOW_EVERY_S: Final = 60.0
+"""Seconds between two refreshes if nothing arrives. So the node notices within a minute when a certificate begins or
+ends, or when a suspension ends."""
+LOOK_EVERY_S: Final = 3.0
+"""Seconds between two looks at the files with addresses."""
+FORGET_EVERY_S: Final = 3_600.0
+
+
+@dataclass
+class Upkeep:
+    """Follows the governance records of one coalition."""
+
+    house: HomeContents
+    core: Core
+    service: Service
+    transport: RunningTransport
+    _governed: Any = None
+    _stated: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])
+
+    def listens(self) -> tuple[str, ...]:
+        return self.transport.addresses
+
+    def addresses(self) -> dict[str, tuple[str, ...]]:
+        """Map node names to addresses: those in the settings, else of the coalition file and of the node itself."""
+        file = self.house.file
+        try:
+            file = read_coalition(self.house.home.coalition)
+        except ConfigError as exc:
+            # The file was sound when the node started. Until somebody repairs it, the addresses from that time are
+            # used.
+            log.warning("coalition_file_unreadable", detail=str(exc))
+        listed = {node.node: node.addresses for entry in file.members for node in entry.nodes}
+        return joined_addresses(listed, self._stated) | dict(self.house.config.peers)
+
+    async def refresh(self) -> None:
+        """Set the peers from the certificates in force, and write the patterns of governed assets into the home."""
+        with suppress(ConfigError):
+            # `comity node doctor` says what is wrong with the card.
+            own = read_card(self.house.home.card).addresses
+            await self.service.call(partial(state_addresses, self.core, own))
+        self._stated = await self.service.call(partial(stated_addresses, self.core))
+        addresses = self.addresses()
+        peers = (
+            [] if self.core.has_left() else await self.service.call(partial(peers_from, self.core, addresses))
+        )
+        self.service.former = await self.service.call(partial(former_of, self.core))
+        await self.service.set_ended(await self.service.call(partial(ends_of, self.core)))
+        try:
+            self.transport.set_peers(peers)
+        except ConfigError as exc:
+            # The transport keeps the peers that it had.
+            log.warning("peers_unusable", detail=str(exc))
+        await self.service.call(partial(note_alive, self.core))
+        said = await self.service.call(lambda: governed(self.core))
+        # Another coalition of this node may have written the file since.
+        if said is not None and (said != self._governed or self.core.coalitions.are_several):
+            try:
+                write_file(self.house.home.governed, msgspec.json.encode(said))
+                self._governed = said
+            except ConfigError as exc:
+                # The next refresh tries again.
+                log.error("governed_not_written", detail=str(exc))  # noqa: TRY400  the sentence names the file and why
+        await self._keep_coalition()
+
+    async def _keep_coalition(self) -> None:
+        """Write epochs learned from other members into the home, so that its files match what the node decides by."""
+        learned = await self.service.call(lambda: Learned.by(self.core))
+        if learned is None:
+            return
+        try:
+            if bring_up_to_date(self.house.home, learned):
+                log.info("coalition_written", epoch=len(learned.epochs) - 1)
+            file = self._with_own_addresses()
+            files = await self.service.call(partial(files_of, self.core, file))
+            for draft in keep_proposals(self.house.home, files):
+                await self.service.call(partial(self.core.choosing.hear, draft))
+        except (ConfigError, OSError) as exc:
+            # The node decides by its store. The files are for people and for the next start, which adds newer epochs
+            # from the store.
+            log.warning("coalition_not_written", detail=str(exc))
+
+    def _with_own_addresses(self) -> CoalitionFile:
+        """Return the home's coalition file, and bring the addresses of this node in it up to date.
+
+        If all members have moved, no node reaches another. With this file, one of them learns the address of this node.
+
+        Raises:
+            ConfigError: a file is unreadable, or cannot be written.
+        """
+        home, own = self.house.home, self.house.config.node
+        file, addresses = read_coalition(home.coalition), read_card(home.card).addresses
+        members = tuple(
+            replace(
+                entry,
+                nodes=tuple(replace(n, addresses=addresses) if n.node == own else n for n in entry.nodes),
+            )
+            for entry in file.members
+        )
+        if members != file.members:
+            file = replace(file, members=members)
+            write_coalition(home.coalition, file)
+        return file
+
+    def _written(self) -> list[int]:
+        """When the files with addresses were last written. People edit the card, and join, while the node runs."""
+        times: list[int] = []
+        for path in (self.house.home.card, self.house.home.coalition, self.house.home.left):
+            with suppress(OSError):
+                times.append(path.stat().st_mtime_ns)
+        return times
+
+    async def follow(self) -> None:
+        """Refresh when an epoch, a certificate or a policy arrives, when addresses may be new, and every minute.
+
+        Each time, the node also withdraws its undecided intents that are overtaken. Every `FORGET_EVERY_S` seconds it
+        erases withheld values that are too old, and files new records by asset.
+        """
+        forget_at = trio.current_time()
+        while True:
+            if trio.current_time() >= forget_at:
+                await self.service.call(partial(forget_withheld, self.core, self.house.config.withheld_days))
+                await self.service.unharmed("this node", partial(file_in_turns, self.service))
+                forget_at += FORGET_EVERY_S
+            changed, written = self.service.governance_changed(), self._written()
+            await self.service.unharmed("this node", self.refresh)
+            if withdrawn := await self.service.call(partial(withdraw_overtaken, self.core)):
+                log.info("intents_withdrawn", intents=[intent.hex()[:16] for intent in withdrawn])
+            with trio.move_on_after(FOLLOW_EVERY_S):
+                while True:
+                    with trio.move_on_after(LOOK_EVERY_S):
+                        await changed.wait()
+                    if changed.is_set() or self._written() != written:
+                        break
