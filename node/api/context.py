@@ -139,16 +139,15 @@ class RequestContext:
         Raises:
             Refused: `not_a_member`, `coalition_missing`.
         """
+        problem: Refused | None = None
         try:
             await self.surroundings.open_joined()
         except ConfigError as exc:
             problem = Refused("not_a_member", str(exc), 409, "`comity node doctor` says more")
-        else:
-            problem = None
         try:
             return self.of(await self.service.call(partial(core_named, self.core, coalition)))
         except Refused as exc:
-            raise problem or exc from None
+            raise exc if problem is None else problem from None
 
     async def about(self, subject: str = "") -> RequestContext:
         """The same request, in the only coalition that knows a record, an asset or a run.

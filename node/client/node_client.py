@@ -222,7 +222,7 @@ class NodeClient:
     def within(self, coalition: str) -> NodeClient:
         """A client that means one of the node's coalitions, by its name or its id. It never chooses who decides."""
         client = copy.copy(self)
-        client._coalition = coalition  # an object of this class
+        client._coalition = coalition  # noqa: SLF001  # an object of this class
         return client
 
     @property

@@ -395,7 +395,7 @@ class Core:
         for draft in (record for record in offered if record.header.kind == "epoch"):
             self.adopt(draft)
         offered = [record for record in offered if record.header.kind != "epoch"]
-        admission = admit_unharmed(self.holdings, offered, source)
+        admission = self._admission(offered, source)
         kept = [record.record for record in admission.admitted]
         # An actuation that was held already may have come with an ask, and may be a head that was not raised yet.
         held = (self.holdings.peek(record.id) for record in offered if record.header.kind == "actuation")
@@ -419,6 +419,9 @@ class Core:
         if tell:
             self.tell_news()
         return admission
+
+    def _admission(self, offered: list[SignedRecord], source: str) -> Admission:
+        return admit_unharmed(self.holdings, offered, source)
 
     def _held(self, records: Iterable[SignedRecord]) -> list[AnyRecord]:
         return [held for record in records if (held := self.holdings.peek(record.id)) is not None]

@@ -143,7 +143,7 @@ class Service:
             self._failed.set()
             raise
         for service, messages in outgoing:
-            service._carry(messages)  # an object of this class
+            service._carry(messages)  # noqa: SLF001  # an object of this class
         return result
 
     @property
