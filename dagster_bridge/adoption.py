@@ -19,6 +19,7 @@ import dagster as dg
 import msgspec
 
 from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, asset_name
+from comity.dagster_bridge.dagster_facts.column_facts import column_notes
 from comity.dagster_bridge.dagster_facts.instance import project_instance
 from comity.dagster_bridge.dagster_facts.internals import gate_of, ops_of
 from comity.dagster_bridge.dagster_facts.project_managers import ValuesThrough
@@ -59,7 +60,7 @@ from comity.node.client import (
     TermForm,
 )
 from comity.node.client.answers import Term
-from comity.node.client.forms import StepOutcome
+from comity.node.client.forms import ColumnNoteForm, StepOutcome
 from comity.node.client.version_answers import AdoptedAsset, AdoptionReport, NotAdopted
 from comity.protocol.limits import ITEMS_MAX
 
@@ -90,6 +91,7 @@ class _Version:
     asset: str
     partition: str
     content: Measured
+    notes: Sequence[ColumnNoteForm] = ()
 
 
 def term_values(term: TermForm) -> Term:
@@ -170,7 +172,7 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
 
     outcomes: set[StepOutcome] = set()
     for purpose, some in _by_purpose(versions, wish, options).items():
-        outputs = [OutputForm(each.asset, each.partition) for each in some]
+        outputs = [OutputForm(each.asset, each.partition, column_notes=list(each.notes)) for each in some]
         asked = replace(form, outputs=outputs, purpose=purpose)
         say(f"asking for a decision; versions: {len(some)}" + (f"; purpose: {purpose}" if purpose else ""))
         answer = decided(client, asked, wish.wait_s, tell)
@@ -237,9 +239,9 @@ def _found(
             else:
                 found = partial(_declared, place)
             partitions = _partitions(node.partitions_def, key, instance)
-            yield from _versions(
-                asset_name(key, node.metadata), shown, partitions, found, known=not node.is_external
-            )
+            name, notes = asset_name(key, node.metadata), column_notes(node.metadata)
+            for each in _versions(name, shown, partitions, found, known=not node.is_external):
+                yield replace(each, notes=notes) if isinstance(each, _Version) else each
 
 
 def _partitions(
@@ -347,7 +349,8 @@ def _excluded(asset: str, output: PermittedOutput | None, content: Measured, ans
             return "no policy covers it"
         own = next((each for each in answer.left_out if each.asset.partition("/")[2] == asset), answer)
         return listed(own.causes or own.needs)
-    withheld = [name for name in content.columns if name not in output.columns] if output.columns else []
+    allowed = set(output.allowed(content.columns))
+    withheld = [name for name in content.columns if name not in allowed]
     if withheld:
         return f"the permit withholds {', '.join(withheld)}: make the asset again, and they are left out"
     if output.obligations:

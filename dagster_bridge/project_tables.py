@@ -15,7 +15,8 @@ from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import COLUMN_SCHEMA, DBT_ID, EXTERNAL_EFFECT
+from comity.dagster_bridge.dagster_facts.asset_facts import EXTERNAL_EFFECT
+from comity.dagster_bridge.dagster_facts.column_facts import COLUMN_SCHEMA, DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, function_of
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER
 from comity.dagster_bridge.io_managers.given_away import published_by

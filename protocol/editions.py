@@ -115,6 +115,9 @@ def _measured(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
             for group in body.classes:
                 yield from _of_columns(group.columns, bounds)
                 yield Excess("parents", len(group.parents), second * len(body.classes))
+                yield Excess(
+                    "column_notes", len(group.column_notes), COLUMNS_MAX * (edition >= Edition.THIRD)
+                )
                 widest = max((len(item.inputs) for item in group.items), default=0)
                 yield Excess("inputs", max(len(group.inputs), widest), bounds.inputs)
         case Ask():

@@ -17,6 +17,7 @@ from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import (
     AssetId,
     AssetPattern,
+    ClassName,
     Code,
     Digest,
     MemberId,
@@ -38,6 +39,7 @@ from comity.protocol.limits import (
     RELIED_MAX,
     SCOPES_MAX,
     SEALED_SHARE_BYTES_MAX,
+    TERMS_MAX,
 )
 from comity.protocol.outcome import Cause, Extent, Mode, Obligation, Outcome, Parameter
 
@@ -70,6 +72,17 @@ class Item(Form, frozen=True):
     inputs: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=INPUTS_MAX)] = ()
 
 
+class ColumnNote(Form, frozen=True):
+    """The requester's word on one column of an output: further classes, and the columns of inputs that it is made from.
+
+    A note can only add classes to the column.
+    """
+
+    name: ColumnName
+    classes: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
+    sources: Columns = ()
+
+
 class ItemClass(Form, frozen=True):
     """Items of one asset with equal governance facts, judged once.
 
@@ -88,6 +101,7 @@ class ItemClass(Form, frozen=True):
     reversible: bool = False
     external_effect: bool = False
     parents: Annotated[tuple[Natural, ...], msgspec.Meta(max_length=CLASSES_MAX)] = ()
+    column_notes: Annotated[tuple[ColumnNote, ...], msgspec.Meta(max_length=COLUMNS_MAX)] = ()
 
     def index_of(self, partition: str) -> int | None:
         """The index of the item for a partition; None if there is none.

@@ -11,6 +11,7 @@ from typing import Annotated
 
 import msgspec
 
+from comity.protocol.column_classes import ClassedColumns
 from comity.protocol.encoding import Form
 from comity.protocol.identifiers import ClassName, Code, MemberId, PartsPerMillion, Realm
 from comity.protocol.limits import OWNERS_MAX, TERMS_MAX
@@ -22,7 +23,8 @@ class GovernanceState(Form, frozen=True):
 
     `owners` are the organizations that decide about the use of the data: the writer, and the owners of its inputs
     until they release it. `tier` is the trust tier of the context that made the data. `restrictions` are the
-    obligations under which the data and its inputs were made.
+    obligations under which the data and its inputs were made. `column_classes` are the classes of its columns; editions
+    before the third leave them out.
     """
 
     tier: Annotated[int, msgspec.Meta(ge=0, le=3)]
@@ -33,3 +35,4 @@ class GovernanceState(Form, frozen=True):
     data_classes: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
     authority_classes: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
     restrictions: Annotated[tuple[Obligation, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
+    column_classes: Annotated[tuple[ClassedColumns, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()

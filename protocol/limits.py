@@ -67,6 +67,8 @@ RANGES_MAX: Final = COLUMNS_MAX // 2
 OWNERS_MAX: Final = 32
 TERMS_MAX: Final = 32
 """Data classes, and restrictions, of one governance state: what a header has room for."""
+COLUMN_CLASSES_BYTES_MAX: Final = 4_096
+"""The classes of columns in one governance state: half of a header. They name some 1,000 columns one by one."""
 
 # Asks, votes, permits
 RELIED_MAX: Final = 256

@@ -28,6 +28,7 @@ from comity.attestation.judgement.case import (
     Working,
 )
 from comity.attestation.judgement.evidence import EvidenceResult, appraise
+from comity.attestation.judgement.following import follow, recorded
 from comity.attestation.judgement.lineage import (
     Certificates,
     Input,
@@ -270,7 +271,6 @@ def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Par
     """
     case, governance = bearing.case, bearing.case.governance
     intent, t = case.intent, case.ask.body.t
-    full = full_extent(len(group.items), len(group.columns))
     findings = Findings(list(bearing.findings))
     findings.extend(_class_findings(bearing, index, group))
     inputs, missing = _inputs(bearing, group)
@@ -304,13 +304,14 @@ def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Par
         approvals=bearing.approvals,
         input_checks=_input_checks(bearing, inputs),
         policies=bearing.policies,
+        followed=follow(case, group, sources, bearing.relied),
     )
     said = bundle_outcomes(request) if bearing.chain is not None else ()
     if isinstance(said, Fault):
         return said
     findings.extend(_weight_findings(bearing, weight))
-    outcome = _outcome(bearing, findings, said, full)
-    state = _state(bearing, request, owners, weight)
+    outcome = _outcome(bearing, findings, said, full_extent(len(group.items), len(group.columns)))
+    outcome, state = _with_classes(bearing, request, outcome, _state(bearing, request, owners, weight))
     marked = any(source.marked for source in sources)
     made.append(Parent(group.asset, outcome, with_obligations(state, outcome.obligations), marked))
     judgement = ClassJudgement(
@@ -339,6 +340,21 @@ def _outcome(bearing: _Bearing, findings: Findings, said: tuple[BundleWorking, .
     if outcome.mode is Mode.DEFER and bearing.notes:
         outcome = meet(outcome, Findings(list(bearing.notes)).outcome(full), full)
     return outcome
+
+
+def _with_classes(
+    bearing: _Bearing, request: BundleRequest, outcome: Outcome, state: GovernanceState
+) -> tuple[Outcome, GovernanceState]:
+    """Step 9: the state with the classes of the columns, and the outcome if the state cannot carry them."""
+    case, group = bearing.case, request.group
+    classes, problem = recorded(case, group, request.followed, outcome)
+    if bearing.adverse.struck and request.followed != follow(case, group, request.inputs, case.relied):
+        # The state follows from the ask alone, so it would lack the classes that the struck release has lowered.
+        problem = problem or defer("release_struck", asset=group.asset)
+    if problem is not None:
+        full = full_extent(len(group.items), len(group.columns))
+        outcome = meet(outcome, Findings([problem]).outcome(full), full)
+    return outcome, msgspec.structs.replace(state, column_classes=classes) if classes else state
 
 
 def _parent_findings(group: ItemClass, index: int, parents: list[Parent]) -> Iterator[Finding]:

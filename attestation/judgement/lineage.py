@@ -13,10 +13,13 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Protocol, TypeAlias
 
+import msgspec
+
 from comity.attestation.authority.credentials import Relied
 from comity.attestation.authority.epochs import EpochState, successor_of
 from comity.attestation.authority.findings import Finding, defer, refuse, short, version_named
 from comity.attestation.judgement.tally import is_superseded, permit_problem
+from comity.protocol.column_classes import column_key, keys_withheld
 from comity.protocol.editions import BOUNDS, Edition
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.execution import Actuation, Claim, Intent, ItemClass, Permit, Start, Transition
@@ -231,15 +234,22 @@ def _is_of_parent(
     return made.body.permit == child.body.permit and made.body.asset in parents
 
 
+def columns_beyond(columns: Iterable[str], claim: Claim, group: ItemClass) -> list[str]:
+    """The columns that a claim does not allow, ascending."""
+    if group.columns:
+        allowed = {group.columns[i] for i in indices_of(claim.extent.columns) if i < len(group.columns)}
+        return sorted(set(columns) - allowed)
+    withheld = keys_withheld(claim.state.column_classes, claim.obligations)
+    return sorted(name for name in columns if column_key(name) in withheld) if withheld else []
+
+
 def _content_problem(
     actuation: VerifiedRecord[Actuation], claim: Claim, intent: Intent, held: Mapping[bytes, AnyRecord]
 ) -> Finding | None:
     """Why the content, inputs or governance state of an actuation differ from what the claim allows, or None."""
     group = intent.classes[claim.index]
     body = actuation.body
-    allowed = {group.columns[i] for i in indices_of(claim.extent.columns) if i < len(group.columns)}
-    beyond = sorted(set(body.content.columns) - allowed)
-    if group.columns and beyond:
+    if beyond := columns_beyond(body.content.columns, claim, group):
         return refuse("column_not_permitted", asset=body.asset, column=beyond[0])
     others = set(body.inputs).difference(group.inputs)
     if others:
@@ -260,16 +270,7 @@ def state_after(claim: Claim) -> GovernanceState:
 
 def with_obligations(state: GovernanceState, obligations: tuple[Obligation, ...]) -> GovernanceState:
     """A governance state whose restrictions have these obligations, too."""
-    return GovernanceState(
-        tier=state.tier,
-        realm=state.realm,
-        owners=state.owners,
-        purpose=state.purpose,
-        weight=state.weight,
-        data_classes=state.data_classes,
-        authority_classes=state.authority_classes,
-        restrictions=union(state.restrictions, obligations),
-    )
+    return msgspec.structs.replace(state, restrictions=union(state.restrictions, obligations))
 
 
 def realm_problem(realm: str, inputs: Iterable[Input]) -> Finding | None:

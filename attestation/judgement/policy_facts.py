@@ -9,12 +9,13 @@ Spec: docs/spec/judgement.md step 8.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Final
 
 from comity.attestation.authority.credentials import Chain
 from comity.attestation.judgement.case import BundleWorking, Case, CompiledPolicy, Fault
+from comity.attestation.judgement.following import Followed
 from comity.attestation.judgement.lineage import Source
 from comity.attestation.judgement.weighting import ONE
 from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyFault, PolicyRequest, evaluate
@@ -44,6 +45,7 @@ class BundleRequest:
     approvals: frozenset[str]
     input_checks: frozenset[str]
     policies: Mapping[str, VerifiedRecord[OwnerPolicy]]
+    followed: Followed
 
     def data_classes(self) -> tuple[str, ...]:
         """The data classes that the bundles give the output. If no bundle classes it, the classes of its inputs."""
@@ -100,6 +102,10 @@ def policy_request(bundle: CompiledPolicy, request: BundleRequest) -> PolicyRequ
     rule = bundle.rule_for(group.asset)
     input_classes = {c for found in request.inputs for c in found.state.data_classes}
     taxonomy = {entry.name: entry.within for entry in case.governance.taxonomy.classes}
+    needed, followed = bundle.columns_of(intent.body.purpose), request.followed
+    columns = _column_facts(group.columns, rule.columns if rule is not None else (), needed)
+    if followed.columns:
+        columns = tuple(replace(each, followed=followed.columns.get(each.name, ())) for each in columns)
     return PolicyRequest(
         subject=chain.subject if chain is not None else intent.body.requester,
         member=intent.member,
@@ -111,9 +117,8 @@ def policy_request(bundle: CompiledPolicy, request: BundleRequest) -> PolicyRequ
         realm=intent.header.realm,
         data_classes=(rule.data_class,) if rule is not None else tuple(sorted(input_classes)),
         rows_by=rule.rows_by if rule is not None else "",
-        columns=_column_facts(
-            group.columns, rule.columns if rule is not None else (), bundle.columns_of(intent.body.purpose)
-        ),
+        columns=columns,
+        undeclared=followed.undeclared(needed),
         items=len(group.items),
         delegators=tuple(link.body.subject for link in chain.links[1:]) if chain is not None else (),
         context=ContextFacts(

@@ -102,7 +102,7 @@ def gather(
     for record in holdings.state.of_kind("owner_policy"):
         if record.member in owners and not holdings.state.successors(record):
             take(record)
-    helpful = _bearable(_helpful(intent, inputs, owners, chosen, holdings), intent, holdings, t)
+    helpful = _bearable(_helpful(intent, inputs, owners, chosen, holdings, t), intent, holdings, t)
     for record in _in_fair_shares(helpful, len(chosen), holdings):
         take(record)
     awaited.update(missing, owners, (context.code for context in _contexts(chosen)))
@@ -115,10 +115,16 @@ def _helpful(
     owners: set[str],
     chosen: Mapping[bytes, AnyRecord],
     holdings: Holdings,
+    t: int,
 ) -> list[AnyRecord]:
     """Records that may help the intent, the most likely first: approvals, transitions, reference values, checks."""
     about = _observations((intent.id,), holdings)
-    transitions = transitions_in(holdings, intent.body)
+    transitions = [
+        record
+        for record in transitions_in(holdings, intent.body)
+        # The state of an output follows from the ask alone. So a release that was taken back would still count for it.
+        if record.body.type != "release" or not _names_against(record, intent, holdings, t)
+    ]
     return [
         *(r for r in about if r.body.claim == "approval" and r.body.shown == intent.header.body.digest),
         *(r for r in transitions if r.member in owners),

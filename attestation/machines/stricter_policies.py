@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from comity.attestation.authority.credentials import Chain
 from comity.attestation.judgement.case import Governance
+from comity.attestation.judgement.following import labels_of
 from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyFault, PolicyRequest, evaluate
@@ -70,6 +71,7 @@ def _withheld(
     asset, columns, purpose = made.body.asset, made.body.content.columns, state.purpose
     links = tuple(chain_of(intent.body.credential, holdings))
     chain = Chain(links) if links else None
+    labels = labels_of(governance, state.column_classes, columns)
     found: set[str] = set()
     for bundle in governance.bundles if governance.governs(asset) else ():
         rule, needed = bundle.rule_for(asset), bundle.columns_of(purpose)
@@ -87,7 +89,12 @@ def _withheld(
                 realm=state.realm,
                 data_classes=(rule.data_class,) if rule is not None else state.data_classes,
                 rows_by=rule.rows_by if rule is not None else "",
-                columns=tuple(ColumnFacts(each, classed.get(each, ""), each in needed) for each in columns),
+                columns=tuple(
+                    ColumnFacts(
+                        each, classed.get(each, ""), each in needed, () if each in classed else labels[each]
+                    )
+                    for each in columns
+                ),
                 delegators=tuple(link.body.subject for link in links[1:]),
                 context=ContextFacts(
                     purpose=purpose,

@@ -316,6 +316,7 @@ def _unsayable(judgement: ClassJudgement) -> ClassJudgement:
         data_classes=(),
         authority_classes=(),
         restrictions=(),
+        column_classes=(),
     )
     outcome = Outcome(mode=Mode.REFUSE, extent=full_extent(0, 0), causes=(Cause(code="vote_large"),))
     return ClassJudgement(outcome=outcome, weight=judgement.weight, state=state)

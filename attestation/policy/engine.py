@@ -11,6 +11,7 @@ Spec: docs/spec/policy.md sections 3 and 6.
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from importlib import metadata
@@ -28,6 +29,7 @@ from comity.attestation.policy.guard import (
     on_deep_stack,
 )
 from comity.attestation.policy.rules import Action, CompiledRules, Rule, Slice
+from comity.protocol.column_classes import WITHOUT_CLASS
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.limits import (
     CHAIN_MAX,
@@ -128,11 +130,13 @@ class ColumnFacts:
     Attributes:
         column_class: the class that the bundle gives to the column; empty without a class.
         named: whether the purpose names the column as needed.
+        followed: further classes, each with the asset that it came from. The column is judged once more for each.
     """
 
     name: str
     column_class: str = ""
     named: bool = False
+    followed: tuple[tuple[str, str], ...] = ()
 
     def __post_init__(self) -> None:
         _check(type(self.name) is str and len(self.name) <= COLUMN_CHARS_MAX, "`column` of no name")
@@ -207,6 +211,7 @@ class PolicyRequest:
         asset: asset id of the output; `writer` is the organization that writes it.
         data_classes: the classes that the asset is in.
         columns: declared columns, in the order of the intent; extents index them.
+        undeclared: classed columns that the output may have if it declares none. Only their `followed` is judged.
         items: how many items the class has; extents index them.
         rows_by: the column that partitions the asset's rows, or empty.
         delegators: SPIFFE ids of those above the subject in its chain, its own delegator first.
@@ -229,6 +234,7 @@ class PolicyRequest:
     items: int = 1
     rows_by: str = ""
     delegators: tuple[str, ...] = ()
+    undeclared: tuple[ColumnFacts, ...] = ()
 
     def __post_init__(self) -> None:
         _check_names("name", (self.subject, self.member, self.asset, self.writer, self.realm, self.rows_by))
@@ -404,6 +410,12 @@ class _Findings:
         known[1].update(columns)
 
 
+def _fitting(names: list[str], chars_max: int) -> list[str]:
+    """The first names, as many as fit into a text with commas between them."""
+    ends = itertools.accumulate(len(name) + 1 for name in names)
+    return names[: sum(end <= chars_max + 1 for end in ends)]
+
+
 class _Evaluation:
     """One evaluation. Runs on a deep stack."""
 
@@ -415,6 +427,12 @@ class _Evaluation:
         self._groups: dict[_Group, list[int]] = {}
         for index, column in enumerate(request.columns):
             self._groups.setdefault((column.column_class, column.named), []).append(index)
+        self._columns = (*request.columns, *request.undeclared)
+        for index, column in enumerate(self._columns):
+            for name, _ in column.followed:
+                self._groups.setdefault((name, column.named), []).append(index)
+        self._hit: dict[_Group, set[str]] = {}
+        """The ids of the forbids that each group satisfies, and an empty id if it satisfies no permit."""
 
     def outcome(self) -> Outcome:
         problem = engine_problem(_release())
@@ -445,8 +463,10 @@ class _Evaluation:
     def _judge_columns(self, findings: _Findings) -> None:
         columns = tuple(map(str, range(len(self._groups))))
         answers = self._satisfied(self._rules.include, "include", columns)
-        for indices, satisfied in zip(self._groups.values(), answers, strict=True):
+        for (group, indices), satisfied in zip(self._groups.items(), answers, strict=True):
+            self._hit[group] = {rule.id for rule in satisfied if rule.effect == "forbid"}
             if not any(rule.effect == "permit" for rule in satisfied):
+                self._hit[group].add("")
                 findings.uncovered.update(indices)
                 findings.excluded.update(indices)
             for rule in satisfied:
@@ -470,15 +490,20 @@ class _Evaluation:
     def _conclude(self, findings: _Findings) -> Outcome:
         causes = findings.causes
         if findings.uncovered:
-            causes.append(Cause(code="no_authority", parameters=self._named(findings.uncovered)))
+            causes.append(Cause(code="no_authority", parameters=self._named(findings.uncovered, "")))
         for rule, indices in findings.rules.values():
-            parameters = self._named(indices)
+            parameters = self._named(indices, rule.id)
             causes.append(Cause(code=rule.effects.reason, rule=rule.id, parameters=parameters))
         extent = self._full
         if findings.excluded:
             kept = set(range(len(self._request.columns))) - findings.excluded
             extent = Extent(items=extent.items, columns=ranges_of(kept))
             findings.lower(Mode.RESTRICT)
+            findings.obligations += [
+                Obligation(code=WITHOUT_CLASS, parameters={"class": self._columns[index].followed[0][0]})
+                for index in findings.excluded
+                if index >= len(self._request.columns)
+            ]
         outcome = Outcome(
             mode=findings.mode,
             extent=extent,
@@ -488,20 +513,24 @@ class _Evaluation:
         )
         return normal(outcome, self._full)
 
-    def _named(self, indices: set[int]) -> dict[str, Parameter]:
-        """The columns that a cause is about: as many names as fit, then how many more there are."""
-        names: list[str] = []
-        length = -1
-        for index in sorted(indices):
-            name = self._request.columns[index].name
-            length += 1 + len(name)
-            if length > CAUSE_COLUMNS_CHARS_MAX:
-                break
-            names.append(name)
-        parameters: dict[str, Parameter] = {"columns": ",".join(names)} if names else {}
-        if len(names) < len(indices):
-            parameters["columns_more"] = len(indices) - len(names)
-        return parameters
+    def _named(self, indices: set[int], rule: str) -> dict[str, Parameter]:
+        """The columns that a cause is about, and the classes that followed them and made the rule apply."""
+        declared = [self._columns[i].name for i in sorted(indices) if i < len(self._request.columns)]
+        names = _fitting(declared, CAUSE_COLUMNS_CHARS_MAX)
+        labels = [
+            label
+            for column in (self._columns[index] for index in indices)
+            for label in column.followed
+            if rule in self._hit[label[0], column.named]
+            and not (column.name and rule in self._hit[column.column_class, column.named])
+        ]
+        found: dict[str, Parameter] = {
+            "columns": ",".join(names),
+            "columns_more": len(declared) - len(names),
+            "column_classes": ",".join(_fitting(sorted({name for name, _ in labels}), NAME_BYTES_MAX)),
+            "classed_in": ",".join(_fitting(sorted({at for _, at in labels if at}), NAME_BYTES_MAX)),
+        }
+        return {name: value for name, value in found.items() if value}
 
     def _satisfied(
         self, part: Slice, action: Action, resources: tuple[str, ...]

@@ -6,12 +6,13 @@ that was filed for it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import dagster as dg
 
+from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID, column_notes, schema_columns
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, partition_loading_context
 from comity.dagster_bridge.dagster_facts.stores import Stores
 from comity.dagster_bridge.storage.declared import Declared
@@ -30,13 +31,10 @@ SET_APART: Final = "comity/set_apart"
 """Metadata of an asset that a trial only reads. Its `ASSET_KEY` is a name that no policy covers, and no partner's."""
 EXTERNAL_EFFECT: Final = "comity/external_effect"
 """Metadata of an asset: True if making it has an outside effect that cannot be undone, such as sending a message."""
-COLUMN_SCHEMA: Final = "dagster/column_schema"
 PARTITION_EXPR: Final = "partition_expr"
 """Dagster's own metadata: the column that says to which partition a row belongs, or one column for each dimension."""
 UNTYPED: Final = "string"
 """The type that Dagster fills in if a column has no declared type. Such a column is not checked."""
-DBT_ID: Final = "dagster_dbt/unique_id"
-"""Metadata that `dagster-dbt` gives to each asset: the id of its model, seed, snapshot or source."""
 
 INPUTS_MAX: Final = ITEMS_MAX
 """Most asset partitions that one step can read: as many as an intent can make."""
@@ -109,7 +107,7 @@ def outputs_made(
     """
     for asset in made:
         name, metadata = asset.name, asset.metadata
-        columns = _declared_columns(metadata)
+        columns, notes = _declared_columns(metadata), column_notes(metadata)
         external_effect = _has_external_effect(name, metadata)
         for partition in partitions if asset.partitioned and partitions else ("",):
             yield OutputForm(
@@ -120,6 +118,7 @@ def outputs_made(
                 isolates=name in stores,
                 external_effect=external_effect,
                 reads=asset.reads,
+                column_notes=notes,
             )
 
 
@@ -188,13 +187,7 @@ def _declared_columns(metadata: Mapping[str, Any]) -> list[str] | None:
         # A dbt project describes the columns that somebody wanted to explain, and not all that a model has.
         return None
     # A schema without columns declares nothing. It must not look like a table without columns to protect.
-    return [column.name for column in _schema(metadata)] or None
-
-
-def _schema(metadata: Mapping[str, Any]) -> Sequence[dg.TableColumn]:
-    declared = metadata.get(COLUMN_SCHEMA)
-    schema = declared.schema if isinstance(declared, dg.TableSchemaMetadataValue) else declared
-    return schema.columns if isinstance(schema, dg.TableSchema) else ()
+    return [column.name for column in schema_columns(metadata)] or None
 
 
 def declared_of(context: StepExecutionContext, key: dg.AssetKey, partition: str) -> Declared:
@@ -204,7 +197,7 @@ def declared_of(context: StepExecutionContext, key: dg.AssetKey, partition: str)
         ConfigError: `partition_expr` names no column for a dimension of the asset's partitions.
     """
     node = context.job_def.asset_layer.get(key)
-    types = {column.name: column.type for column in _schema(node.metadata) if column.type != UNTYPED}
+    types = {column.name: column.type for column in schema_columns(node.metadata) if column.type != UNTYPED}
     return Declared(types, _belongs(node.partitions_def, node.metadata.get(PARTITION_EXPR), partition, key))
 
 

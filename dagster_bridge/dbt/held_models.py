@@ -53,7 +53,7 @@ class HeldModels:
                 " Let Dagster select the models: dbt.cli([...], context=context)."
                 " After a change of the project, run `dbt parse`"
             )
-        if not (permitted.columns or permitted.obligations):
+        if not permitted.is_limited:
             return
         try:
             found = narrow(model, permitted)
@@ -181,7 +181,7 @@ def _is_excess(model: Model, name: str, allowed: Container[str]) -> bool:
 
 def _excess(model: Model, permitted: ModelPlan) -> TermForm | None:
     """The excess of a built relation over its permit. An older table may have more, and a hook may add to it."""
-    if not (permitted.columns or permitted.obligations):
+    if not permitted.is_limited:
         return None
     columns = model.columns(f"select * from {model.name}")
     allowed = permitted_names(columns, permitted, model.folded)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from comity.dagster_bridge.dbt.plan import ModelPlan
 from comity.dagster_bridge.tables.formats import UnwritableError
 from comity.node.client import TermForm
+from comity.protocol.column_classes import names_without
 from comity.protocol.spelling import column_spelled
 
 if TYPE_CHECKING:
@@ -96,6 +97,8 @@ def permitted_names(
     Args:
         folded: the form in which the database compares names.
     """
+    if permitted.withheld_keys:
+        return {name: name for name in names_without(names, bytes.fromhex(permitted.withheld_keys))}
     allowed = {folded(column_spelled(name)): name for name in permitted.columns}
     found = {name: folded(column_spelled(name)) for name in names}
     return {name: allowed.get(form, name) for name, form in found.items() if not allowed or form in allowed}

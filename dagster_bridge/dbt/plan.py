@@ -18,11 +18,18 @@ class ModelPlan:
     Attributes:
         asset: the id of the asset that the model makes, for messages.
         columns: the columns that may be built; empty if they are not limited.
+        withheld_keys: as in `PermittedOutput`.
     """
 
     asset: str
     columns: list[str]
     obligations: list[TermForm]
+    withheld_keys: str = ""
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether the model may have more than its permit allows."""
+        return bool(self.columns or self.obligations or self.withheld_keys)
 
 
 @dataclass(frozen=True, slots=True)

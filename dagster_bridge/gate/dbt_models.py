@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import DBT_ID
+from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
 from comity.dagster_bridge.dagster_facts.step_facts import name_in
 from comity.dagster_bridge.dbt.plan import Built, ModelPlan, Plan, Results, write_plan
@@ -46,7 +46,9 @@ class DbtModels:
         models: dict[str, ModelPlan] = {}
         for output in outputs:
             name = output.asset.partition("/")[2]
-            models[self.ids[name]] = ModelPlan(output.asset, output.columns, output.obligations)
+            models[self.ids[name]] = ModelPlan(
+                output.asset, output.columns, output.obligations, output.withheld_keys
+            )
         left_out = sorted(set(self.ids.values()) - models.keys())
         write_plan(self._plan, Plan(models, left_out, str(self._results.path)))
 

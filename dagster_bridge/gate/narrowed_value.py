@@ -72,7 +72,10 @@ def narrowed(
 
 
 def _alike(permitted: Sequence[PermittedOutput]) -> bool:
-    return len({(each.mode, tuple(each.columns), each.all_columns) for each in permitted}) == 1
+    return (
+        len({(each.mode, tuple(each.columns), each.all_columns, each.withheld_keys) for each in permitted})
+        == 1
+    )
 
 
 def _fitted(table: Table, kept: KeptTable, withheld: Sequence[str]) -> Table:

@@ -15,7 +15,8 @@ from typing import Any, Final, TypeAlias, TypeVar
 import dagster as dg
 import msgspec
 
-from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, COLUMN_SCHEMA
+from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY
+from comity.dagster_bridge.dagster_facts.column_facts import COLUMN_SCHEMA
 from comity.dagster_bridge.gate.failures import term_values
 from comity.dagster_bridge.node_access.governed_assets import WORKER_WAIT_S, read_governed_assets
 from comity.dagster_bridge.node_access.measurement import CELLS

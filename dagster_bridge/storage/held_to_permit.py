@@ -81,8 +81,8 @@ def require_within(
 
     here, obliged_to = set(names), obliged_columns(permitted)
     if permitted.columns or not permitted.all_columns:
-        obliged_to &= set(permitted.columns)
-        beyond = sorted(here - set(permitted.columns))
+        obliged_to = frozenset(permitted.allowed(obliged_to))
+        beyond = sorted(here.difference(permitted.allowed(here)))
         if beyond:
             shown = ", ".join(repr(name) for name in beyond[:NAMED_MAX])
             message = f"what was written has columns that are not permitted: {shown}"

@@ -82,8 +82,8 @@ def restrict(value: object, permitted: PermittedOutput) -> Restricted:
     if isinstance(value, pd.DataFrame) and (permitted.columns or not permitted.all_columns):
         # Drop withheld columns first. If Arrow cannot write such a column, that is no reason to refuse.
         frame: Any = value
-        wanted = set(permitted.columns) | {each.column for each in obligations}
         check_names(list(frame.columns), recorded=False)
+        wanted = {*permitted.allowed(frame.columns), *(each.column for each in obligations)}
         dropped = [name for name in frame.columns if name not in wanted]
         value = frame.drop(columns=dropped)
     else:
@@ -162,7 +162,7 @@ def within_columns(
     """
     gone: list[str] = []
     if permitted.columns or not permitted.all_columns:
-        names = [name for name in table.column_names if name in set(permitted.columns)]
+        names = permitted.allowed(table.column_names)
         gone = [name for name in table.column_names if name not in names]
         if not names:
             raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")

@@ -160,8 +160,8 @@ def columns_of(output: PermittedPart, asked: Any = None) -> str:
     Args:
         asked: the intent. If it is given, the withheld columns are named, too.
     """
-    if output["all_columns"] and not output["columns"]:
-        return "all columns"
+    if not output["columns"]:
+        return "all columns" if output["all_columns"] else "all columns but those of a withheld class"
     withheld = ", ".join(_withheld_from(asked or {}, output))
     return f"columns {', '.join(output['columns']) or 'none'}" + (
         f"; withheld: {withheld}" if withheld else ""
@@ -199,6 +199,10 @@ def say_column(out: Console, found: Reasons, each: ReasonIntent) -> None:
             out.print(f"  because {said}")
     elif output["columns"]:
         out.print(f"Column {name} is not written: neither the definition of the asset nor a policy names it.")
+    elif not output["all_columns"]:
+        out.print(
+            f"Column {name} is withheld if it has a class that is named above. Other columns are permitted."
+        )
     else:
         out.print(
             f"No column is withheld. If the table lacks {name}, an input lacks it, or the step dropped it."

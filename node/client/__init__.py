@@ -28,6 +28,7 @@ __all__ = [
     "AnswerInvalidError",
     "CheckAnswer",
     "CheckForm",
+    "ColumnNoteForm",
     "ContextForm",
     "DiscardAnswer",
     "DiscardForm",

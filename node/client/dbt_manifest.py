@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
+from comity.node.client.sql_sources import UNREAD, all_sources, sql_sources
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import asset_spelled
 
@@ -55,10 +56,19 @@ class _Node(msgspec.Struct, frozen=True):
     config: _Config = _Config()
     columns: dict[str, _Column] = {}
     depends_on: _Above = _Above()
+    language: str = "sql"
+    raw_code: str = ""
+    compiled_code: str | None = None
 
     @property
     def is_table(self) -> bool:
         return self.resource_type in _TABLES and self.config.materialized != "ephemeral"
+
+
+class DbtStatement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The metadata `comity` of a table or a column in dbt."""
+
+    data_class: str
 
 
 class _Manifest(msgspec.Struct, frozen=True):
@@ -113,6 +123,58 @@ def dbt_tables(manifest: object) -> list[DbtTable]:
         )
         for unique_id, key in keys.items()
     ]
+
+
+@dataclass(frozen=True, slots=True)
+class DbtColumns:
+    """The statements of a dbt project on the columns of one table.
+
+    Attributes:
+        classes: the class that `meta` gives a column.
+        sources: the columns under other names that a column is made from, in lower case.
+        complete: whether the sources of all columns could be read.
+    """
+
+    classes: Mapping[str, str]
+    sources: Mapping[str, list[str]]
+    complete: bool
+
+
+def dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
+    """The classes and sources of the columns of one table. The ephemeral models that it reads are part of its query.
+
+    Raises:
+        ConfigError: `meta.comity` of a column does not name a class.
+    """
+    nodes: dict[str, _Node] = {}
+    waiting = [unique_id]
+    try:
+        while waiting:
+            each = waiting.pop()
+            raw = manifest["nodes"].get(each) or manifest["sources"].get(each)
+            if raw is None or each in nodes:
+                continue
+            if each == unique_id or raw.get("config", {}).get("materialized") == "ephemeral":
+                nodes[each] = msgspec.convert(raw, _Node)
+                waiting += nodes[each].depends_on.nodes
+        stated = {
+            name: _meta(column).get("comity")
+            for node in nodes.values()
+            for name, column in node.columns.items()
+        }
+        classes = {
+            name: msgspec.convert(said, DbtStatement).data_class for name, said in stated.items() if said
+        }
+    except msgspec.ValidationError as exc:
+        said = f"meta.comity of a column of {unique_id} in dbt is not of the form {{data_class: health}}"
+        raise ConfigError(f"{said}: {exc}") from exc
+    dialect = str(manifest.get("metadata", {}).get("adapter_type") or "")
+    queries = [
+        sql_sources(node.compiled_code or node.raw_code, dialect) if node.language == "sql" else UNREAD
+        for node in nodes.values()
+        if node.raw_code
+    ]
+    return DbtColumns(classes, all_sources(queries), all(query.complete for query in queries))
 
 
 def _meta(described: _Node | _Column) -> dict[str, Any]:

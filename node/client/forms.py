@@ -9,9 +9,11 @@ standard base64.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
+from comity.protocol.column_classes import names_without
 from comity.protocol.ways import Way
 
 ParameterForm: TypeAlias = int | str
@@ -41,6 +43,15 @@ class TermForm:
 
 
 @dataclass(frozen=True, slots=True)
+class ColumnNoteForm:
+    """The classes that a definition adds to a column, and the columns of inputs that the column is made from."""
+
+    name: str
+    classes: list[str] = field(default_factory=list[str])
+    sources: list[str] = field(default_factory=list[str])
+
+
+@dataclass(frozen=True, slots=True)
 class OutputForm:
     """One output that a step wants to make. `asset` is the id without the writer's domain, such as `released`.
 
@@ -62,6 +73,7 @@ class OutputForm:
     reads: list[str] | None = None
     """The assets that this output is made from: inputs of the step, and other outputs of it that are made first. None:
     all inputs."""
+    column_notes: list[ColumnNoteForm] = field(default_factory=list[ColumnNoteForm])
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +157,15 @@ class PermittedOutput:
     """The columns that may be written, in declared order; empty if the output is not a table."""
     all_columns: bool
     obligations: list[TermForm] = field(default_factory=list[TermForm])
+    withheld_keys: str = ""
+    """If the output declares no columns: the keys of the classed columns that it must not have, in hex."""
+
+    def allowed(self, names: Iterable[str]) -> list[str]:
+        """The names of a table's columns that may be written."""
+        if self.withheld_keys:
+            return names_without(names, bytes.fromhex(self.withheld_keys))
+        listed = set(self.columns)
+        return [name for name in names if name in listed or (self.all_columns and not listed)]
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,5 +32,11 @@ def plain(value: object) -> Any:
 
 
 plain_term: Final[Callable[[TermForm], Term]] = msgspec.to_builtins
-plain_output: Final[Callable[[PermittedOutput], PermittedPart]] = msgspec.to_builtins
 plain_way: Final[Callable[[WayTried], ConsideredWay]] = msgspec.to_builtins
+
+
+def plain_output(output: PermittedOutput) -> PermittedPart:
+    """A permitted output for people, without the keys of columns: only the bridge can use those."""
+    part = msgspec.to_builtins(output)
+    del part["withheld_keys"]
+    return cast("PermittedPart", part)

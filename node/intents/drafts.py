@@ -28,6 +28,7 @@ from comity.node.client.problems import Refused, first_of, id_in_form
 from comity.node.core.core import Core
 from comity.node.core.heads import generation_made, is_previewed, replaced, standing_heads
 from comity.node.intents.bounds import require_bounds
+from comity.node.intents.column_notes import with_notes
 from comity.node.intents.outdated_versions import columns_outdated, require_up_to_date
 from comity.node.intents.purposes import purpose_of, require_purpose
 from comity.node.intents.unnamed_runs import automation_in, realm_under, usual_realm
@@ -196,7 +197,9 @@ def draft(core: Core, form: StepForm, defaults: Defaults, way: Way = "staged") -
     purpose = purpose_of(core, form.purpose or defaults.purpose)
     require_purpose(core, purpose, credential.body)
     realm = realm_of(way) or realm_under(credential.body)
-    classes = _classes(core, form, realm)
+    classes = with_notes(
+        core, _classes(core, form, realm), {asset_id(core, o.asset): o for o in form.outputs}
+    )
     code = id_in_form(form.code, "code")
 
     def equal(digest: bytes) -> bytes:

@@ -9,9 +9,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+import msgspec
+
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.case import Case, Fault, Grants, Judgement
 from comity.attestation.judgement.explain import Explanation, both, explain, supposing
+from comity.attestation.judgement.following import listing, packed
 from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lineage import Input
 from comity.attestation.judgement.weighting import ONE
@@ -35,6 +38,7 @@ from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
 from comity.node.intents.causes_shown import causes_shown
+from comity.node.intents.column_notes import with_notes
 from comity.node.intents.drafts import (
     Defaults,
     asset_id,
@@ -48,9 +52,11 @@ from comity.node.intents.filing import claimed_outputs
 from comity.node.intents.ways import Chosen, draft_least_harmful, outcome_of, reason_of
 from comity.node.messages.sentences import cause_sentence, need_sentence
 from comity.node.messages.terms import need_form
+from comity.protocol.editions import Edition
 from comity.protocol.execution import Actuation, Claim, Content, ItemClass, Metering
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import sha256
+from comity.protocol.limits import TERMS_MAX
 from comity.protocol.outcome import Mode, Obligation, union
 
 ORCHESTRATOR: Final = "explain"
@@ -161,6 +167,12 @@ def supposed_case(
         _supposed_input(core, asset, state or _state_supposed(core, case, asset))
         for asset, state in sorted(supposed.items())
     )
+    if inputs:
+        outputs = {asset_id(core, output.asset): output for output in form.outputs}
+        classes = with_notes(core, case.intent.body.classes, outputs, inputs)
+        case = replace(
+            case, intent=replace(case.intent, body=msgspec.structs.replace(case.intent.body, classes=classes))
+        )
     return replace(case, granted=Grants(tier=tier, inputs=inputs)), chosen
 
 
@@ -176,7 +188,9 @@ def not_made(core: Core, form: StepForm) -> dict[str, list[str]]:
 
 def _state_supposed(core: Core, case: Case, asset: str) -> GovernanceState:
     """The state of an input that was not made yet: its writer owns it, and it has the classes that policy gives it."""
-    rules = [bundle.rule_for(asset) for bundle in case.governance.bundles]
+    governance = case.governance
+    rules = [bundle.rule_for(asset) for bundle in governance.bundles]
+    follows = governance.edition >= Edition.THIRD
     return GovernanceState(
         tier=GOVERNED_STEP_TIER,
         realm=case.intent.header.realm,
@@ -184,6 +198,7 @@ def _state_supposed(core: Core, case: Case, asset: str) -> GovernanceState:
         purpose=case.intent.body.purpose,
         weight=ONE,
         data_classes=tuple(sorted({rule.data_class for rule in rules if rule is not None})),
+        column_classes=packed(governance, listing(governance, asset))[:TERMS_MAX] if follows else (),
     )
 
 

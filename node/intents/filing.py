@@ -43,6 +43,7 @@ from comity.node.intents.unnamed_runs import is_apart
 from comity.node.intents.ways import draft_least_harmful, reason_of
 from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.node.store.port import IntentRow, RunRow
+from comity.protocol.column_classes import WITHOUT_CLASS, keys_withheld
 from comity.protocol.editions import Edition
 from comity.protocol.execution import (
     Actuation,
@@ -427,14 +428,21 @@ def claimed_outputs(intent: Intent, claims: Iterable[Claim]) -> list[PermittedOu
         group = intent.classes[claim.index]
         full = full_extent(len(group.items), len(group.columns))
         columns = [column_as_written(group.columns[i]) for i in sorted(indices_of(claim.extent.columns))]
+        keys = (
+            b""
+            if group.columns
+            else b"".join(sorted(keys_withheld(claim.state.column_classes, claim.obligations)))
+        )
+        obligations = [each for each in claim.obligations if not keys or each.code != WITHOUT_CLASS]
         outputs.extend(
             PermittedOutput(
                 asset=group.asset,
                 partition=group.items[index].partition,
                 mode="execute" if claim.mode is Mode.EXECUTE else "restrict",
                 columns=columns,
-                all_columns=claim.extent.columns == full.columns,
-                obligations=[_for_bridge(obligation) for obligation in claim.obligations],
+                all_columns=claim.extent.columns == full.columns and not keys,
+                obligations=[_for_bridge(obligation) for obligation in obligations],
+                withheld_keys=keys.hex(),
             )
             for index in sorted(indices_of(claim.extent.items))
         )

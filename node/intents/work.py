@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.findings import Finding, refuse, version_named
-from comity.attestation.judgement.lineage import Epochs, actuation_problem, state_after
+from comity.attestation.judgement.lineage import Epochs, actuation_problem, columns_beyond, state_after
 from comity.attestation.machines.aftermath import taken_back, weighed
 from comity.attestation.machines.gathering import certificate_records
 from comity.node.client.forms import (
@@ -57,7 +57,6 @@ from comity.protocol.execution import (
     Start,
     Verification,
 )
-from comity.protocol.outcome import indices_of
 from comity.protocol.relied import lineage_of
 from comity.protocol.sidecar import Sidecar, decode_sidecar
 from comity.protocol.spelling import column_spelled
@@ -468,10 +467,8 @@ def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
     permit, intent = version.permit, version.intent
     group, item, claim = _slot(intent.body, permit.body, asset, form.partition)
     columns = tuple(map(column_spelled, form.columns))
-    if group.columns and outcome == "promoted":
-        allowed = {group.columns[i] for i in indices_of(claim.extent.columns)}
-        if beyond := sorted(set(columns) - allowed):
-            raise Refused("column_not_permitted", f"{beyond[0]} is outside of the permitted extent")
+    if outcome == "promoted" and (beyond := columns_beyond(columns, claim, group)):
+        raise Refused("column_not_permitted", f"{beyond[0]} is outside of the permitted extent")
     body = Actuation(
         salt=NO_SALT,
         intent=intent.id,

@@ -11,6 +11,7 @@ import msgspec
 
 from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
+from comity.node.messages.escaping import visible_word
 from comity.node.messages.sentences import cause_sentence, need_sentence, obligation_sentence
 from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.outcome import Cause, Need, Obligation
@@ -42,7 +43,17 @@ def cause_form(cause: Cause, sentences: Mapping[str, str] = _NONE) -> TermForm:
     parameters = dict(cause.parameters)
     said = "" if cause.code == ROWS_BY_MISSING else sentences.get(cause.rule, "")
     said = said or assets_as_written(cause_sentence(cause.code, parameters))
+    if said and "column_classes" in parameters:
+        said += f" ({_followed(parameters)})"
     return TermForm(cause.code, parameters, cause.rule, said)
+
+
+def _followed(parameters: Mapping[str, int | str]) -> str:
+    """Say which classes have followed the columns of a cause, and from which assets."""
+    classes, assets = (str(parameters.get(name, "")).split(",") for name in ("column_classes", "classed_in"))
+    said = f"class {', '.join(map(visible_word, classes))}"
+    origins = ", ".join(visible_word(assets_as_written(each)) for each in assets if each)
+    return f"{said}, from {origins or 'its inputs'}"
 
 
 def require_code(what: str, text: str) -> None:

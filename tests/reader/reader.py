@@ -357,6 +357,9 @@ def check_actuation(bundle: Bundle, made: Record) -> None:
     if columns := group.get("columns"):
         permitted = {columns[i] for i in indices(claim["extent"], "columns") if i < len(columns)}
         need(permitted.issuperset(made.body["content"].get("columns", [])), "column_not_permitted", made)
+    else:
+        keys = map(column_key, made.body["content"].get("columns", []))
+        need(keys_withheld(claim).isdisjoint(keys), "column_not_permitted", made)
     inputs = {i for part in (group, *group["items"]) for i in part.get("inputs", [])}
     parents = {intent.body["classes"][i]["asset"] for i in group.get("parents", [])}
     for other in (bundle.find(i, "actuation") for i in made.body.get("inputs", []) if i not in inputs):
@@ -371,6 +374,19 @@ def check_actuation(bundle: Bundle, made: Record) -> None:
     for input_id in made.body.get("inputs", []):
         used = bundle.find(input_id, "actuation")
         need(used and used.header["outcome"] == "promoted", "input_not_promoted", made)
+
+
+def column_key(name: str) -> bytes:
+    cased = (c.casefold() if c <= "\u052f" or "\u1e00" <= c <= "\u1eff" else c for c in name)
+    return hashlib.sha256("".join(cased).encode()).digest()[:4]
+
+
+def keys_withheld(claim: dict[str, Any]) -> set[bytes]:
+    obliged = [each for each in claim.get("obligations", []) if each["code"] == "without_class"]
+    classes = {each.get("parameters", {}).get("class") for each in obliged}
+    entries = claim["state"].get("column_classes", [])
+    joined = [each.get("keys", b"") for each in entries if each["column_class"] in classes]
+    return {keys[at : at + 4] for keys in joined for at in range(0, len(keys), 4)}
 
 
 def slot(body: dict[str, Any]) -> tuple[Any, ...]:

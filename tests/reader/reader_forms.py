@@ -149,6 +149,8 @@ FORM_TABLES = """
         records:bytes{0-1318912}[0-100000]
     GovernanceState: tier:tier realm:realm owners:member[1-32] purpose:code weight:ppm
         data_classes?:class[0-32] authority_classes?:class[0-32] restrictions?:Term[0-32]
+        column_classes?:ClassedColumns[0-32]
+    ClassedColumns: column_class:class origin?:asset keys?:bytes{0-4096} listing?:digest every?:boolean
     Extent: items?:ranges columns?:ranges
     Term: code:code parameters?:map{0-8}
     Cause: code:code rule?:short parameters?:map{0-8}
@@ -200,6 +202,8 @@ FORM_TABLES = """
         classes:ItemClass[1-1024] expires:time attempts_max:1-100
     ItemClass: asset:asset items:Item[1-10000] columns?:column[0-10000] inputs?:digest[0-10000]
         media_type?:short reversible?:boolean external_effect?:boolean parents?:natural[0-1024]
+        column_notes?:ColumnNote[0-10000]
+    ColumnNote: name:column classes?:class[0-32] sources?:column[0-10000]
     Item: generation:natural partition?:short previous?:digest inputs?:digest[0-10000]
     CodeReference: digest:digest location?:short revision?:short authors?:spiffe[0-16]
         reviewers?:spiffe[0-16]

@@ -18,8 +18,8 @@ from comity.protocol.bundle import Bundle
 from comity.protocol.contradictions import proof_of
 from comity.protocol.editions import BOUNDS, Edition
 from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Content, Item, ItemClass
-from comity.protocol.governance import AssetRule
+from comity.protocol.execution import ColumnNote, Content, Item, ItemClass
+from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.identifiers import sha256
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, TERMS_MAX
 from next_epochs import successor
@@ -44,6 +44,15 @@ UNBOUND = tuple(
     AssetRule(f"*/plain/{name}", "plain", unbound=said, bound=not said)
     for name, said in (("loose", True), ("bound", False))
 )
+_WIDE = tuple(f"{number:x}" for number in range(1_030))
+CLASSED = tuple(
+    AssetRule(f"*/{name}", "plain", tuple(ColumnClass(column, given) for column in columns))
+    for name, columns, given in (
+        ("classed", ("age", "inst", "Größe"), "quasi_identifier"),
+        ("lowered", ("age", "inst"), "plain"),
+        ("wide", _WIDE, "answer"),
+    )
+)
 
 
 class _Telling:
@@ -53,6 +62,8 @@ class _Telling:
         policy = policy_body(RULES + _DEMANDING, observation_weight=100_000)
         if edition is not Edition.FIRST:
             policy = msgspec.structs.replace(policy, assets=(*UNBOUND, *policy.assets))
+        if edition >= Edition.THIRD:
+            policy = msgspec.structs.replace(policy, assets=(*CLASSED, *policy.assets))
         self.world = World(policy=policy, edition=edition)
         self.edition = edition
         self.votes: list[bytes] = []
@@ -460,8 +471,46 @@ def _begun_together(telling: _Telling) -> None:
 
 def _followed(telling: _Telling) -> None:
     """Columns that one asset classes, in tables that nobody classed."""
-    institute = telling.world[INSTITUTE]
-    telling.ask(institute.intent("plain/copy", inputs=telling.inputs, columns=COLUMNS, run="followed"))
+    north = telling.world[NORTH]
+
+    def output(name: str, *columns: str, **more: Any) -> ItemClass:
+        return ItemClass(f"{NORTH}/{name}", (Item(generation=1),), columns, **more)
+
+    def made(group: ItemClass, **changes: Any) -> tuple[bytes]:
+        return (
+            north.actuate(permit_of(telling.world, north.intent(groups=(group,), run="made")), **changes).id,
+        )
+
+    def ask(run: str, *groups: ItemClass) -> None:
+        telling.ask(north.intent(groups=groups, purpose="survival_study", run=run))
+
+    source = made(output("classed", "AGE", "inst", "time", "Größe"))
+    notes = (ColumnNote("sex", sources=("inst",)), ColumnNote("status", ("quasi_identifier", "plain")))
+    ask(
+        "followed",
+        output("plain/declared", "age", "time", "sex", "status", "GRÖSSE", inputs=source, column_notes=notes),
+        output("plain/undeclared", inputs=source, column_notes=notes),
+        output("plain/child", parents=(1,)),
+        output("lowered", "age", "Inst", "time", inputs=source),
+    )
+    for name, column in (("within", "time"), ("beyond", "Inst")):
+        intent = north.intent(f"plain/{name}", inputs=source, purpose="survival_study")
+        content = Content(digest=sha256(b""), size=1, media_type="text/csv", columns=(column,))
+        version = north.actuate(permit_of(telling.world, intent), content=content)
+        ask(name, output("plain/reader", inputs=(version.id,)))
+    stated = tuple(ColumnNote(name, ("stated",)) for name in _WIDE)
+    many = tuple(ColumnNote("x", (f"class{n}",)) for n in range(TERMS_MAX + 1))
+    groups = (
+        output("wide", *_WIDE),
+        output("plain/wide", column_notes=stated),
+        output("plain/x", column_notes=many),
+    )
+    telling.ask(north.intent(groups=groups, run="wide"))
+    release = north.transition(f"{NORTH}/plain/free")
+    telling.world.tell(release)
+    ask("released", output("plain/free", "inst", "time", inputs=source))
+    telling.world.tell(north.revoke(release.id), only=[BOARD])
+    ask("struck", output("plain/free", inputs=source))
 
 
 def _epochs(telling: _Telling) -> None:

@@ -227,7 +227,7 @@ function decision(made, said, i, open) {
         el("bdi", { class: "asset" }, output.asset),
         output.partition ? [" partition ", quoted(output.partition)] : null,
         ": ",
-        output.all_columns ? "all columns" : `columns ${output.columns.join(", ") || "none"}`,
+        output.all_columns ? "all columns" : output.columns.length ? `columns ${output.columns.join(", ")}` : "all columns but those of a withheld class",
         output.obligations.map((each, j) => term(each, said.codes, ["obligation"], "under the obligation", `o-${i}-${j}-${output.asset}`)),
       ),
     ),

@@ -1,0 +1,318 @@
+"""Classes follow a column from the inputs into the output: by its name, and by the sources that the intent names.
+
+A class that follows is added to the class that a policy gives the column. Rules judge the column once for each class,
+so following only withholds more. A class ends if a policy's entry lists the column, or the owners release the output.
+
+Spec: docs/spec/lineage.md section 6.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Final, TypeAlias
+
+from comity.attestation.authority.findings import Finding, refuse
+from comity.attestation.judgement.case import Case, CompiledPolicy, Governance
+from comity.attestation.judgement.lineage import Input, Parent, Source, transitions_for
+from comity.attestation.policy.engine import ColumnFacts
+from comity.protocol.column_classes import PLAIN, ClassedColumns, classes_withheld, column_key
+from comity.protocol.editions import Edition
+from comity.protocol.encoding import encode
+from comity.protocol.execution import Intent, ItemClass, Permit
+from comity.protocol.governance import AssetRule
+from comity.protocol.identifiers import sha256
+from comity.protocol.limits import COLUMN_CLASSES_BYTES_MAX, TERMS_MAX, VOTE_BYTES_MAX
+from comity.protocol.outcome import Outcome, indices_of
+from comity.protocol.verified import AnyRecord
+
+EVERY: Final = b""
+"""Among the keys of a class: every column has the class. No name has this key."""
+LISTING_KEYS: Final = 32
+"""A listing stands for more keys than these. Fewer keys take no more room than its digest and origin."""
+LISTINGS_KEPT_MAX: Final = 1_024
+"""Entries of policies whose keys are cached: as many as one policy has."""
+
+Label: TypeAlias = tuple[str, str]
+"""A class, and the asset in which it was given. The asset is empty if a state had no room for it."""
+Classed: TypeAlias = defaultdict[Label, set[bytes]]
+"""The keys of the columns that have each label."""
+
+
+@dataclass(frozen=True, slots=True)
+class Followed:
+    """The classes that the columns of one output have beyond those that the policies list under their exact names."""
+
+    classed: Mapping[Label, set[bytes]] = field(default_factory=dict[Label, set[bytes]])
+    columns: Mapping[str, tuple[Label, ...]] = field(default_factory=dict[str, tuple[Label, ...]])
+    """The labels of each declared column that has some. If no column is declared, `classed` has the labels."""
+
+    def undeclared(self, needed: frozenset[str]) -> tuple[ColumnFacts, ...]:
+        """The kinds of classed columns that an output may have if it declares no columns.
+
+        Args:
+            needed: the columns that the purpose names.
+        """
+        named = {column_key(name) for name in needed} if self.classed else set[bytes]()
+        return tuple(
+            ColumnFacts("", named=is_named, followed=(label,))
+            for label, keys in sorted(self.classed.items())
+            for is_named in ((False, True) if EVERY in keys else sorted({key in named for key in keys}))
+        )
+
+
+def follow(
+    case: Case, group: ItemClass, sources: Sequence[Source], relied: Mapping[bytes, AnyRecord]
+) -> Followed:
+    """The classes that follow into an output, and those that its own definition adds. None before the third edition."""
+    governance = case.governance
+    if governance.edition < Edition.THIRD:
+        return Followed()
+    held = transitions_for(group.asset, case.intent.body.purpose, relied, governance.epoch, case.ask.body.t)
+    released = {record.member for record in held if record.body.type == "release"}
+    came = _inherited(
+        governance, [each for each in sources if not released.issuperset(each.state.owners)], relied
+    )
+    made_from = defaultdict[bytes, set[bytes]](set)
+    stated: Classed = defaultdict(set)
+    for note in group.column_notes:
+        made_from[column_key(note.name)].update(map(column_key, note.sources))
+        for name in set(note.classes) - {PLAIN}:
+            stated[name, group.asset].add(column_key(note.name))
+    if group.columns:
+        return Followed(columns=_of_declared(governance, group, came, made_from, stated))
+    labels = _by_key(came)
+    for key, read in made_from.items():
+        for label in {label for each in (EVERY, *read) for label in labels[each]}:
+            came[label].add(key)
+    _add(came, stated)
+    return Followed(classed=came)
+
+
+def _of_declared(
+    governance: Governance,
+    group: ItemClass,
+    came: Classed,
+    made_from: Mapping[bytes, set[bytes]],
+    stated: Classed,
+) -> dict[str, tuple[Label, ...]]:
+    """The labels of each declared column that has some."""
+    own = listing(governance, group.asset)
+    if not (came or stated or own):
+        return {}
+    rules = [bundle.rule_for(group.asset) for bundle in governance.bundles]
+    listed = [{each.name for each in rule.columns} if rule is not None else set[str]() for rule in rules]
+    # One policy does not lower a class that another policy has given.
+    givers = {
+        label: [names for names, b in zip(listed, governance.bundles, strict=True) if _gives(b, label)]
+        for label in came
+    }
+    inherited, added, in_other_case = _by_key(came), _by_key(stated), _by_key(own)
+    found: dict[str, tuple[Label, ...]] = {}
+    for name in group.columns:
+        key = column_key(name)
+        labels = {label for each in (EVERY, key, *made_from.get(key, ())) for label in inherited[each]}
+        if any(name in names for names in listed):
+            labels = {label for label in labels if any(name not in names for names in givers[label])}
+        else:
+            labels.update(in_other_case[key])
+        if labels := labels.union(added[key]):
+            found[name] = tuple(sorted(labels))
+    return found
+
+
+def _by_key(classed: Classed) -> defaultdict[bytes, list[Label]]:
+    found = defaultdict[bytes, list[Label]](list)
+    for label, keys in classed.items():
+        for key in keys:
+            found[key].append(label)
+    return found
+
+
+def _gives(bundle: CompiledPolicy, label: Label) -> bool:
+    """Whether a policy may have given a class: it lists columns for the origin, or the origin is not known."""
+    rule = bundle.rule_for(label[1]) if label[1] else None
+    return not label[1] or (rule is not None and bool(rule.columns))
+
+
+def _inherited(
+    governance: Governance, sources: Iterable[Source], relied: Mapping[bytes, AnyRecord]
+) -> Classed:
+    """The classes of the columns that the inputs have."""
+    came: Classed = defaultdict(set)
+    seen: set[object] = set()
+    for source in sources:
+        made = source.actuation.body if isinstance(source, Input) else None
+        kind = (source.state.column_classes, made and (made.permit, made.asset, made.content.columns))
+        if kind in seen and made is not None:
+            continue
+        seen.add(kind)
+        classed = unpacked(governance, source.state.column_classes)
+        if isinstance(source, Parent):
+            gone = classes_withheld(source.outcome.obligations)
+            classed = defaultdict(set, {k: keys for k, keys in classed.items() if k[0] not in gone})
+        elif made is not None and made.permit in relied:
+            # The version may be older than the entry of its asset, or than this edition.
+            _add(classed, listing(governance, made.asset))
+            permit, intent = relied[made.permit].body, relied[made.intent].body
+            if classed and (names := _permitted(made.asset, permit, intent) or made.content.columns):
+                has = {column_key(name) for name in names}
+                for keys in classed.values():
+                    keys.update(has if EVERY in keys else ())
+                    keys.intersection_update(has)
+        _add(came, classed)
+    return came
+
+
+def _permitted(asset: str, permit: Permit, intent: Intent) -> set[str]:
+    """The declared columns of an asset that a permit allows. Empty if some of its versions declare none."""
+    found: set[str] = set()
+    for claim in permit.claims:
+        group = intent.classes[claim.index]
+        if group.asset == asset:
+            if not group.columns:
+                return set()
+            found.update(group.columns[i] for i in indices_of(claim.extent.columns) if i < len(group.columns))
+    return found
+
+
+def _add(classed: Classed, more: Mapping[Label, set[bytes]]) -> None:
+    for label, keys in more.items():
+        if keys:
+            classed[label] |= keys
+
+
+def listing(governance: Governance, asset: str) -> Classed:
+    """The classes that the policies list for the columns of an asset."""
+    found: Classed = defaultdict(set)
+    for bundle in governance.bundles:
+        rule = bundle.rule_for(asset)
+        for name, keys in _keys_listed(rule).items() if rule is not None else ():
+            found[name, asset] |= keys
+    return found
+
+
+@lru_cache(maxsize=LISTINGS_KEPT_MAX)
+def _keys_listed(rule: AssetRule) -> Mapping[str, set[bytes]]:
+    found = defaultdict[str, set[bytes]](set)
+    for column in rule.columns:
+        if column.column_class != PLAIN:
+            found[column.column_class].add(column_key(column.name))
+    return found
+
+
+def unpacked(governance: Governance, entries: Iterable[ClassedColumns]) -> Classed:
+    """The classes of a state. If the policies no longer have a listing that it names, every column has that class."""
+    found: Classed = defaultdict(set)
+    for entry in entries:
+        label = (entry.column_class, entry.origin or "")
+        found[label] |= entry.key_set() | ({EVERY} if entry.every else set())
+        if entry.listing is not None:
+            keys = listing(governance, label[1])[label] if label[1] else set[bytes]()
+            found[label] |= keys if sha256(_joined(keys)) == entry.listing else {EVERY}
+    return found
+
+
+def labels_of(
+    governance: Governance, entries: Iterable[ClassedColumns], columns: Iterable[str]
+) -> dict[str, tuple[Label, ...]]:
+    """The labels that a state gives to each of some columns."""
+    labels = _by_key(unpacked(governance, entries))
+    return {name: tuple(sorted({*labels[EVERY], *labels[column_key(name)]})) for name in columns}
+
+
+def _classes_after(
+    case: Case, group: ItemClass, followed: Followed, outcome: Outcome
+) -> tuple[ClassedColumns, ...]:
+    """The classes of an output's columns, for its state. Declared columns that are withheld have none."""
+    governance = case.governance
+    kept = [group.columns[i] for i in indices_of(outcome.extent.columns)]
+    classed = listing(governance, group.asset)
+    for keys in classed.values():
+        keys.intersection_update(map(column_key, kept))
+    _add(classed, followed.classed)
+    for name in kept:
+        for label in followed.columns.get(name, ()):
+            classed[label].add(column_key(name))
+    # Half of a vote is for the classes of columns. The outputs of an intent share it.
+    return packed(governance, classed, VOTE_BYTES_MAX // 2 // len(case.intent.body.classes))
+
+
+def packed(
+    governance: Governance, classed: Mapping[Label, set[bytes]], share: int = COLUMN_CLASSES_BYTES_MAX
+) -> tuple[ClassedColumns, ...]:
+    """Classes in the form of a state. If they need too much room, they become less exact, and no column loses a class.
+
+    Args:
+        share: the bytes beyond which origins are left out.
+
+    Returns:
+        The entries. They can still be too many, if there are more classes than a state holds.
+    """
+    left = {label: keys for label, keys in classed.items() if keys}
+    entries = _entries(left, {})
+    if _fits(entries, min(share, COLUMN_CLASSES_BYTES_MAX)):
+        return entries
+    listed: dict[Label, bytes] = {}
+    for label in _largest(left):
+        if _fits(_entries(_merged(left, listed), listed)):
+            break
+        known = listing(governance, label[1])[label] if label[1] else set[bytes]()
+        if len(left[label] & known) > LISTING_KEYS:
+            listed[label], left[label] = sha256(_joined(known)), left[label] - known
+    left = _merged(left, listed)
+    for label in _largest(left):
+        if _fits(_entries(left, listed)):
+            break
+        left[label] = {EVERY}
+    return _entries(left, listed)
+
+
+def _largest(classed: Mapping[Label, set[bytes]]) -> list[Label]:
+    return sorted(classed, key=lambda label: (-len(classed[label]), label))[:TERMS_MAX]
+
+
+def _merged(classed: Mapping[Label, set[bytes]], listed: Mapping[Label, bytes]) -> dict[Label, set[bytes]]:
+    """One label for each class, beside those with a listing. It keeps its origin if it has only one."""
+    origins = Counter(label[0] for label in classed if label not in listed)
+    found: Classed = defaultdict(set)
+    for label, keys in classed.items():
+        found[label if label in listed or origins[label[0]] == 1 else (label[0], "")] |= keys
+    return found
+
+
+def _entries(
+    classed: Mapping[Label, set[bytes]], listed: Mapping[Label, bytes]
+) -> tuple[ClassedColumns, ...]:
+    return tuple(
+        ClassedColumns(name, origin or None, every=True)
+        if EVERY in keys
+        else ClassedColumns(name, origin or None, _joined(keys), listed.get((name, origin)))
+        for (name, origin), keys in sorted(classed.items())
+    )
+
+
+def _joined(keys: Iterable[bytes]) -> bytes:
+    return b"".join(sorted(keys))
+
+
+def _fits(entries: Sequence[ClassedColumns], room: int = COLUMN_CLASSES_BYTES_MAX) -> bool:
+    return len(entries) <= TERMS_MAX and sum(len(encode(each)) for each in entries) <= room
+
+
+def recorded(
+    case: Case, group: ItemClass, followed: Followed, outcome: Outcome
+) -> tuple[tuple[ClassedColumns, ...], Finding | None]:
+    """The classes for the state of an output, and a refusal if a state cannot hold what the outcome needs."""
+    entries = (
+        _classes_after(case, group, followed, outcome) if case.governance.edition >= Edition.THIRD else ()
+    )
+    if not _fits(entries):
+        return (), refuse("classes_many", classes_max=TERMS_MAX)
+    withheld = classes_withheld(outcome.obligations)
+    if any(each.column_class in withheld and (each.every or each.listing) for each in entries):
+        # Nobody could tell from the state which columns the output must not have.
+        return entries, refuse("columns_undeclared", asset=group.asset)
+    return entries, None

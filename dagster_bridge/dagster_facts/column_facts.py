@@ -1,0 +1,55 @@
+"""The classes and sources of an asset's columns, as its definition in Dagster or its dbt project states them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import dagster as dg
+
+from comity.node.client import ColumnNoteForm
+from comity.node.client.dbt_manifest import dbt_columns
+
+COLUMN_SCHEMA: Final = "dagster/column_schema"
+COLUMN_LINEAGE: Final = "dagster/column_lineage"
+CLASS_TAG: Final = "comity/data_class"
+"""Tag of a column in `COLUMN_SCHEMA`: a class that is added to those which the column has anyway."""
+DBT_ID: Final = "dagster_dbt/unique_id"
+"""Metadata that `dagster-dbt` gives to each asset: the id of its model, seed, snapshot or source."""
+DBT_MANIFEST: Final = "dagster_dbt/manifest"
+
+
+def schema_columns(metadata: Mapping[str, Any]) -> Sequence[dg.TableColumn]:
+    """The columns that the definition of an asset describes."""
+    declared = metadata.get(COLUMN_SCHEMA)
+    schema = declared.schema if isinstance(declared, dg.TableSchemaMetadataValue) else declared
+    return schema.columns if isinstance(schema, dg.TableSchema) else ()
+
+
+def column_notes(metadata: Mapping[str, Any]) -> list[ColumnNoteForm]:
+    """The notes on the columns of an asset, from the metadata of its definition.
+
+    Raises:
+        ConfigError: `meta.comity` of a column in dbt does not name a class.
+    """
+    classes, sources = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
+    for column in schema_columns(metadata):
+        if CLASS_TAG in column.tags:
+            classes[column.name].add(column.tags[CLASS_TAG])
+    lineage = metadata.get(COLUMN_LINEAGE)
+    lineage = lineage.value if isinstance(lineage, dg.TableColumnLineageMetadataValue) else lineage
+    if isinstance(lineage, dg.TableColumnLineage):
+        for name, read in lineage.deps_by_column.items():
+            sources[name].update(each.column_name for each in read)
+    manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
+    if manifest is not None and DBT_ID in metadata:
+        found = dbt_columns(manifest, str(metadata[DBT_ID]))
+        for name, data_class in found.classes.items():
+            classes[name].add(data_class)
+        for name, names in found.sources.items():
+            sources[name].update(names)
+    return [
+        ColumnNoteForm(name, sorted(classes[name]), sorted(sources[name]))
+        for name in sorted({*classes, *sources})
+    ]

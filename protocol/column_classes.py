@@ -1,0 +1,77 @@
+"""The classes that the columns of a version carry, in the form that a header has room for.
+
+A state names columns by short keys, because a name can be longer than the whole header. The rules by which classes pass
+from inputs to outputs are in attestation/judgement/following.py.
+
+Spec: docs/spec/lineage.md section 6.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Annotated, Final
+
+import msgspec
+
+from comity.protocol.encoding import Form
+from comity.protocol.identifiers import AssetId, ClassName, Digest, sha256
+from comity.protocol.limits import COLUMN_CLASSES_BYTES_MAX, COLUMNS_MAX
+from comity.protocol.outcome import Obligation
+from comity.protocol.spelling import column_spelled
+
+KEY_BYTES: Final = 4
+"""If two names have the same key, both get the class. So a collision only withholds more."""
+PLAIN: Final = "plain"
+"""The class of columns that need no care. It does not follow a column."""
+WITHOUT_CLASS: Final = "without_class"
+"""The obligation of an output that declares no columns: it has no column of the class that the parameter names."""
+
+_CASED: Final = re.compile("[A-Z\u00b5-\u052f\u1e00-\u1eff]+")
+"""Latin, Greek and Cyrillic letters. All versions of Unicode that Python has fold them alike, so all voters do."""
+
+
+class ClassedColumns(Form, frozen=True):
+    """The columns of a version that have one class.
+
+    `origin` is the asset whose entry in a policy, or whose definition, gave the class; absent if there was no room for
+    it. `keys` are the keys of the columns, ascending. If there are too many for a header, `listing` stands for those
+    that a policy lists with this class for the origin, and is the digest of their keys. `every` stands for all columns.
+    """
+
+    column_class: ClassName
+    origin: AssetId | None = None
+    keys: Annotated[bytes, msgspec.Meta(max_length=COLUMN_CLASSES_BYTES_MAX)] = b""
+    listing: Digest | None = None
+    every: bool = False
+
+    def key_set(self) -> frozenset[bytes]:
+        return _split(self.keys)
+
+
+def _split(keys: bytes) -> frozenset[bytes]:
+    return frozenset(keys[at : at + KEY_BYTES] for at in range(0, len(keys), KEY_BYTES))
+
+
+@lru_cache(maxsize=2 * COLUMNS_MAX)
+def column_key(name: str) -> bytes:
+    """The key of a column's name, as records hold it. Names that differ only in letter case have the same key."""
+    return sha256(_CASED.sub(lambda found: found[0].casefold(), name).encode())[:KEY_BYTES]
+
+
+def classes_withheld(obligations: Iterable[Obligation]) -> frozenset[str]:
+    """The classes that obligations withhold from an output."""
+    return frozenset(str(each.parameters.get("class")) for each in obligations if each.code == WITHOUT_CLASS)
+
+
+def keys_withheld(classed: Iterable[ClassedColumns], obligations: Iterable[Obligation]) -> frozenset[bytes]:
+    """The keys of the columns that an output must not have under these obligations."""
+    classes = classes_withheld(obligations)
+    return frozenset(key for each in classed if each.column_class in classes for key in each.key_set())
+
+
+def names_without(names: Iterable[str], keys: bytes) -> list[str]:
+    """The names of a table's columns, without those that have one of these keys."""
+    withheld = _split(keys)
+    return [name for name in names if column_key(column_spelled(name)) not in withheld]

@@ -1,0 +1,281 @@
+"""Classes follow a column into what is made from it. Only a policy or the owners lower them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import pytest
+
+from comity.attestation.judgement.case import CompiledPolicy
+from comity.attestation.judgement.judge import judge
+from comity.attestation.machines.gathering import gather
+from comity.attestation.machines.stricter_policies import columns_withheld
+from comity.attestation.machines.voter import build_case
+from comity.attestation.policy.rules import compile_rules
+from comity.protocol.column_classes import column_key
+from comity.protocol.editions import Edition, excess
+from comity.protocol.execution import ClassJudgement, ColumnNote, Content, Item, ItemClass
+from comity.protocol.governance import AssetRule, ColumnClass
+from comity.protocol.identifiers import sha256
+from comity.protocol.outcome import Mode, Obligation, indices_of
+from stories import permit_of, share
+from world import INSTITUTE, NORTH, START, World, policy_body
+
+BASE = '@id("base") permit(principal, action, resource);\n'
+RULES = f"""{BASE}
+@id("stays") @mode("restrict") @reason("personal_column")
+forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
+when {{ resource.column_class == "personal" }};
+@id("unclassed") @mode("restrict") @reason("not_classed")
+forbid(principal, action == Action::"include", resource in DataClass::"strict")
+when {{ resource.column_class == "" }};
+"""
+WIDE = tuple(f"question {number}" for number in range(3_000))
+WITHOUT = Obligation("without_class", {"class": "personal"})
+
+
+def entry(name: str, data_class: str = "internal", /, **columns: str) -> AssetRule:
+    return AssetRule(f"*/{name}", data_class, tuple(ColumnClass(*each) for each in columns.items()))
+
+
+ENTRIES = (
+    entry("patients", name="personal", phone="personal", note="free_text", time="plain"),
+    entry("staff", note="personal", team="plain"),
+    entry("lowered", "outgoing", name="plain", time="plain"),
+    entry("out/**", "outgoing"),
+    entry("strict", "strict"),
+)
+
+
+class Clinic:
+    """A clinic that has made `patients`, and an institute."""
+
+    def __init__(self, *more: AssetRule, edition: Edition = Edition.THIRD) -> None:
+        self.policy = policy_body(RULES, assets=(*more, *ENTRIES, entry("**")))
+        self.world = World((NORTH, INSTITUTE), self.policy, edition=edition)
+        self.runs = 0
+        self.patients = self.make("patients", ("name", "phone", "note", "time"))
+
+    def intent(self, *groups: ItemClass) -> Any:
+        self.runs += 1
+        return self.world[groups[0].asset.partition("/")[0]].intent(groups=groups, run=str(self.runs))
+
+    def make(self, *said: Any, has: Sequence[str] | None = None, **more: Any) -> bytes:
+        intent = self.intent(output(*said, **more))
+        content = {} if has is None else {"content": Content(sha256(b""), 1, "text/csv", columns=tuple(has))}
+        made = self.world[intent.header.member].actuate(permit_of(self.world, intent), **content)
+        share(self.world, NORTH, INSTITUTE)
+        return made.id
+
+    def judged(self, *groups: ItemClass) -> tuple[ClassJudgement, ...]:
+        return next(iter(self.world.decide(self.intent(*groups)).votes.values())).body.judgements
+
+    def kept(self, *said: Any, **more: Any) -> list[str]:
+        group = output(*said, **more)
+        return kept(group, self.judged(group)[0])
+
+    def case(self, group: ItemClass) -> Any:
+        pursuit = self.world.decide(self.intent(group))
+        holdings = self.world[pursuit.intent.member].holdings
+        relied = gather(pursuit.intent, holdings, START, ()).all()
+        return build_case(holdings.governance(), holdings, pursuit.intent, pursuit.ask, relied)
+
+
+def output(name: str, columns: Sequence[str] = (), *inputs: bytes, by: str = NORTH, **more: Any) -> ItemClass:
+    return ItemClass(f"{by}/{name}", (Item(generation=1),), tuple(columns), tuple(sorted(inputs)), **more)
+
+
+def kept(group: ItemClass, judged: ClassJudgement) -> list[str]:
+    return [group.columns[i] for i in sorted(indices_of(judged.outcome.extent.columns))]
+
+
+def under(case: Any, *policies: Any) -> ClassJudgement:
+    bundles = tuple(CompiledPolicy(bytes(32), each, compile_rules(each.rules)) for each in policies)
+    return judge(replace(case, governance=replace(case.governance, bundles=bundles))).classes[0]
+
+
+@pytest.fixture
+def clinic() -> Clinic:
+    return Clinic()
+
+
+def test_a_class_follows_its_name_through_three_tables_and_the_cause_says_from_where(clinic: Clinic) -> None:
+    made = clinic.patients
+    for name, column in (("a", "name"), ("b", "NAME"), ("c", "Name")):
+        made = clinic.make(name, (column, "time"), made)
+    group = output("out/x", ("name", "phone", "time"), made)
+    (judged,) = clinic.judged(group)
+    # No table on the way had `phone`, so this is another column.
+    assert kept(group, judged) == ["phone", "time"]
+    (cause,) = judged.outcome.causes
+    assert cause.parameters == {
+        "columns": "name",
+        "column_classes": "personal",
+        "classed_in": f"{NORTH}/patients",
+    }
+    assert judged.state.column_classes == ()
+
+
+def test_the_second_edition_follows_nothing_and_reads_no_notes() -> None:
+    old = Clinic(edition=Edition.SECOND)
+    (judged,) = old.judged(output("out/x", ("name", "time"), old.patients))
+    assert (judged.outcome.mode, judged.state.column_classes) == (Mode.EXECUTE, ())
+    intent = old.world.decide(old.intent(output("a"))).intent.body
+    noted = msgspec.structs.replace(intent, classes=(output("a", column_notes=(ColumnNote("x", ("y",)),)),))
+    assert excess(noted, Edition.SECOND) is not None
+    assert excess(noted, Edition.THIRD) is None
+
+
+def test_a_version_of_an_older_edition_has_the_classes_of_its_entry() -> None:
+    old = Clinic(edition=Edition.SECOND)
+    group = output("out/x", ("name", "time"), old.patients)
+    case = old.case(group)
+    judged = judge(replace(case, governance=replace(case.governance, edition=Edition.THIRD))).classes[0]
+    assert kept(group, judged) == ["time"]
+
+
+def test_a_column_with_two_classes_is_judged_for_both(clinic: Clinic) -> None:
+    both = clinic.make("both", ("note", "team"), clinic.patients, clinic.make("staff", ("note", "team")))
+    state = clinic.world[NORTH].holdings.get(both).header.governance
+    assert [each.column_class for each in state.column_classes] == ["free_text", "personal"]
+    assert clinic.kept("out/x", ("note", "team"), both) == ["team"]
+    assert clinic.kept("out/y", ("note", "time"), clinic.patients) == ["note", "time"]
+
+
+def test_an_entry_classes_its_column_in_any_letter_case() -> None:
+    clinic = Clinic(entry("mail", "outgoing", Straße="personal", time="plain"))
+    assert clinic.kept("mail", ("STRASSE", "time")) == ["time"]
+
+
+def test_an_entry_lowers_a_class_for_its_asset_and_what_is_made_from_it(clinic: Clinic) -> None:
+    assert clinic.kept("lowered", ("name", "phone", "time"), clinic.patients) == ["name", "time"]
+    lowered = clinic.make("lowered", ("name", "phone", "time"), clinic.patients)
+    # `phone` was withheld, so it has no class to pass on.
+    assert clinic.kept("out/x", ("name", "phone"), lowered) == ["name", "phone"]
+
+
+def test_one_policy_does_not_lower_the_class_that_another_has_given(clinic: Clinic) -> None:
+    group = output("lowered", ("name", "time"), clinic.patients)
+    case, lowering = clinic.case(group), policy_body(BASE, assets=(ENTRIES[2],))
+    giving = policy_body(RULES, assets=(ENTRIES[0], entry("lowered", "outgoing")))
+    assert kept(group, under(case, lowering, giving)) == ["time"]
+    assert kept(group, under(case, clinic.policy, policy_body(BASE, assets=()))) == ["name", "time"]
+
+
+def test_a_note_raises_a_class_and_never_lowers_one(clinic: Clinic) -> None:
+    notes = (
+        ColumnNote("name", ("plain",)),
+        ColumnNote("phone", ("harmless",)),
+        ColumnNote("time", ("personal",)),
+    )
+    columns = ("name", "phone", "time", "day")
+    assert clinic.kept("out/x", columns, clinic.patients, column_notes=notes) == ["day"]
+    assert clinic.kept("lowered", ("name", "time"), column_notes=notes) == ["name"]
+    assert clinic.kept("strict", ("phone",), column_notes=notes) == []
+
+
+@pytest.mark.parametrize("columns", [(), ("who", "time")])
+def test_a_class_follows_a_column_that_is_renamed(clinic: Clinic, columns: tuple[str, ...]) -> None:
+    made = clinic.make("a", columns, clinic.patients, column_notes=(ColumnNote("who", sources=("NAME",)),))
+    assert clinic.kept("out/x", ("who", "time"), made) == ["time"]
+
+
+def test_classes_pass_through_a_step_that_declares_no_columns(clinic: Clinic) -> None:
+    unknown = clinic.make("a", (), clinic.patients)
+    assert clinic.kept("out/x", ("name", "phone", "time"), unknown) == ["time"]
+    recorded = clinic.make("b", (), clinic.patients, has=("name", "time"))
+    assert clinic.kept("out/y", ("name", "phone", "time"), recorded) == ["phone", "time"]
+
+
+def test_a_step_that_declares_no_columns_gets_no_withheld_column_out(clinic: Clinic) -> None:
+    (judged,) = clinic.judged(output("out/x", (), clinic.patients))
+    assert (judged.outcome.mode, judged.outcome.obligations) == (Mode.RESTRICT, (WITHOUT,))
+    within = clinic.make("out/y", (), clinic.patients, has=("note", "time"))
+    assert clinic.judged(output("out/next", (), within))[0].outcome.mode is Mode.EXECUTE
+    beyond = clinic.make("out/z", (), clinic.patients, has=("Name", "time"))
+    (reader,) = clinic.judged(output("next", (), beyond))
+    assert [cause.code for cause in reader.outcome.causes] == ["column_not_permitted"]
+
+
+def test_classes_pass_from_parents_in_one_intent(clinic: Clinic) -> None:
+    groups = (
+        output("a", (), clinic.patients),
+        output("b", (), parents=(0,), column_notes=(ColumnNote("who", sources=("name",)),)),
+        output("out/c", ("who", "time"), parents=(1,)),
+        output("out/d", (), parents=(1,)),
+        output("out/e", (), parents=(3,)),
+    )
+    _, _, declared, undeclared, last = clinic.judged(*groups)
+    assert kept(groups[2], declared) == ["time"]
+    assert (undeclared.outcome.obligations, last.outcome.obligations) == ((WITHOUT,), ())
+
+
+def test_the_rules_of_an_owner_see_the_classes_that_follow(clinic: Clinic) -> None:
+    rules = f"""{BASE}@id("mine") @mode("restrict") @reason("text")
+    forbid(principal, action == Action::"include", resource is Column)
+    when {{ resource.column_class == "free_text" }};"""
+    made = clinic.make("a", ("note", "time"), clinic.patients)
+    clinic.world.tell(clinic.world[NORTH].owner_policy(rules=rules))
+    assert clinic.kept("b", ("note", "time"), made, by=INSTITUTE) == ["time"]
+
+
+def test_only_all_owners_together_lower_a_class_by_a_release(clinic: Clinic) -> None:
+    world, columns = clinic.world, ("name", "time")
+    pooled = clinic.make("pooled", columns, clinic.patients, by=INSTITUTE)
+    world.tell(world[INSTITUTE].transition(f"{INSTITUTE}/out/*"))
+    assert clinic.kept("out/x", columns, pooled, by=INSTITUTE) == ["time"]
+    release = world[NORTH].transition(f"{INSTITUTE}/out/*")
+    world.tell(release)
+    assert clinic.kept("out/y", columns, pooled, by=INSTITUTE) == ["name", "time"]
+    revocation = world[NORTH].revoke(release.id)
+    world.tell(revocation, only=[NORTH])
+    # The institute still relies on the release. Even a step that leaves the column out would lose its class.
+    pursuit = world.decide(clinic.intent(output("out/z", (), pooled, by=INSTITUTE)))
+    assert "release_struck" in {
+        cause.code for cause in pursuit.votes[NORTH].body.judgements[0].outcome.causes
+    }
+    world.tell(revocation)
+    assert clinic.kept("out/w", columns, pooled, by=INSTITUTE) == ["time"]
+
+
+def test_a_wide_table_passes_on_the_listing_of_its_entry() -> None:
+    clinic = Clinic(entry("survey", **{name: ("personal", "plain")[n % 2] for n, name in enumerate(WIDE)}))
+    copy = clinic.make("copy", WIDE, clinic.make("survey", WIDE))
+    group = output("out/x", (*WIDE, "new"), copy)
+    case = clinic.case(group)
+    assert kept(group, under(case, clinic.policy)) == [*WIDE[1::2], "new"]
+    # The policy no longer has that listing, so nobody knows which columns of `copy` it meant.
+    assert kept(group, under(case, policy_body(RULES, assets=ENTRIES))) == ["new"]
+    (undeclared,) = clinic.judged(output("out/y", (), copy))
+    assert "columns_undeclared" in {cause.code for cause in undeclared.outcome.causes}
+
+
+def test_columns_that_no_header_can_name_give_their_class_to_all(clinic: Clinic) -> None:
+    notes = tuple(ColumnNote(name, ("personal",)) for name in WIDE[::2])
+    made = clinic.make("a", WIDE, column_notes=notes)
+    assert clinic.kept("out/x", (*WIDE[:4], "new"), made) == ["new"]
+
+
+def test_origins_are_left_out_before_a_class_is_lost() -> None:
+    clinic = Clinic(*(entry(f"t{n}", **{f"c{n}": "personal"}) for n in range(40)))
+    tables = [output(f"t{n}", (f"c{n}",)) for n in range(40)]
+    (merged,) = clinic.judged(*tables, output("all", parents=tuple(range(40))))[-1].state.column_classes
+    assert (merged.origin, merged.key_set()) == (None, {column_key(f"c{n}") for n in range(40)})
+
+
+def test_more_classes_than_a_state_holds_refuse(clinic: Clinic) -> None:
+    notes = tuple(ColumnNote(f"c{n}", (f"class{n}",)) for n in range(33))
+    (judged,) = clinic.judged(output("a", column_notes=notes))
+    assert judged.outcome.mode is Mode.REFUSE
+    assert "classes_many" in {cause.code for cause in judged.outcome.causes}
+
+
+def test_a_stricter_policy_reaches_the_columns_that_a_class_has_followed(clinic: Clinic) -> None:
+    holdings = clinic.world[NORTH].holdings
+    made = holdings.get(clinic.make("a", ("name", "time"), clinic.patients))
+    stricter = policy_body(RULES, assets=(entry("a", "outgoing"), *ENTRIES))
+    bundles = (CompiledPolicy(bytes(32), stricter, compile_rules(RULES)),)
+    assert columns_withheld(holdings, replace(holdings.governance(), bundles=bundles), made) == ("name",)
