@@ -10,11 +10,15 @@ with an IO manager that writes the same bytes as durably. Each run has another i
 one run to the next.
 
 The benchmark also measures whole runs of several shapes, and runs that Dagster's daemon launches through the gate.
+
+With `--members 1` the runs are under a local node, which starts by itself. They keep their IO managers, which a
+project's rules would replace by files.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import statistics
@@ -25,7 +29,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from benches import bridge_launched, bridge_shapes
+from benches import bridge_launched, bridge_local, bridge_shapes
 from benches.coalition import names, rules
 from benches.figures import figure, lines, machine
 from comity.node.client import NodeClient, NodeError
@@ -139,11 +143,16 @@ class Coalition:
 
 
 class Jobs:
-    """Runs of the job, governed under one home and ungoverned. Each kind has its own folder and Dagster instance."""
+    """Runs of the job, governed and ungoverned. Each kind has its own folder and Dagster instance.
 
-    def __init__(self, place: Path, home: Home) -> None:
+    Args:
+        home: the home of the node; empty for a local node.
+    """
+
+    def __init__(self, place: Path, home: str, environment: Mapping[str, str] | None = None) -> None:
         self._place = place
         self._home = home
+        self._environment = environment
 
     def run(self, kind: str, asset: str, size: int, program: str = "bridge_job") -> dict[str, Any]:
         base, instance = self._place / f"{kind}-files", self._place / f"{kind}-dagster"
@@ -151,8 +160,9 @@ class Jobs:
         done = subprocess.run(
             [
                 *(sys.executable, "-P", "-m", f"benches.{program}", kind, asset, str(size)),
-                *(str(base), str(instance), "--home", str(self._home.path)),
+                *(str(base), str(instance), "--home", self._home),
             ],
+            env=self._environment,
             capture_output=True,
             text=True,
             check=False,
@@ -202,8 +212,9 @@ def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--json", action="store_true", help="only the JSON line")
     parser.add_argument("--rounds", type=int, default=10, help="runs of each kind")
     parser.add_argument(
-        "--members", type=int, default=MEMBERS, help="organizations: 1 is as with a local node"
+        "--members", type=int, default=MEMBERS, help="organizations; with 1 it is a local node"
     )
+    parser.add_argument("--no-rules", action="store_true", help="the local node only observes")
     parser.add_argument(
         "--sizes", nargs="*", choices=tuple(SIZES), default=list(SIZES), help="of a step's output"
     )
@@ -227,24 +238,29 @@ def main(arguments: Sequence[str] | None = None) -> None:
         print(f"  {text}", file=sys.stderr, flush=True)
 
     load = os.getloadavg()[0]
-    with short_folder() as place:
-        coalition = Coalition(place, options.members)
-        try:
+    with short_folder() as place, contextlib.ExitStack() as started:
+        home = None
+        if options.members == 1:
+            started.callback(bridge_local.end_node, place)
+            jobs = Jobs(place, "", bridge_local.project(place, ruled=not options.no_rules))
+        else:
+            coalition = Coalition(place, options.members)
+            started.callback(coalition.close)
             progress(f"starting {options.members} nodes")
             coalition.start()
-            coalition.equip(coalition.homes[0])
-            jobs = Jobs(place, coalition.homes[0])
-            sizes = {"days": options.days, "dbt_build": options.models}
-            shapes = {shape: sizes.get(shape, bridge_shapes.SMALL) for shape in options.shapes}
-            times = bridge_shapes.measure(jobs.run, shapes, options.rounds, progress)
-            for name in options.sizes:
-                taken = measure(jobs, SIZES[name], options.rounds, progress)
-                for kind in ("governed", "plain"):
-                    times |= {f"{what}_{name}_{kind}": taken[f"{what}_{kind}"] for what in ("step", "run")}
-            if not options.no_launched:
-                times |= bridge_launched.measure(place, coalition.homes[0], options.rounds, progress)
-        finally:
-            coalition.close()
+            home = coalition.homes[0]
+            coalition.equip(home)
+            jobs = Jobs(place, str(home.path))
+        sizes = {"days": options.days, "dbt_build": options.models}
+        shapes = {shape: sizes.get(shape, bridge_shapes.SMALL) for shape in options.shapes}
+        times = bridge_shapes.measure(jobs.run, shapes, options.rounds, progress)
+        for name in options.sizes:
+            taken = measure(jobs, SIZES[name], options.rounds, progress)
+            for kind in ("governed", "plain"):
+                times |= {f"{what}_{name}_{kind}": taken[f"{what}_{kind}"] for what in ("step", "run")}
+        # A local node has no launch gate.
+        if home is not None and not options.no_launched:
+            times |= bridge_launched.measure(place, home, options.rounds, progress)
     figures = figures_of(times)
     if not options.json:
         print(lines(figures))

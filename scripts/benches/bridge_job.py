@@ -81,13 +81,19 @@ def assets(size: int) -> list[dg.AssetsDefinition]:
     return [source, made]
 
 
+def gate(parts: list[Any], home: str) -> None:
+    """Govern assets. Under a local node, too, they write with the IO managers that the run is given."""
+    defs = dg.Definitions(assets=parts)
+    govern(defs, home=home or None, purpose=PURPOSE, wait_max_s=WAIT_S, preview_writes="allow")
+
+
 def run(options: argparse.Namespace) -> dict[str, Any]:
     """Materialize one asset. Returns the seconds, and a digest of the written table without its metadata."""
     parts = assets(options.size)
     governed = options.kind == "governed"
     manager: Any = PlainFiles(base=str(options.base))
     if governed:
-        govern(dg.Definitions(assets=parts), home=options.home, purpose=PURPOSE, wait_max_s=WAIT_S)
+        gate(parts, options.home)
         manager = GovernedFilesIOManager(base=str(options.base), home=str(options.home))
     key = dg.AssetKey(["plain", f"{options.asset}-{options.size}"])
     with dg.DagsterInstance.local_temp(str(options.instance)) as instance:
@@ -125,7 +131,7 @@ def main() -> None:
     parser.add_argument("size", type=int)
     parser.add_argument("base", type=Path)
     parser.add_argument("instance", type=Path)
-    parser.add_argument("--home", type=Path)
+    parser.add_argument("--home", default="")
     options = parser.parse_args()
     for module in ("pyarrow.compute", "pyarrow.parquet"):
         importlib.import_module(module)  # otherwise at first use, inside of the step

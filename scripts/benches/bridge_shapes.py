@@ -19,8 +19,8 @@ import dagster as dg
 import pandas as pd
 
 from benches import bridge_dbt
-from benches.bridge_job import COLUMNS, PURPOSE, WAIT_S
-from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
+from benches.bridge_job import COLUMNS, gate
+from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager
 
 SHAPES: Final = ("files", "duckdb", "own_files", "own_duckdb", "days", "dbt_build")
 """`files` and `duckdb` are small assets in Comity's stores. With `own_` a governed project keeps Dagster's."""
@@ -93,8 +93,8 @@ def manager_for(shape: str, folder: Path, home: str, *, governed: bool) -> Any:
     return importlib.import_module("dagster_duckdb_pandas").DuckDBPandasIOManager(database=database)
 
 
-def run(options: argparse.Namespace) -> dict[str, float]:
-    """Seconds of the whole run."""
+def run(options: argparse.Namespace) -> dict[str, Any]:
+    """Seconds of the whole run, and the outcome of its last asset."""
     governed, tags = options.kind == "governed", dict[str, str]()
     assets: list[Any]
     resources: Mapping[str, Any] = {}
@@ -108,14 +108,20 @@ def run(options: argparse.Namespace) -> dict[str, float]:
         assets = small()
     manager = manager_for(options.shape, options.base, str(options.home), governed=governed)
     if governed:
-        govern(dg.Definitions(assets=assets), home=options.home, purpose=PURPOSE, wait_max_s=WAIT_S)
+        gate(assets, options.home)
         for module in AT_FIRST_USE:
             importlib.import_module(module)
     quiet = {"telemetry": {"enabled": False}}
     with dg.DagsterInstance.local_temp(str(options.instance), overrides=quiet) as instance:
         began = time.perf_counter()
-        dg.materialize(assets, resources={"io_manager": manager, **resources}, instance=instance, tags=tags)
-        return {"run": time.perf_counter() - began}
+        result = dg.materialize(
+            assets, resources={"io_manager": manager, **resources}, instance=instance, tags=tags
+        )
+        took = time.perf_counter() - began
+    metadata = result.get_asset_materialization_events()[
+        -1
+    ].step_materialization_data.materialization.metadata
+    return {"run": took, "outcome": getattr(metadata.get("comity/outcome"), "value", "")}
 
 
 def measure(
@@ -141,6 +147,8 @@ def measure(
                 if number:
                     # The first one makes folders and databases.
                     times[f"{shape}_{kind}"].append(float(said["run"]))
+                elif kind == "governed":
+                    progress(f"the outcome is {said['outcome'] or 'not recorded'}")
     return times
 
 
@@ -151,7 +159,7 @@ def main() -> None:
     parser.add_argument("size", type=int)
     parser.add_argument("base", type=Path)
     parser.add_argument("instance", type=Path)
-    parser.add_argument("--home", type=Path)
+    parser.add_argument("--home", default="")
     options = parser.parse_args()
     # Dagster's log output costs both kinds the same, and nobody reads it here.
     logging.disable(logging.CRITICAL)

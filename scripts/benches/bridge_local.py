@@ -1,0 +1,46 @@
+"""A project on a developer's machine, for the benchmark `bridge`: its local node starts by itself at the first step."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from benches.bridge_job import COLUMNS, PURPOSE
+from benches.coalition import rules
+
+POLICY: Final = f"""\
+rules = "policy.cedar"
+
+[[assets]]
+pattern = "*/**"
+data_class = "plain"
+
+[[purposes]]
+name = "{PURPOSE}"
+columns = {list(COLUMNS)}
+"""
+
+
+def project(place: Path, *, ruled: bool) -> dict[str, str]:
+    """Copy the benchmark's programs into a project. Returns the environment in which they run under its local node."""
+    code = place / "project" / "benches"
+    shutil.copytree(Path(__file__).parent, code)
+    if ruled:
+        (code / "comity").mkdir()
+        (code / "comity" / "policy.toml").write_text(POLICY)
+        (code / "comity" / "policy.cedar").write_text(rules())
+    kept = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
+    path = os.pathsep.join((str(code.parent), os.environ.get("PYTHONPATH", "")))
+    return kept | {"COMITY_LOCAL": "1", "XDG_STATE_HOME": str(place / "state"), "PYTHONPATH": path}
+
+
+def end_node(place: Path) -> None:
+    """End the local node whose state is in this folder. It would run on for ten minutes."""
+    listed = subprocess.run(["ps", "-eww", "-o", "pid=,args="], capture_output=True, text=True, check=True)
+    for line in listed.stdout.splitlines():
+        if "comity.node.local" in line and f" {place}/state/" in line:
+            os.kill(int(line.split()[0]), signal.SIGKILL)
