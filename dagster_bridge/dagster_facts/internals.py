@@ -100,6 +100,10 @@ class Stores(Protocol):
         """Called when an output is stored, and before Dagster says so. Raises if Dagster may not say so."""
         ...
 
+    def left(self, context: StepExecutionContext) -> None:
+        """Called when Dagster has done with an output, also if it could not be stored."""
+        ...
+
 
 class ComputeWatch(Protocol):
     """Looks at each result of a governed step before Dagster sees it."""
@@ -321,9 +325,12 @@ def place_step_gates(stores: Stores) -> None:
         store: Any, context: StepExecutionContext, handle: Any, output: dg.Output[Any]
     ) -> Iterator[Any]:
         gate = gate_of(context.op_def)
-        yield from store(
-            context, handle, output if gate is None else stores.before_storing(gate, context, output)
-        )
+        try:
+            yield from store(
+                context, handle, output if gate is None else stores.before_storing(gate, context, output)
+            )
+        finally:
+            stores.left(context)
 
     @_around(execute_step, SAYING)
     def say(say: Any, *, step_context: Any, output_context: Any, output: Any, **others: Any) -> Iterator[Any]:

@@ -235,6 +235,22 @@ def _in_short(error: Exception) -> str:
     return f"{type(error).__name__}: {error}".partition("\n")[0][:_ERROR_CHARS]
 
 
+def keep_open(manager: Any, context: StepExecutionContext, output: dg.Output[Any]) -> contextlib.ExitStack:
+    """Keep the database of Dagster's IO manager for DuckDB open, until the returned stack is closed.
+
+    A governed write connects three times: for the columns of the table, to write, and to read back. DuckDB starts its
+    engine for the first connection only, if that stays open.
+    """
+    opened = contextlib.ExitStack()
+    client = manager._db_client if is_database(manager) else None
+    if client is not None and type(getattr(client, "_client", client)).__name__ == "DuckDbClient":
+        storing = _storing(context, output.output_name, output.metadata)
+        # The next connection reports the error.
+        with contextlib.suppress(Exception):
+            opened.enter_context(client.connect(storing, manager._get_table_slice(storing, storing)))
+    return opened
+
+
 def replace_at_once(manager: Any) -> None:
     """Have an IO manager for databases delete old rows and insert the new ones in one transaction."""
     if is_database(manager) and not isinstance(manager._db_client, _AtOnce):

@@ -8,6 +8,7 @@ If the node records nothing, the data stay in the store, but no governed step ac
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
@@ -21,6 +22,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
 )
 from comity.dagster_bridge.dagster_facts.project_managers import (
     files_of,
+    keep_open,
     of_partition,
     partitions_in,
     replace_at_once,
@@ -60,6 +62,14 @@ if TYPE_CHECKING:
 
 class ProjectStores:
     """Governs what steps load from the project's stores, and what they keep there. Implements `Stores`."""
+
+    def __init__(self) -> None:
+        self._opened: dict[tuple[str, str], ExitStack] = {}
+        """The databases that stay open while an output is stored, by run and step."""
+
+    def left(self, context: StepExecutionContext) -> None:
+        """Close the database that a step has kept open."""
+        self._opened.pop((context.run_id, context.step.key), ExitStack()).close()
 
     def load(self, gate: ComputeGate, manager: Any, context: dg.InputContext) -> object:
         """Load an input. Its record must vouch for what the IO manager loads.
@@ -135,6 +145,7 @@ class ProjectStores:
             step.require_same_code()
             step.checks.require_none_bars(name)
             permitted = [step.permitted(name, partition) for partition in partitions_of(context, key)]
+            self._opened[context.run_id, context.step.key] = keep_open(manager, context, output)
             value, restricted = narrowed(context, manager, output, permitted)
         except UnwritableError as exc:
             text = f"{name} is not written: {exc}; what was there before stays"
@@ -191,6 +202,8 @@ class ProjectStores:
         except UnwritableError as exc:
             text = f"{name} was stored and is not recorded: {exc}"
             raise refused_locally(WriteRefused, text, [exc.cause], step.answer) from exc
+        # Other processes must not wait for the database while the node is asked.
+        self.left(step_context)
         permitted = {partition: step.permitted(name, partition) for partition in partitions}
         unbound = any(each.bound_by == "nothing" for each in found)
         if unbound:

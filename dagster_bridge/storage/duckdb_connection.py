@@ -18,6 +18,7 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
+from comity.dagster_bridge.storage.duckdb_engines import connect
 from comity.dagster_bridge.storage.file_system import GROUP, PRIVATE, Modes, set_mode, take_rights
 from comity.dagster_bridge.storage.files import FileError
 from comity.protocol.errors import ConfigError
@@ -37,8 +38,7 @@ _LOG_ENDING: Final = ".wal"
 """Ending of the write-ahead log: the file next to a database that DuckDB writes first."""
 
 _SETTINGS: Final = {
-    # The content of a database cannot access other files or load code, even if somebody planted it.
-    "enable_external_access": "false",
+    # The content of a database cannot load code, even if somebody planted it. `connect` keeps it from other files.
     "autoinstall_known_extensions": "false",
     "autoload_known_extensions": "false",
     # Rows are read in the order in which they were written: it is part of a version's digest.
@@ -50,6 +50,7 @@ _SHOWN: Final = ("IOException", "ConnectionException", "CatalogException", "Perm
 """Errors whose text names files and tables. The text of other errors may hold values, and is not repeated."""
 _DISK_FULL: Final = os.strerror(errno.ENOSPC)
 _TAKEN: Final = re.compile(r"Could not set lock on file")
+_OPEN_HERE: Final = "Unique file handle conflict"
 _HOLDER: Final = re.compile(r"PID (\d+)")
 
 _turns_guard: Final = threading.Lock()
@@ -150,8 +151,13 @@ def _connected(
     while True:
         try:
             return _connect(duckdb, path, modes, writes=writes)
-        except duckdb.IOException as exc:
+        except duckdb.Error as exc:
             text = str(exc)
+            if isinstance(exc, duckdb.ConnectionException) or _OPEN_HERE in text:
+                raise DatabaseBusyError(
+                    f"{path} is open in this process by a connection that is not the IO manager's: close it before"
+                    " the step returns"
+                ) from None
             if not _TAKEN.search(text):
                 raise
             if time.monotonic() + pause > deadline:
@@ -161,11 +167,6 @@ def _connected(
                     f"{path} is open in another process{whose} for more than {busy_max_s:g} s, and DuckDB lets one"
                     " process write at a time: close it there, or give the IO manager a larger busy_max_s"
                 ) from None
-        except duckdb.ConnectionException:
-            raise DatabaseBusyError(
-                f"{path} is open in this process by a connection that is not the IO manager's: close it before the"
-                " step returns"
-            ) from None
         time.sleep(pause)
         pause = min(2 * pause, _PAUSE_MAX_S)
 
@@ -182,7 +183,7 @@ def _connect(duckdb: Any, path: Path, modes: Modes, *, writes: bool) -> Connecti
         if log.exists():
             # A process left this log when it ended before DuckDB had moved all rows into the database.
             take_rights(log, path)
-        connection = duckdb.connect(str(path), read_only=not writes, config=_SETTINGS)
+        connection = connect(duckdb, path, catalog_of(path), _SETTINGS, writes=writes)
         if writes:
             if is_new:
                 set_mode(path, modes.file)

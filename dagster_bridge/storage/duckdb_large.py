@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 
 from comity.dagster_bridge.storage.duckdb_connection import Connection, asked
+from comity.dagster_bridge.storage.duckdb_engines import use_all_cores
 from comity.dagster_bridge.storage.duckdb_versions import LARGE, keep_types, quoted, table_of, write_rows
 from comity.dagster_bridge.storage.files import FileError
 from comity.dagster_bridge.tables.duckdb_types import reader_of
@@ -158,4 +159,5 @@ def read(
 def _use_little_memory(connection: Connection, columns: int, row_bytes: int = 0) -> None:
     """Bound the memory of DuckDB, which otherwise keeps all that it has read or written."""
     megabytes = _MEMORY_MB + _COLUMN_MB * columns + _ROWS_TOGETHER * row_bytes // 1_000_000
+    use_all_cores(connection)
     connection.execute(f"SET memory_limit = '{megabytes}MB'")

@@ -252,7 +252,7 @@ class DuckDBStorage:
         now_ms = _now_ms()
         with self._changed() as change:
             if slot.path not in change.placed:
-                duckdb_versions.require_place(change.connection, slot, now_ms - _LEFT_OVER_MS)
+                duckdb_versions.require_place(change.connection, slot, now_ms - _LEFT_OVER_MS, made=True)
                 change.placed.add(slot.path)
             name, digest = _written(change.connection, prepared)
             duckdb_versions.add_staged(change.connection, slot, name, digest.digest, now_ms)

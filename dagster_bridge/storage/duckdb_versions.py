@@ -25,6 +25,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from comity.dagster_bridge.storage.duckdb_connection import Connection, asked
+from comity.dagster_bridge.storage.duckdb_engines import use_all_cores
 from comity.dagster_bridge.storage.files import FILE_BYTES_MAX, NAME_BYTES_MAX, SIDECAR_BYTES_MAX, FileError
 from comity.dagster_bridge.storage.generations import generation_of, number_after
 from comity.dagster_bridge.storage.port import Slot
@@ -46,6 +47,8 @@ CELL_BYTES_MIN: Final = 1
 SMALL: Final = "v_"
 LARGE: Final = "large_"
 """Beginnings of the names of versions' tables. They tell which digest a version has."""
+_GROUP_ROWS: Final = 122_880
+"""DuckDB gives each core a group of so many rows."""
 _RANDOM_BYTES: Final = 8
 _RESERVED: Final = ("information_schema", "pg_catalog", "system", "temp")
 """Schemas of DuckDB's own."""
@@ -203,18 +206,19 @@ def staged_partitions(connection: Connection, asset: str) -> set[str]:
     return {str(partition) for (partition,) in found}
 
 
-def require_place(connection: Connection, slot: Slot, staged_after_ms: int) -> None:
+def require_place(connection: Connection, slot: Slot, staged_after_ms: int, *, made: bool = False) -> None:
     """Check that an asset can be shown under its name.
 
     Args:
         staged_after_ms: assets with versions staged since this time count as well, because these may be promoted.
+        made: whether the tables for versions are known to exist.
 
     Raises:
         ConfigError: another asset has that name, or a table or view that Comity did not make.
     """
     shown = shown_as(slot.path)
     promoted: dict[str, bool] = {}
-    if are_here(connection):
+    if made or are_here(connection):
         found = asked(
             connection,
             f"SELECT asset, max(number) > 0 FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own name
@@ -250,6 +254,8 @@ def _is_taken(connection: Connection, shown: Shown, *, by_views: bool) -> bool:
 def write_rows(connection: Connection, table: Any, kind: str = SMALL) -> str:
     """Write a table or reader of Arrow into a table that no view shows. Returns the name of the new table."""
     name = f"{kind}{secrets.token_hex(_RANDOM_BYTES)}"
+    if getattr(table, "num_rows", 0) > _GROUP_ROWS:
+        use_all_cores(connection)
     connection.register("comity_incoming", table)
     connection.execute(f"CREATE TABLE {table_of(name)} AS SELECT * FROM comity_incoming")  # noqa: S608  # our own names
     # Not in a `finally`: if the statement fails, the connection ends, and a second error would hide the first one.
@@ -292,6 +298,8 @@ def rows_of(connection: Connection, source: str) -> Any:
     ((rows,),) = asked(connection, f"SELECT count(*) FROM {source}")  # noqa: S608  # a quoted name
     if rows * len(relation.columns) * CELL_BYTES_MIN > FILE_BYTES_MAX:
         raise FileError(f"{source} has {rows} rows, more than {FILE_BYTES_MAX} bytes")
+    if rows > _GROUP_ROWS:
+        use_all_cores(connection)
     return relation.to_arrow_table()
 
 

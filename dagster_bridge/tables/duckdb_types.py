@@ -26,7 +26,7 @@ def is_relation(value: object) -> bool:
 def reader_of(relation: Any, rows: int) -> Any:
     """The rows of a relation as a reader of Arrow, in batches of at most so many rows."""
     # Older versions of DuckDB have another name for it.
-    read = relation.to_arrow_reader if hasattr(relation, "to_arrow_reader") else relation.fetch_record_batch
+    read = relation.to_arrow_reader if hasattr(relation, "to_arrow_reader") else relation.fetch_arrow_reader
     return read(rows)
 
 

@@ -1,5 +1,6 @@
 """Governed assets keep their IO managers: values are held to the permit, recorded, and verified when they are read."""
 
+import contextlib
 import gc
 import json
 import pickle
@@ -18,7 +19,7 @@ from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.dagster_bridge.gate import kept_content
+from comity.dagster_bridge.gate import kept_content, project_stores
 from comity.dagster_bridge.gate.kept_content import declared_content, leads_elsewhere
 from comity.dagster_bridge.tables.restriction import Restricted
 from dagster_runs import failure, materialize, materialized, run_beside
@@ -234,6 +235,30 @@ def test_a_partition_that_nobody_could_find_again_is_not_written(node: FakeNode,
     assert (
         "the permit withholds the column 'month', by which the database finds the rows of a partition" in text
     )
+
+
+def test_duckdb_starts_once_for_a_write_and_is_free_when_the_node_is_asked(
+    node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seen, held = list[object](), list[object]()
+    connect, record = DuckDbClient.connect, project_stores.record_kept
+
+    @contextlib.contextmanager
+    def counted(*given: Any) -> Any:
+        seen.append(len(held))
+        with connect(*given) as connection, contextlib.ExitStack() as stack:
+            held.append(connection)
+            stack.callback(held.pop)
+            yield connection
+
+    monkeypatch.setattr(DuckDbClient, "connect", staticmethod(counted))
+    monkeypatch.setattr(project_stores, "record_kept", lambda *given: seen.append(held[:]) or record(*given))
+    node.otherwise = execute
+    resources = {"io_manager": DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb"))}
+    assert materialize(node, people("inst", "time"), resources=resources).success
+    assert (seen.count(0), seen[-1]) == (1, [])
+    assert not materialize(node, people("time"), resources=resources).success
+    assert not held
 
 
 def test_only_a_missing_table_counts_as_missing(

@@ -14,6 +14,7 @@ import pytest
 
 from comity.dagster_bridge.storage.declared import NOTHING
 from comity.dagster_bridge.storage.duckdb_connection import DatabaseBusyError, catalog_of, opened, translated
+from comity.dagster_bridge.storage.duckdb_large import StoredTable
 from comity.dagster_bridge.storage.duckdb_storage import DuckDBStorage, WrittenTable
 from comity.dagster_bridge.storage.duckdb_versions import write_rows
 from comity.dagster_bridge.storage.files import FileError
@@ -227,6 +228,33 @@ while last not in seen:
     seen.add(rows[0][0])
 print(sorted(seen))
 """
+
+
+def test_a_database_that_a_function_has_left_open_is_named(own: Own) -> None:
+    """Locks of files do not keep two engines of one process apart."""
+    with opened(own.path, writes=True):
+        pass
+    with duckdb.connect(str(own.path)), pytest.raises(DatabaseBusyError, match="open in this process"):
+        opened(own.path, writes=True).__enter__()
+
+
+@pytest.mark.skipif(
+    duckdb.__version__ < "1.4.1", reason="an older DuckDB starts an engine for each connection"
+)
+def test_one_engine_serves_all_connections_to_small_tables(own: Own, monkeypatch: pytest.MonkeyPatch) -> None:
+    started, connect = list[object](), duckdb.connect
+    monkeypatch.setattr(
+        duckdb, "connect", lambda *args, **more: started.append(args) or connect(*args, **more)
+    )
+    for writes in (True, False, True):
+        with opened(own.path, writes=writes) as connection, pytest.raises(duckdb.PermissionException):
+            connection.execute(f"SELECT * FROM read_text('{__file__}')")
+    assert len(started) == 1
+    # A large table changes the settings of its engine.
+    with opened(own.path, writes=False) as connection:
+        assert StoredTable(connection, "(SELECT 1 AS a)").schema.names == ["a"]
+    with opened(own.path, writes=False):
+        assert len(started) == 2
 
 
 def test_who_reads_all_the_while_sees_whole_versions_only(node: FakeNode, own: Own) -> None:
