@@ -13,14 +13,19 @@ from typing import Any
 import dagster as dg
 import pandas as pd
 import pytest
+from dagster._generate import generate_project
 
 from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets, partner_sensor
 from comity.dagster_bridge.node_access.governed_assets import GOVERNED_FILE, read_governed_assets
 from comity.dagster_bridge.node_access.node_place import local_place
+from comity.node.client.dagster_webserver import Launch
 from comity.node.client.local_node import LocalNode, is_development, local_node_for
+from comity.node.dev.lifeline import guarded
+from comity.node.dev.processes import end_processes, start_process
 from command_line import comity
-from dagster_runs import NO_COMPUTE_LOGS
+from dagster_service import Service
 from houses import short_folder
+from ports import free_ports
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 
@@ -314,25 +319,29 @@ def test_the_rules_are_beside_the_code_or_above_it_in_the_repository(project: Pa
 
 
 @pytest.mark.slow
-def test_a_colleague_types_only_the_command_of_dagster(project: Path) -> None:
-    """With programs as people start them, and the files of a new Dagster instance."""
-    write_rules(project)
-    (project.parent / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
-    (project / "definitions.py").write_text(
-        "import dagster as dg\nimport pandas as pd\nfrom comity.dagster_bridge import govern\n\n\n"
-        "@dg.asset\ndef released() -> pd.DataFrame:\n"
-        '    return pd.DataFrame({"name": ["a"], "days": [306]})\n\n\n'
-        "defs = govern(dg.Definitions([released], executor=dg.in_process_executor))\n"
+def test_a_colleague_types_only_dagster_dev(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A project as Dagster's own command makes it, with an asset and the one line, on a machine with an empty home."""
+    monkeypatch.delenv("COMITY_LOCAL")
+    monkeypatch.delenv("DAGSTER_HOME", raising=False)
+    monkeypatch.setenv("DAGSTER_DISABLE_TELEMETRY", "1")
+    generate_project(str(project / "shop"))
+    monkeypatch.chdir(project / "shop")
+    write_rules(Path.cwd())
+    Path("shop/assets.py").write_text(
+        "import dagster as dg\nimport pandas as pd\n\n\n@dg.asset\ndef released() -> pd.DataFrame:\n"
+        '    return pd.DataFrame({"name": ["a"], "days": [306]})\n'
     )
-    environment = {**os.environ, "DAGSTER_HOME": str(project.parent)}
-    said = [
-        subprocess.run(
-            [sys.executable, "-P", "-m", *words], env=environment, capture_output=True, text=True, check=True
-        )
-        for words in (
-            ["dagster", "asset", "materialize", "-f", "definitions.py", "--select", "released"],
-            ["comity.node.cli", "why", "released"],
-        )
-    ]
-    assert "released is written without name" in said[0].stderr
-    assert "the rule names says names_stay" in said[1].stdout
+    with Path("shop/definitions.py").open("a") as file:
+        file.write("\nfrom comity.dagster_bridge import govern\n\ndefs = govern(defs)\n")
+    (port,) = free_ports(1)
+    words = guarded(sys.executable, "-m", "dagster", "dev", "-h", "127.0.0.1", "-p", str(port))
+    child = start_process("dagster dev", words, project / "daemon.log", os.environ)
+    try:
+        dagster = Service(project, Path(), port, 0, {"daemon": child.process})
+        job = dagster.until(lambda: dagster.web.find("__ASSET_JOB"), "the project to load")
+        assert not (project.parent / "state").exists(), "definitions start no node"
+        run = dagster.web.launch(Launch(job, ("released",)))
+        assert dagster.run_until(run, "SUCCESS", "FAILURE").status == "SUCCESS", child.tail()
+        assert "the rule names says names_stay" in comity("why", "released").output
+    finally:
+        end_processes([child])
