@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
-    from comity.node.client.governance_answers import ObservationEntry, ObservationReport
+    from comity.node.client.governance_answers import LeftOpen, ObservationEntry, ObservationReport
     from comity.node.client.observed import Observed
     from comity.node.home.home import Home
 
@@ -153,6 +153,19 @@ def say_report(out: Console, found: ObservationReport) -> None:
         alike[repr([_told(each) for each in listed])].append(listed)
     for group in sorted(alike.values(), key=lambda group: _place(group[0])):
         _say_assets(out, group)
+    if left_open := found.get("left_open"):
+        out.print()
+        say_left_open(out, left_open)
+
+
+def say_left_open(out: Console, found: Sequence[LeftOpen]) -> None:
+    """Print the columns and assets that no class reaches."""
+    if found:
+        out.print(
+            "Left open. To close it, add an entry to the policy, or list the columns with their classes:"
+        )
+    for each in found:
+        out.print(f"  {each['asset']}: {each['message']}")
 
 
 def _place(listed: Sequence[ObservationEntry]) -> int:

@@ -9,6 +9,7 @@ import typer
 
 from comity.node.cli.coalition_words import replaced_draft, say_changes, say_next, say_warnings
 from comity.node.cli.init import DagsterOption, propose_rules, say_proposals
+from comity.node.cli.observe import say_left_open
 from comity.node.cli.progress import work
 from comity.node.cli.terminal import (
     NEGATIVE,
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from comity.attestation.policy.guard import LintProblem
     from comity.attestation.policy.obligations import Obliged
     from comity.attestation.policy.vocabulary import PolicyNames
+    from comity.node.client.governance_answers import LeftOpen
     from comity.node.client.governance_forms import DraftForm
     from comity.node.coalition.governance_names import NameWarning
     from comity.node.signing.hand import Hand
@@ -145,12 +147,13 @@ def lint_policy(
     from comity.attestation.policy.lint import PolicyNames, lint
     from comity.node.coalition.governance_files import read_policy, read_rules, read_taxonomy
     from comity.node.coalition.governance_names import misspelt_assets, name_warnings
+    from comity.node.coalition.left_open import in_policy
     from comity.node.signing.known_names import known_members
 
     names: list[NameWarning]
     members = known_members(at.home, card or ()) if file.suffix != ".cedar" else None
     published = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
-    compared = None
+    compared, left_open = None, list["LeftOpen"]()
     if file.suffix == ".cedar":
         if dbt is not None:
             raise ConfigError(f"{file} has only rules: name the policy file (TOML) to compare with dbt")
@@ -161,9 +164,10 @@ def lint_policy(
         known = PolicyNames.of(source.policy, published)
         names = name_warnings([file], taxonomy_file, members)
         names += misspelt_assets([file], _known_assets(at))
+        left_open += in_policy(source.policy)
         if dbt is not None:
-            differences, compared = _compared_with_dbt(at, file, source.policy, dbt, card or ())
-            names += differences
+            differences, compared, more = _compared_with_dbt(at, file, source.policy, dbt, card or ())
+            names, left_open = names + differences, left_open + more
     problems, obligations = lint(rules, known), _obligations(rules, known)
     errors = [problem for problem in problems if problem.severity == "error"]
     value: dict[str, Any] = {
@@ -173,20 +177,27 @@ def lint_policy(
         "names": names,
         "members": None if members is None else [member.id for member in members],
         "dbt": compared,
+        "left_open": left_open,
         "obligations": obligations,
         "problems": [asdict(problem) for problem in problems],
     }
 
-    def say(out: Console) -> None:
-        say_warnings(out, names)
-        _say_found(out, rules_path, problems, obligations)
-        out.print(f"{counted(len(errors), 'error')}, {counted(value['warnings'], 'warning')}.")
-        if file.suffix != ".cedar":
-            _say_compared(out, value["members"], compared)
-
-    show(value, at.as_json, say)
+    show(
+        value, at.as_json, lambda out: _say_linted(out, value, problems, has_entries=file.suffix != ".cedar")
+    )
     if errors or (strict and (problems or names)):
         raise typer.Exit(NEGATIVE)
+
+
+def _say_linted(
+    out: Console, value: dict[str, Any], problems: Sequence[LintProblem], *, has_entries: bool
+) -> None:
+    say_warnings(out, value["names"])
+    _say_found(out, Path(value["file"]), problems, value["obligations"])
+    say_left_open(out, value["left_open"])
+    out.print(f"{counted(value['errors'], 'error')}, {counted(value['warnings'], 'warning')}.")
+    if has_entries:
+        _say_compared(out, value["members"], value["dbt"])
 
 
 def _known_assets(at: Here) -> set[str]:
@@ -239,10 +250,11 @@ def _counting(obliged: Obliged) -> str:
 
 def _compared_with_dbt(
     at: Here, file: Path, policy: Policy, project: Path, cards: Sequence[Path]
-) -> tuple[list[NameWarning], dict[str, Any]]:
-    """The differences between a policy and a dbt project, and what was compared."""
+) -> tuple[list[NameWarning], dict[str, Any], list[LeftOpen]]:
+    """The differences between a policy and a dbt project, what was compared, and what the policy leaves open."""
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.governance_dbt import compare_with_dbt, read_dbt_project
+    from comity.node.coalition.left_open import in_dbt
 
     hand = at.hand()
     member = hand.config().member if hand.home.config.exists() else None
@@ -250,7 +262,8 @@ def _compared_with_dbt(
         member = read_card(cards[0]).member
     tables = read_dbt_project(project)
     differences, others = compare_with_dbt(file, policy, tables, member)
-    return differences, {"tables": len(tables), "member": member or "", "other_patterns": others}
+    compared = {"tables": len(tables), "member": member or "", "other_patterns": others}
+    return differences, compared, list(in_dbt(policy, tables, member))
 
 
 @command(

@@ -87,6 +87,8 @@ def publish_transition(
 ) -> None:
     """Sign a transition with the organization's key: release your say over outputs, or allow a lower tier.
 
+    If all owners of an input release an output, the classes of its columns end there, too.
+
     The owner of an input also owns the output, until it releases its say by such a record.
     """
     from comity.node.signing.known_names import known_names

@@ -6,9 +6,10 @@ nor Dagster has to be installed here.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
-from typing import Any, Final
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -87,6 +88,7 @@ class DbtTable:
         meta: the metadata that the project states.
         columns: the metadata of each column that the project describes.
         types: the declared types of columns.
+        described: reads the classes and sources of its columns, which takes some time.
         contract: whether dbt enforces that the table has exactly these columns.
     """
 
@@ -97,6 +99,7 @@ class DbtTable:
     columns: Mapping[str, Mapping[str, Any]]
     contract: bool
     types: Mapping[str, str]
+    described: Callable[[], DbtColumns] = field(compare=False)
 
 
 def dbt_tables(manifest: object) -> list[DbtTable]:
@@ -120,6 +123,7 @@ def dbt_tables(manifest: object) -> list[DbtTable]:
             columns={name: _meta(column) for name, column in nodes[unique_id].columns.items()},
             contract=(nodes[unique_id].config.contract or _Contract()).enforced,
             types={n: each.data_type for n, each in nodes[unique_id].columns.items() if each.data_type},
+            described=partial(dbt_columns, cast("Mapping[str, Any]", manifest), unique_id),
         )
         for unique_id, key in keys.items()
     ]

@@ -470,6 +470,17 @@ class ObservationGap(TypedDict):
     """When it ended."""
 
 
+class LeftOpen(TypedDict):
+    """An asset whose columns no class reaches, or at which the classes of columns end."""
+
+    asset: str
+    """The whole asset id, or the pattern of an entry."""
+    columns: list[str]
+    """The columns; empty if it is about the whole asset."""
+    message: str
+    """What is left open, for people."""
+
+
 class ObservationReport(TypedDict):
     """The reasons that the node noted for assets under observation."""
 
@@ -484,3 +495,5 @@ class ObservationReport(TypedDict):
     """By asset, the reasons, and how often each would have counted."""
     gaps: list[ObservationGap]
     """The times in which steps may have run unseen."""
+    left_open: NotRequired[list[LeftOpen]]
+    """The columns that probably need a class and have none, and the assets at which classes end."""

@@ -1,6 +1,6 @@
 """Compares a policy with a dbt project: the data classes that the project states, its contracts, and its names.
 
-The signed policy alone decides. The project's statements help to find entries that are missing or out of date.
+The project's statements help to find entries that are missing or out of date. They never lower a class of the policy.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from comity.attestation.policy.obligations import (
 )
 from comity.attestation.policy.releases import class_within
 from comity.attestation.policy.vocabulary import PolicyNames
-from comity.node.client.dbt_manifest import DbtTable, dbt_tables
+from comity.node.client.dbt_manifest import DbtStatement, DbtTable, dbt_tables
 from comity.node.coalition.governance_files import FILE_BYTES_MAX
 from comity.node.coalition.governance_names import NameWarning, warning_at
 from comity.node.home.owner_files import read_file, read_toml
@@ -36,12 +36,6 @@ MANIFEST_BYTES_MAX: Final = 1 << 30
 """Some ten thousand models."""
 _SLIP_CHARS_MIN: Final = 4
 """Shorter names that are alike are not taken for misspellings."""
-
-
-class _Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The metadata `comity` of a table or a column in dbt."""
-
-    data_class: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +82,7 @@ def compare_with_dbt(
     Raises:
         ConfigError: the policy cannot be read, or the project states something else than a data class.
     """
-    document, entries = read_toml(file, FILE_BYTES_MAX), _Entries(policy.assets, member)
+    document, entries = read_toml(file, FILE_BYTES_MAX), Entries(policy.assets, member)
     governed: dict[int, list[DbtTable]] = defaultdict(list)
     found: list[_Difference] = []
     for table in tables:
@@ -129,7 +123,7 @@ def _stated(table: DbtTable) -> dict[str, str]:
     for column, meta in (("", table.meta), *table.columns.items()):
         if "comity" in meta:
             try:
-                found[column] = msgspec.convert(meta["comity"], _Statement).data_class
+                found[column] = msgspec.convert(meta["comity"], DbtStatement).data_class
             except msgspec.ValidationError as exc:
                 said = (
                     f"meta.comity of {_named(table, column)} in dbt is not of the form {{data_class: health}}"
@@ -164,10 +158,6 @@ def _classes(
         elif listed and (wanted or table.contract):
             message = f"{named} is not listed here, so it is withheld"
             hint = f"list it in {entry}, {f'as {wanted}' if wanted else 'with its class'}"
-            yield _Difference(key, "dbt_column_unlisted", message, hint, table.id, column)
-        elif wanted:
-            message = f"{named} is {wanted} in dbt, and no columns are listed here"
-            hint = f"list all its columns in {entry}, each with its class"
             yield _Difference(key, "dbt_column_unlisted", message, hint, table.id, column)
 
 
@@ -208,7 +198,7 @@ def _counts(
             yield _Difference(("assets", index), code, f"{table.id}: {message}", hint, table.id, column)
 
 
-def _unmatched(entries: _Entries, tables: Sequence[DbtTable]) -> Iterator[tuple[str, _Difference | None]]:
+def _unmatched(entries: Entries, tables: Sequence[DbtTable]) -> Iterator[tuple[str, _Difference | None]]:
     """Patterns that match no table. A pattern is clearly for dbt if it names a schema of models, or nearly a table."""
     schemas = {each.asset.rpartition("/")[0] for each in tables if not each.id.startswith("source.")} - {""}
     names = [*schemas, *(each.asset for each in tables if not entries.names(each.asset))]
@@ -232,7 +222,7 @@ def _slips(name: str) -> list[str]:
     return [name, *(name[:i] + name[i + 1 :] for i in range(len(name)) if len(name) >= _SLIP_CHARS_MIN)]
 
 
-class _Entries:
+class Entries:
     """The assets of a policy, as they apply to the project of one organization."""
 
     def __init__(self, rules: Sequence[AssetRule], member: str | None) -> None:

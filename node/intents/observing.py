@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from comity.attestation.judgement.case import Case, Fault
+from comity.attestation.judgement.following import labels_of
 from comity.attestation.judgement.judge import judge
 from comity.node.client.forms import StepForm, TermForm
 from comity.node.client.problems import Refused
@@ -28,11 +29,12 @@ from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.node.store.port import Observation
 from comity.protocol.encoding import decode, encode
 from comity.protocol.errors import DecodeError, StoreError
-from comity.protocol.execution import ItemClass
+from comity.protocol.execution import ClassJudgement, ItemClass
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import sha256
 from comity.protocol.limits import BODY_BYTES_MAX, NAME_BYTES_MAX
-from comity.protocol.outcome import Mode, Outcome, union
+from comity.protocol.outcome import Mode, Outcome, indices_of, union
+from comity.protocol.spelling import column_as_written
 
 DAYS_KEPT: Final = 90
 """Days after which an observation is forgotten that was not made again."""
@@ -42,6 +44,8 @@ WORDS_MAX: Final = 500
 """Characters of one reason."""
 INPUTS_KEPT_MAX: Final = 64
 """Inputs that one observation names."""
+COLUMNS_KEPT_MAX: Final = 1_024
+"""Columns without a class that one observation names."""
 RUNS_COUNTED_MAX: Final = 10_000
 """Assets and reasons of recent runs that are remembered, so that a retry counts nothing twice."""
 ALIVE: Final = "alive"
@@ -70,6 +74,7 @@ class Seen(msgspec.Struct, frozen=True):
         state: the governance state that the asset would have had.
         policy: the policy by which it was judged, as `policy_in_force` names it.
         own_store: whether a store of the project keeps the asset. A table there keeps its columns.
+        unclassed: the declared columns that no policy lists, and that no class has reached.
     """
 
     outcome: str
@@ -87,6 +92,7 @@ class Seen(msgspec.Struct, frozen=True):
     state: bytes = b""
     policy: str = ""
     own_store: bool = False
+    unclassed: list[str] = []
 
     @property
     def reason(self) -> str:
@@ -130,7 +136,13 @@ class Observer:
         if is_governed(core, form):
             found = _foreseen(core, form, defaults, frozenset(reachable))
         else:
-            found = {asset: [Seen(UNGOVERNED, TermForm(""))] for asset in _made_by(core, form)}
+            declared = {
+                asset_id(core, each.asset): (each.columns or [])[:COLUMNS_KEPT_MAX] for each in form.outputs
+            }
+            found = {
+                asset: [Seen(UNGOVERNED, TermForm(""), unclassed=declared[asset])]
+                for asset in _made_by(core, form)
+            }
         now, noted, policy = core.clock.now(), core.clock.seconds(), policy_in_force(core)
         read = {asset_id(core, entry.asset) for entry in form.inputs}
         beside = sorted(name for name in read if (form.run, name) in self._counted)[:INPUTS_KEPT_MAX]
@@ -191,7 +203,7 @@ def _made_by(core: Core, form: StepForm) -> list[str]:
     return sorted(name for name in names if len(name) <= NAME_BYTES_MAX)
 
 
-def _state_foreseen(core: Core, asset: str) -> GovernanceState | None:
+def state_foreseen(core: Core, asset: str) -> GovernanceState | None:
     """The state that an asset under observation would have; None if nothing made it yet."""
     if core.observed().covers(asset):
         for row in core.store.observations(asset):
@@ -207,7 +219,7 @@ def _foreseen(
 ) -> dict[str, list[Seen]]:
     """By asset that a step makes: the reasons why it would not simply have been made, or that there are none."""
     read = {asset_id(core, entry.asset) for entry in form.inputs}
-    observed = {name: state for name in read if (state := _state_foreseen(core, name)) is not None}
+    observed = {name: state for name in read if (state := state_foreseen(core, name)) is not None}
     others = [entry for entry in form.inputs if asset_id(core, entry.asset) not in observed]
     missing = not_made(core, replace(form, inputs=others))
     supposed = {**dict.fromkeys(missing), **observed}
@@ -312,8 +324,22 @@ def _judged(
         reasons = [*_reasons(core, case, group, each.outcome), *common] or [
             Seen("execute" if covered else UNGOVERNED, TermForm(""))
         ]
-        found[group.asset] = [msgspec.structs.replace(seen, state=state) for seen in reasons]
+        unclassed = _unclassed(case, group, each)
+        found[group.asset] = [
+            msgspec.structs.replace(seen, state=state, unclassed=unclassed) for seen in reasons
+        ]
     return found
+
+
+def _unclassed(case: Case, group: ItemClass, judged: ClassJudgement) -> list[str]:
+    """The columns of an output that would be written and have no class. None if it is refused or deferred."""
+    rules = (bundle.rule_for(group.asset) for bundle in case.governance.bundles)
+    listed = {column.name for rule in rules if rule is not None for column in rule.columns}
+    kept = indices_of(judged.outcome.extent.columns)
+    labels = labels_of(case.governance, judged.state.column_classes, (group.columns[i] for i in sorted(kept)))
+    return [column_as_written(name) for name in labels if not labels[name] and name not in listed][
+        :COLUMNS_KEPT_MAX
+    ]
 
 
 def _reasons(core: Core, case: Case, group: ItemClass, said: Outcome) -> Iterator[Seen]:

@@ -10,10 +10,19 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from comity.node.client.local_node import REALM as LOCAL_REALM
 from comity.node.client.observed import EVERYTHING
 from comity.node.client.problems import Refused
+from comity.node.coalition.left_open import classes_end, names_classed, unclassed_columns
 from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
 from comity.node.intents.drafts import named_here
-from comity.node.intents.observing import ALIVE, GAP, UNGOVERNED, Seen, policy_in_force, seen_in
+from comity.node.intents.observing import (
+    ALIVE,
+    GAP,
+    UNGOVERNED,
+    Seen,
+    policy_in_force,
+    seen_in,
+    state_foreseen,
+)
 from comity.node.intents.unnamed_runs import usual_realm
 from comity.node.messages.catalogue import page_for
 from comity.node.messages.escaping import word
@@ -26,7 +35,12 @@ from comity.protocol.identifiers import pattern_matches
 from comity.protocol.spelling import whole_pattern
 
 if TYPE_CHECKING:
-    from comity.node.client.governance_answers import ObservationEntry, ObservationGap, ObservationReport
+    from comity.node.client.governance_answers import (
+        LeftOpen,
+        ObservationEntry,
+        ObservationGap,
+        ObservationReport,
+    )
 
 _ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", UNGOVERNED)
 """The outcomes in the order in which the report lists them: the worst first."""
@@ -70,7 +84,22 @@ def report(core: Core, pattern: str = "", since: int = 0) -> ObservationReport:
             and ((entry := _entry(core, row, known))["outcome"] != UNGOVERNED or entry["in_newest"])
         ],
         "gaps": [gap for row in rows if not row.asset and row.updated >= since for gap in _gaps(row)],
+        "left_open": list(_left_open(core, sorted(assets), newest)),
     }
+
+
+def _left_open(core: Core, assets: Iterable[str], newest: Newest) -> Iterator[LeftOpen]:
+    """The columns of these assets that no class reaches, and the assets at which classes end."""
+    governance = core.holdings.governance()
+    if governance is None:
+        return
+    classed = names_classed(rule for bundle in governance.bundles for rule in bundle.policy.assets)
+    for asset in assets:
+        seen = newest[asset][0]
+        state = None if governance.governs(asset) else state_foreseen(core, asset)
+        if state is not None and state.column_classes:
+            yield classes_end(asset, state.column_classes[0].origin or "its inputs")
+        yield from unclassed_columns(classed, asset, seen.unclassed)
 
 
 Newest: TypeAlias = Mapping[str, list[Seen]]

@@ -105,6 +105,33 @@ async def test_a_class_follows_through_assets_that_nobody_has_classed(place: Pat
         assert f"classed_in {NORTH}/patients" in await typed(home, f"policy test {place / 'policy.toml'}")
 
 
+async def test_the_report_of_an_observation_names_what_is_left_open(place: Path) -> None:
+    """This policy has no entry for `cleaned` and `renamed`."""
+    policy = policy_body(RULES, assets=ENTRIES, sentences={"stays": "Names stay here."})
+    async with solo(place, policy=policy) as house:
+        home, parts = house.home.path, project({})[:3]
+        await typed(home, "observe start '*/**'")
+        govern(dg.Definitions(assets=parts), home=home, purpose="care")
+        assert (await run_beside(parts)).success
+        said = await typed(home, "observe report")
+        assert (
+            f"{NORTH}/cleaned: no pattern matches it, so the classes that it has from {NORTH}/patients"
+            in said
+        )
+        assert f"{NORTH}/renamed: no class reaches email (looks like" in said
+
+
+async def test_classes_follow_under_observation(place: Path) -> None:
+    async with solo(place, policy=POLICY) as house:
+        home, parts = house.home.path, project({})[:4]
+        await typed(home, "observe start '*/**'")
+        govern(dg.Definitions(assets=parts), home=home, purpose="care")
+        assert (await run_beside(parts)).success
+        said = await typed(home, "observe report")
+        assert f"{FROM_PATIENTS} [stays] (columns who)" in said
+        assert f"{NORTH}/renamed: no class reaches email (looks like" in said
+
+
 FILES = {
     "seeds/patients.csv": "name,town,days\nAda,Oslo,3\n",
     "models/short.sql": """{{ config(materialized='ephemeral') }}

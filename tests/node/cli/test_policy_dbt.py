@@ -84,7 +84,6 @@ def test_data_classes_that_the_policy_does_not_give_are_named(place: Path) -> No
         ("dbt_class_differs", 8, "model.shop.orders", "id"),
         ("dbt_column_unlisted", 8, "model.shop.orders", "note"),
         ("dbt_class_differs", 11, "model.shop.stg_orders", ""),
-        ("dbt_column_unlisted", 9, "model.shop.stg_orders", "id"),
         ("dbt_ungoverned", 2, "model.shop.visits", ""),
         ("dbt_ungoverned", 2, "model.shop.bills", "iban"),
     ]
@@ -166,3 +165,30 @@ def test_bad_projects_are_refused_with_what_to_do(place: Path) -> None:
     manifest.unlink()
     assert f"run `dbt parse` in {place}/shop" in comity(*words, status=2).errors
     assert "only rules" in comity("policy", "lint", place / "policy.cedar", "--dbt", place, status=2).errors
+
+
+def test_lint_names_what_is_left_open(place: Path) -> None:
+    def query(name: str, code: str, parent: str, *columns: str, **config: Any) -> dict[str, Any]:
+        above = {"raw_code": code, "depends_on": {"nodes": [f"model.shop.{parent}"]}}
+        return model(name, {column: {} for column in columns}, **config) | above
+
+    words = write(
+        place,
+        ORDERS,
+        query("renamed", "select email as mail from x", "orders", "mail", "phone", schema="staging"),
+        query("looped", "{{ all_renamed() }}", "renamed", schema="staging"),
+        query("outside", "select * from x", "renamed", "mail"),
+        model("other", {"Email": {}}, schema="staging"),
+        policy=POLICY + 'columns = { email = "plain" }\n',
+    )
+    make_member(place, NORTH)
+    said = comity(*words, "--home", place / "clinic-north", "--strict", "--json").json
+    assert sorted((each["asset"].removeprefix(NORTH), *each["columns"]) for each in said["left_open"]) == [
+        ("*/**",),
+        ("*/report", "email"),
+        ("/outside",),
+        ("/staging/looped",),
+        ("/staging/other", "Email"),
+        ("/staging/renamed", "phone"),
+    ]
+    assert f"no class reaches Email (contact in {NORTH}/orders)" in comity(*words).output
