@@ -273,6 +273,12 @@ def _say_class(out: Console, group: Any, said: IntentDetails) -> None:
             _say_input(out, "      ", actuation, said["inputs"])
     columns = ", ".join(named(each) for each in group["columns"])
     out.print(f"    columns {columns}" if columns else "    no columns are declared")
+    for note in group.get("column_notes", ()):
+        facts = [
+            *(f"classed {each}" for each in note["classes"]),
+            *(f"made from {named(each)}" for each in note["sources"]),
+        ]
+        out.print(f"    column {', '.join([named(note['name']), *facts])}")
     for actuation in group["inputs"]:
         _say_input(out, "    ", actuation, said["inputs"])
     if not group["inputs"] and not any(item.get("inputs") for item in group["items"]):

@@ -130,7 +130,7 @@ function asked(shown, said) {
 
 const KNOWN = {
   body: "attempts_max classes code credential expires purpose requester run salt",
-  class: "asset columns external_effect inputs items media_type parents reversible",
+  class: "asset column_notes columns external_effect inputs items media_type parents reversible",
   item: "generation inputs partition previous",
   code: "authors digest location reviewers revision",
   run: "job orchestrator run step",
@@ -164,11 +164,20 @@ function output(group, said, all) {
       ]),
     ),
     el("p", {}, group.columns?.length ? ["columns ", group.columns.map((each, i) => [i ? ", " : "", quoted(each)])] : "no columns are declared"),
+    list((group.column_notes ?? []).map(columnNote)),
     inputs.length || parents.length ? el("h3", {}, "From") : null,
     list([...inputs.map((each) => input(each, said)), ...parents]),
     any ? null : el("p", {}, "from no governed input"),
   );
 }
+
+/** The requester's word on one column. It can only add classes. */
+const columnNote = ({ name, classes, sources }) => [
+  "column ",
+  quoted(name),
+  (classes ?? []).map((each) => [", classed ", quoted(each)]),
+  (sources ?? []).map((each) => [", made from ", quoted(each)]),
+];
 
 const isLasting = (group) => group.external_effect || !group.reversible;
 

@@ -15,7 +15,7 @@ from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.protocol.governance import AssetRule, ColumnClass
 from command_line import comity
-from dagster_runs import failure, run_beside
+from dagster_runs import failure, materialized, run_beside
 from dbt_locations import definitions, fork_dbt, write_project
 from world import NORTH, policy_body
 
@@ -93,6 +93,10 @@ async def test_a_class_follows_through_assets_that_nobody_has_classed(place: Pat
         assert got == {"declared": ["days"], "undeclared": ["days", "email", "weeks"]}
         assert "a str is no table" in failure(result, "out__letter")[0]
         assert FROM_PATIENTS in await typed(home, "why out/declared.who")
+        intent = materialized(result)["renamed"]["comity/intent"]
+        assert "column town, classed personal column who, made from NAME" in await typed(
+            home, f"intent show {intent}"
+        )
         said = await typed(home, "why out/undeclared")
         assert "all columns but those of a withheld class" in said
         assert f"from {NORTH}/patients, {NORTH}/renamed)" in said
