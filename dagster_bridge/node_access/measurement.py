@@ -250,12 +250,17 @@ def _loaded(root: Path, main: Path | None) -> frozenset[str]:
         for name, module in modules.items()
         if issubclass(type(module), ModuleType) and name != "__main__"
     }
-    real, base = functools.cache(os.path.realpath), f"{os.path.realpath(root)}{os.sep}"
-    found: set[str] = set()
+    base, found = f"{_real(str(root.absolute()))}{os.sep}", set[str]()
     for name in (*names, str(main or "")):
         folder, _, file = (name or "").rpartition(os.sep)
-        found.add(f"{real(folder)}{os.sep}{file}")
+        found.add(f"{_real(folder) if folder.startswith(os.sep) else os.path.realpath(folder)}{os.sep}{file}")
     return frozenset(path.removeprefix(base) for path in found if path.startswith(base))
+
+
+@functools.cache
+def _real(folder: str) -> str:
+    """An absolute folder without links, resolved once: a loaded module stays the same if a link changes."""
+    return os.path.realpath(folder)
 
 
 def _mentioned(

@@ -34,7 +34,8 @@ def materialize(
     **options: Any,
 ) -> dg.ExecuteInProcessResult:
     """Govern these assets by the node and run them as `dg.materialize` does, which no launcher sees."""
-    given: dict[str, Any] = {"wait_max_s": 0.0, **options}
+    # A folder without code. Otherwise each run would hash all of this folder.
+    given: dict[str, Any] = {"wait_max_s": 0.0, "code_root": node.home, **options}
     govern(dg.Definitions(assets=list(assets)), home=node.home, **given)
     return dg.materialize(
         list(assets),
