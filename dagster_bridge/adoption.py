@@ -140,7 +140,7 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
         if isinstance(found, _Version):
             read = ReadForm("", found.asset, found.content.digest, found.content.size, found.partition)
             known = client.read(read)
-            if known.admitted and (known.bound or found.content is UNBOUND):
+            if known.admitted and not known.unrecorded_in and (known.bound or found.content is UNBOUND):
                 report["known"] += 1
             else:
                 versions.append(found)

@@ -13,12 +13,11 @@ import structlog
 from comity.attestation.authority.authoring import Author
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.engine import ENGINES
-from comity.node.client.coalition_choice import present
 from comity.node.client.observed import Observed, read_observed
 from comity.node.clock import Clock
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.founding import certificate_for, epoch_of
-from comity.node.coalition.memberships import memberships
+from comity.node.coalition.memberships import memberships, taken_part_in
 from comity.node.core.core import Core
 from comity.node.core.identity import Identity
 from comity.node.core.lost_records import lost_since
@@ -88,13 +87,12 @@ def read_home_contents(home: Home) -> HomeContents:
         notify_secret=read_secret(home.path, config.notify_secret_file),
         ballot_seeds=tuple(load_seed(path) for path in home.ballot_keys()),
     )
-    if not home.further.exists():
+    if not home.has_several:
         return first
     found = memberships(home)
-    taken_part = present([each.belonging for each in found])
+    present = [each.home for each in taken_part_in(home)]
     own, *further = (
-        replace(first, home=each.home, file=each.file, is_past=each.belonging not in taken_part)
-        for each in found
+        replace(first, home=each.home, file=each.file, is_past=each.home not in present) for each in found
     )
     return replace(own, further=tuple(further))
 
@@ -128,7 +126,7 @@ def open_core(
         core = build_core(house, store, clock, metrics)
     except ConfigError as exc:
         store.close()
-        is_one = not house.home.further.exists()
+        is_one = not house.home.has_several
         raise exc if is_one else ConfigError(f"coalition {house.file.name}: {exc}") from exc
     if house.home.within and not house.home.has_run.exists():
         write_file(house.home.has_run, b"")

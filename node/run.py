@@ -42,7 +42,7 @@ from comity.protocol.errors import ComityError, ConfigError
 if TYPE_CHECKING:
     from comity.node.api.context import RequestContext
     from comity.node.notify.notifications import Notifier
-    from comity.node.page.app import Page
+    from comity.node.page.app import Page, Shown
 
 __all__ = ["HomeContents", "MakeTransport", "Ready", "libp2p_transport", "read_home_contents", "run_node"]
 
@@ -202,6 +202,7 @@ class _Node:
     _services: dict[Home, Service] = field(default_factory=dict[Home, Service])
     _parts: dict[Service, _Part] = field(default_factory=dict[Service, _Part])
     _desks: dict[bytes, RequestContext] = field(default_factory=dict[bytes, "RequestContext"])
+    _shown: dict[str, Shown] = field(default_factory=dict[str, "Shown"])
     _served: trio.Event = field(default_factory=trio.Event)
     _joining: trio.Lock = field(default_factory=trio.Lock)
 
@@ -270,6 +271,12 @@ class _Node:
             nursery.start_soon(self._notify, notifier)
         nursery.start_soon(part.upkeep.follow)
         self._desks[core.coalition] = self._desk(service)
+        if config.page_listen:
+            from comity.node.page.app import Shown
+
+            self._shown[core.coalition.hex()] = Shown(
+                service, part.watch, part.upkeep.listens, part.attendance.seen
+            )
 
     async def open_joined(self) -> None:
         """Open the coalitions that the home has joined since the node began.
@@ -310,7 +317,7 @@ class _Node:
         return Facts(
             self.metrics,
             self.first,
-            store=self.house.home.store_at(self.house.config.store),
+            stores=lambda: [home.store_at(self.house.config.store) for home in self._services],
             queue=lambda: self.worker.waiting,
             known=lambda: sum(part.transport.known for part in self._parts.values()),
         )
@@ -362,10 +369,9 @@ class _Node:
         from comity.node.page.app import Page
         from comity.node.page.sessions import Sessions
 
-        part, count, config = self._parts[self.first], self.facts.count_request, self.house.config
+        config = self.house.config
         sessions = Sessions(trio.current_time, hours=config.page_session_hours)
-        listens, seen = part.upkeep.listens, part.attendance.seen
-        return Page(self.first, part.watch, listens, seen, count, config.page_address, sessions)
+        return Page(self._shown, self.facts.count_request, config.page_address, sessions)
 
     async def serve_page(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Serve the people's page on its port."""

@@ -12,15 +12,17 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final
 
 from comity.protocol.encoding import Form
-from comity.protocol.execution import Actuation, Ask, Intent, Permit, Start, Vote
+from comity.protocol.execution import Actuation, Ask, Intent, ItemClass, Permit, Start, Transition, Vote
 from comity.protocol.governance import Policy
 from comity.protocol.limits import (
     CLASSES_MAX,
     COLUMN_CHARS_MAX,
     COLUMNS_MAX,
+    CROSSINGS_MAX,
     INPUTS_MAX,
     LEASE_S,
     NAME_BYTES_MAX,
@@ -108,18 +110,12 @@ def excess(body: Form, edition: Edition, size: int = 0) -> Excess | None:
 
 
 def _measured(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
-    bounds, second = BOUNDS[edition], int(edition >= Edition.SECOND)
+    bounds, second, third = BOUNDS[edition], int(edition >= Edition.SECOND), int(edition >= Edition.THIRD)
     match body:
         case Intent():
             yield Excess("classes", len(body.classes), bounds.classes)
-            for group in body.classes:
-                yield from _of_columns(group.columns, bounds)
-                yield Excess("parents", len(group.parents), second * len(body.classes))
-                yield Excess(
-                    "column_notes", len(group.column_notes), COLUMNS_MAX * (edition >= Edition.THIRD)
-                )
-                widest = max((len(item.inputs) for item in group.items), default=0)
-                yield Excess("inputs", max(len(group.inputs), widest), bounds.inputs)
+            parents = len(body.classes) * second
+            yield from chain.from_iterable(_of_class(each, parents, bounds, third) for each in body.classes)
         case Ask():
             yield Excess("lineage", body.lineage, second)
         case Vote():
@@ -137,12 +133,23 @@ def _measured(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
             yield from _of_columns(body.content.columns, bounds)
             yield Excess("inputs", len(body.inputs), bounds.inputs if second else RELIED_MAX)
             yield Excess("bound_by", body.content.bound_by is not None, second)
+        case Transition():
+            yield Excess("to", body.type == "cross" or body.to is not None, third)
         case Policy():
             tables = [[column.name for column in rule.columns] for rule in body.assets]
             for names in (*tables, *(purpose.columns for purpose in body.purposes)):
                 yield from _of_columns(names, bounds)
         case _:
             return
+
+
+def _of_class(group: ItemClass, parents: int, bounds: Bounds, third: int) -> Iterator[Excess]:
+    yield from _of_columns(group.columns, bounds)
+    yield Excess("parents", len(group.parents), parents)
+    yield Excess("column_notes", len(group.column_notes), COLUMNS_MAX * third)
+    yield Excess("crossings", len(group.crossings), CROSSINGS_MAX * third)
+    widest = max((len(item.inputs) for item in group.items), default=0)
+    yield Excess("inputs", max(len(group.inputs), widest), bounds.inputs)
 
 
 def _of_columns(names: Sequence[str], bounds: Bounds) -> Iterator[Excess]:

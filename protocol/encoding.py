@@ -13,7 +13,9 @@ Spec: docs/spec/encoding.md.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import Any, Final, TypeAlias, TypeGuard, TypeVar
 
 import msgpack
@@ -280,3 +282,14 @@ def _check_unknown(unknown: dict[str, Any], critical: Any, where: str) -> None:
             raise DecodeError(f"{where}: the critical field {key[:80]!r} is not known here")
         if item in (0, False, "", b"", [], {}):
             raise DecodeError(f"{where}: the field {key[:80]!r} is written although it is empty")
+
+
+def values_in(data: bytes) -> list[bytes]:
+    """The bytes of each of some values that follow each other. Malformed bytes are the last value."""
+    reader, ends = msgpack.Unpacker(max_buffer_size=max(len(data), 1)), [0]
+    reader.feed(data)
+    with contextlib.suppress(ValueError, msgpack.UnpackException):
+        while ends[-1] < len(data):
+            reader.skip()
+            ends.append(reader.tell())
+    return [data[first:last] for first, last in pairwise([*ends, len(data)]) if first < last] or [data]

@@ -32,6 +32,7 @@ from comity.protocol.limits import (
     CLAIMS_MAX,
     CLASSES_MAX,
     COLUMNS_MAX,
+    CROSSINGS_MAX,
     INPUTS_MAX,
     ITEMS_MAX,
     MEMBERS_MAX,
@@ -83,6 +84,20 @@ class ColumnNote(Form, frozen=True):
     sources: Columns = ()
 
 
+class Crossing(Form, frozen=True):
+    """Data that an output is made from, and that only another coalition of the writer has records of.
+
+    `origin` names the versions to the writer alone. `state` is their governance state by the writer's own word. `asset`
+    is present if the writer makes the data, and a policy of this coalition covers their name. `marked` says that
+    something which they were made from was found wrong.
+    """
+
+    origin: Digest
+    state: GovernanceState
+    asset: AssetId | None = None
+    marked: bool = False
+
+
 class ItemClass(Form, frozen=True):
     """Items of one asset with equal governance facts, judged once.
 
@@ -102,6 +117,7 @@ class ItemClass(Form, frozen=True):
     external_effect: bool = False
     parents: Annotated[tuple[Natural, ...], msgspec.Meta(max_length=CLASSES_MAX)] = ()
     column_notes: Annotated[tuple[ColumnNote, ...], msgspec.Meta(max_length=COLUMNS_MAX)] = ()
+    crossings: Annotated[tuple[Crossing, ...], msgspec.Meta(max_length=CROSSINGS_MAX)] = ()
 
     def index_of(self, partition: str) -> int | None:
         """The index of the item for a partition; None if there is none.
@@ -451,20 +467,21 @@ class Verification(Form, frozen=True):
 
 
 class Transition(Form, frozen=True):
-    """An owner's explicit permission: it gives up its ownership of outputs, or allows a lower trust tier.
+    """An owner's explicit permission: it gives up its ownership of outputs, or allows a lower tier or a crossing.
 
     A transition applies to outputs of `asset` made for `purpose`, or for any purpose if `purpose` is empty. Type
     `release` removes the author from their owners. Type `trust` allows the author's data to flow into them if their
-    context has tier `tier_to` or above.
+    context has tier `tier_to` or above. Type `cross` allows the data to cross into the coalition `to`.
     """
 
     salt: Salt
-    type: Literal["release", "trust"]
+    type: Literal["release", "trust", "cross"]
     asset: AssetPattern
     not_before: Timestamp
     not_after: Timestamp
     purpose: ShortText = ""
     tier_to: Annotated[int, msgspec.Meta(ge=0, le=3)] = 0
+    to: Digest | None = None
     critical: tuple[ShortText, ...] = ()
 
 

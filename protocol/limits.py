@@ -64,6 +64,8 @@ INPUTS_MAX: Final = 10_000
 """Versions that one asset is made from: a day's partition for each of 27 years."""
 RANGES_MAX: Final = COLUMNS_MAX // 2
 """Ranges of a set of indices: if every other column is left out, each that stays is a range."""
+CROSSINGS_MAX: Final = 1_024
+"""Crossings into one output. Each stands for all partitions of an asset that are alike."""
 OWNERS_MAX: Final = 32
 TERMS_MAX: Final = 32
 """Data classes, and restrictions, of one governance state: what a header has room for."""

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
+from comity.protocol.encoding import values_in
+from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.execution import Intent, LaunchTicket
 from comity.protocol.verified import AnyRecord
 
@@ -30,3 +32,12 @@ def is_second_run(one: AnyRecord, other: AnyRecord, ticket: AnyRecord) -> bool:
         and ticket_named(one) == ticket_named(other) == ticket.id
         and one.body.run.run != other.body.run.run
     )
+
+
+def tickets_in(data: bytes) -> list[SignedRecord]:
+    """The records in the ticket of a run: one for each coalition that may decide on it, one after the other.
+
+    Raises:
+        DecodeError: the bytes are not records.
+    """
+    return [decode_record(part) for part in values_in(data)]

@@ -16,6 +16,7 @@ from typing import Final, TypeAlias
 
 from comity.attestation.authority.findings import Finding, refuse
 from comity.attestation.judgement.case import Case, CompiledPolicy, Governance
+from comity.attestation.judgement.crossing import Crossed
 from comity.attestation.judgement.lineage import Input, Parent, Source, transitions_for
 from comity.attestation.policy.engine import ColumnFacts
 from comity.protocol.column_classes import PLAIN, ClassedColumns, classes_withheld, column_key
@@ -72,7 +73,7 @@ def follow(
         return Followed()
     held = transitions_for(group.asset, case.intent.body.purpose, relied, governance.epoch, case.ask.body.t)
     released = {record.member for record in held if record.body.type == "release"}
-    came = _inherited(
+    came = inherited(
         governance, [each for each in sources if not released.issuperset(each.state.owners)], relied
     )
     made_from = defaultdict[bytes, set[bytes]](set)
@@ -137,7 +138,7 @@ def _gives(bundle: CompiledPolicy, label: Label) -> bool:
     return not label[1] or (rule is not None and bool(rule.columns))
 
 
-def _inherited(
+def inherited(
     governance: Governance, sources: Iterable[Source], relied: Mapping[bytes, AnyRecord]
 ) -> Classed:
     """The classes of the columns that the inputs have."""
@@ -153,6 +154,8 @@ def _inherited(
         if isinstance(source, Parent):
             gone = classes_withheld(source.outcome.obligations)
             classed = defaultdict(set, {k: keys for k, keys in classed.items() if k[0] not in gone})
+        elif isinstance(source, Crossed):
+            _add(classed, listing(governance, source.asset) if source.is_named else {})
         elif made is not None and made.permit in relied:
             # The version may be older than the entry of its asset, or than this edition.
             _add(classed, listing(governance, made.asset))

@@ -27,6 +27,7 @@ from comity.attestation.judgement.case import (
     Judgement,
     Working,
 )
+from comity.attestation.judgement.crossing import as_stated, crossed, crossing_findings, heard_here
 from comity.attestation.judgement.evidence import EvidenceResult, appraise
 from comity.attestation.judgement.following import follow, recorded
 from comity.attestation.judgement.lineage import (
@@ -277,12 +278,13 @@ def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Par
     findings.extend(missing)
     parents = [made[i] for i in group.parents if i < index]
     findings.extend(_parent_findings(group, index, parents))
-    sources: tuple[Source, ...] = (*inputs, *parents)
-    findings.add(realm_problem(intent.header.realm, inputs))
+    sources: tuple[Source, ...] = (*inputs, *parents, *crossed(case, group))
+    read: tuple[Source, ...] = (*inputs, *as_stated(case, group))
+    findings.add(realm_problem(intent.header.realm, read))
     transitions = transitions_for(group.asset, intent.body.purpose, bearing.relied, governance.epoch, t)
     findings.extend(
         f
-        for f in slope_findings(bearing.appraisal.tier, group.asset, inputs, transitions)
+        for f in slope_findings(bearing.appraisal.tier, group.asset, read, transitions)
         if not any(need.parameters.get("member") in case.granted.trust for need in f.needs)
     )
     owners = owners_after(intent.member, sources, transitions)
@@ -318,7 +320,7 @@ def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Par
         outcome=outcome,
         weight=weight,
         state=state,
-        live=live_owners(sources, bearing.policies, t)[:OWNERS_MAX],
+        live=heard_here(governance, live_owners(sources, bearing.policies, t))[:OWNERS_MAX],
     )
     return ClassWorking(
         judgement=judgement,
@@ -407,7 +409,7 @@ def _class_findings(bearing: _Bearing, index: int, group: ItemClass) -> list[Fin
     """Step 5: only the writer makes an asset, each slot once, within the bounds of its credential."""
     case = bearing.case
     intent = case.intent
-    findings: list[Finding] = []
+    findings = list(crossing_findings(case, group))
     writer = case.governance.epoch.writer_of(group.asset)
     if writer != intent.member:
         findings.append(refuse("not_the_writer", asset=group.asset, member=intent.member))

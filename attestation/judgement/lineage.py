@@ -45,6 +45,8 @@ class Source(Protocol):
     """A version that an output is made from."""
 
     @property
+    def asset(self) -> str: ...
+    @property
     def state(self) -> GovernanceState: ...
     @property
     def marked(self) -> bool: ...
@@ -68,6 +70,10 @@ class Input:
     state: GovernanceState
     marked: bool = False
     """An authority under which the input was made was taken back later, or one of its own inputs was found wrong."""
+
+    @property
+    def asset(self) -> str:
+        return self.actuation.body.asset
 
 
 class Certificates:
@@ -273,16 +279,16 @@ def with_obligations(state: GovernanceState, obligations: tuple[Obligation, ...]
     return msgspec.structs.replace(state, restrictions=union(state.restrictions, obligations))
 
 
-def realm_problem(realm: str, inputs: Iterable[Input]) -> Finding | None:
+def realm_problem(realm: str, inputs: Iterable[Source]) -> Finding | None:
     """Refuse inputs from another preview: outputs of a preview reach neither production nor another preview."""
     for found in inputs:
         if found.state.realm not in (PRODUCTION, realm):
-            return refuse("preview_input", asset=found.actuation.body.asset, realm=found.state.realm)
+            return refuse("preview_input", asset=found.asset, realm=found.state.realm)
     return None
 
 
 def slope_findings(
-    tier: int, asset: str, inputs: Iterable[Input], transitions: tuple[VerifiedRecord[Transition], ...]
+    tier: int, asset: str, inputs: Iterable[Source], transitions: tuple[VerifiedRecord[Transition], ...]
 ) -> list[Finding]:
     """Defer an output with a lower trust tier than an input, unless every owner of the input allowed that."""
     findings: list[Finding] = []
@@ -296,7 +302,7 @@ def slope_findings(
             ):
                 continue
             need = Need(code="transition", parameters={"member": owner, "type": "trust", "tier": tier})
-            source = found.actuation.body.asset
+            source = found.asset
             findings.append(
                 defer(
                     "trust_slope", need, asset=asset, input=source, tier_from=found.state.tier, tier_to=tier
@@ -327,6 +333,11 @@ def owners_after(
     released = {record.member for record in transitions if record.body.type == "release"}
     inherited = {owner for found in inputs for owner in found.state.owners}
     return tuple(sorted({writer} | (inherited - released)))
+
+
+def was_member(epochs: Iterable[EpochState], organization: str) -> bool:
+    """Whether an organization is a member in any of some epochs."""
+    return any(organization in epoch.members for epoch in epochs)
 
 
 def owner_policies(relied: Relied, epoch: EpochState) -> dict[str, VerifiedRecord[OwnerPolicy]]:

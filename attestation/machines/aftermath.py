@@ -228,7 +228,9 @@ def _is_as_strict(one: Obligation, other: Obligation) -> bool:
     return all(a >= b if isinstance(a, int) and isinstance(b, int) else a == b for a, b in pairs)
 
 
-def mark(holdings: Holdings, author: Author, made: Made, now: int) -> tuple[SignedRecord, ...]:
+def mark(
+    holdings: Holdings, author: Author, made: Made, now: int, origin: bytes | None = None
+) -> tuple[SignedRecord, ...]:
     """Mark a version because of its inputs, or take this node's marks back.
 
     An organization marks versions that it made or owns in part.
@@ -236,6 +238,9 @@ def mark(holdings: Holdings, author: Author, made: Made, now: int) -> tuple[Sign
     - If an input was found wrong and no member's mark counts yet, the node writes a mark.
     - If every input is held and no input is wrong, the node takes its own marks back. After `MARKS_MAX` marks the last
       mark stays.
+
+    Args:
+        origin: the origin of a crossing into the version, if the writer knows that the data behind it are wrong.
     """
     state = made.header.governance
     if made.header.outcome != "promoted" or state is None:
@@ -244,7 +249,7 @@ def mark(holdings: Holdings, author: Author, made: Made, now: int) -> tuple[Sign
         return ()
     marks = _marks_by(holdings, author, made.id)
     own = [r for r in marks if not any(b.header.kind == "revocation" for b in holdings.adverse_about({r.id}))]
-    wrong = next((i for i in sorted(made.body.inputs) if is_wrong(holdings, i, now)), None)
+    wrong = next((i for i in sorted(made.body.inputs) if is_wrong(holdings, i, now)), origin)
     if wrong is not None:
         found = against(holdings, made, now)
         if own or found is None or found.marked:

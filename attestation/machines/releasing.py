@@ -15,14 +15,13 @@ from typing import Final
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
 from comity.attestation.judgement.case import Governance
-from comity.attestation.judgement.lineage import transitions_for
+from comity.attestation.judgement.lineage import transitions_for, was_member
 from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.policy.releases import EVERYBODY, releasable
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation, Intent, Observation
 from comity.protocol.governance import Suspension
-from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import sha256
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 
@@ -93,11 +92,16 @@ def lacking(
     ]
     approved = {name for each in heard for name in _classes(holdings, governance, each, made, t)}
     agreed = {each.member for each in heard if _is_of_organization(governance, each)}
-    agreed |= set(_gone(holdings, governance, made.body.asset, state, t)) | {made.member, member}
+    transitions = _transitions(holdings, made.body.asset, state.purpose, t)
+    agreed |= {each.member for each in transitions if each.body.type == "release"} | {made.member, member}
     return Lacking(
         withheld=found.withheld,
         approvals=tuple(name for name in found.approvals if name not in approved),
-        owners=tuple(owner for owner in state.owners if owner not in agreed),
+        owners=tuple(
+            owner
+            for owner in state.owners
+            if owner not in agreed and was_member(governance.epochs.values(), owner)
+        ),
         needed=found.approvals,
     )
 
@@ -160,11 +164,17 @@ def _classes(
     return chain.classes if beyond is None else ()
 
 
-def _gone(
-    holdings: Holdings, governance: Governance, asset: str, state: GovernanceState, t: int
-) -> Iterator[str]:
-    """The owners that have released their say over an asset."""
-    transitions = {each.id: each for each in holdings.state.of_kind("transition")}
-    for each in transitions_for(asset, state.purpose, transitions, governance.epoch, t):
-        if each.body.type == "release" and _stands(holdings, each, t):
-            yield each.member
+def _transitions(holdings: Holdings, asset: str, purpose: str, t: int) -> Iterator[AnyRecord]:
+    """The transitions that hold for an asset at t."""
+    held = {each.id: each for each in holdings.state.of_kind("transition")}
+    return (
+        each
+        for each in transitions_for(asset, purpose, held, holdings.epoch, t)
+        if _stands(holdings, each, t)
+    )
+
+
+def lets_cross(holdings: Holdings, owner: str, to: bytes, asset: str, purpose: str, t: int) -> bool:
+    """Whether an owner agrees at t that its data cross into another coalition, as a part of an asset."""
+    found = _transitions(holdings, asset, purpose, t)
+    return any((each.member, each.body.type, each.body.to) == (owner, "cross", to) for each in found)

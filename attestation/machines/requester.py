@@ -15,8 +15,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
+
+import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.judgement.case import Fault
@@ -33,8 +34,23 @@ from comity.attestation.judgement.tally import (
 from comity.attestation.machines.gathering import Gathered, attached_to, gather, votes_wait_s, within
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.pursuit import UNDECIDED, Pursuit, Standing, decisive, pause_after, some_of
+from comity.attestation.machines.requester_events import (
+    AskAgain,
+    Declined,
+    Effect,
+    Event,
+    IntentFiled,
+    Narrowed,
+    NewsArrived,
+    SendAsk,
+    Settled,
+    StoreOwn,
+    TimePassed,
+    VoteArrived,
+    WakeAt,
+    Withdrawn,
+)
 from comity.attestation.machines.voter import adverse_to, build_case
-from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.execution import Ask, Intent, Permit, Refusal, ScopeEpoch, Vote
 from comity.protocol.limits import (
@@ -67,102 +83,6 @@ OVER_KEPT_MAX: Final = 64
 
 _SOON: Final = frozenset({"epoch_changing", "epoch_other", "starting"})
 """Codes of members that vote again after a few seconds."""
-
-
-@dataclass(frozen=True, slots=True)
-class IntentFiled:
-    """An intent of this organization, with records that came with it (a launch ticket, evidence).
-
-    Attributes:
-        after: the last t of an ask in an earlier process. New asks have a later t.
-        asks: the number of asks in earlier processes. The limit of asks and the growing pauses apply to all processes.
-        together: as in `Pursuit`.
-    """
-
-    intent: SignedRecord
-    offered: tuple[SignedRecord, ...] = ()
-    after: int = 0
-    asks: int = 0
-    together: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class VoteArrived:
-    ask: bytes
-    vote: SignedRecord
-
-
-@dataclass(frozen=True, slots=True)
-class Declined:
-    """A voter abstains. `missing` are records that it wants with the ask."""
-
-    member: str
-    ask: bytes
-    code: str
-    missing: tuple[bytes, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class NewsArrived:
-    """Records were admitted, or members became reachable: deferred intents may go on."""
-
-    members: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class AskAgain:
-    """Open a new t for an intent now: its permit expired unused, or an operator wants it."""
-
-    intent: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class Withdrawn:
-    """An undecided intent is withdrawn. The sender of this event also informs the other members, by a revocation."""
-
-    intent: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class TimePassed:
-    pass
-
-
-Event: TypeAlias = IntentFiled | VoteArrived | Declined | NewsArrived | AskAgain | Withdrawn | TimePassed
-
-
-@dataclass(frozen=True, slots=True)
-class StoreOwn:
-    """Commit these own records to the store before any effect that follows."""
-
-    records: tuple[SignedRecord, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class SendAsk:
-    """Ask these members (the own one among them). `attached` are the execution records that the ask names."""
-
-    ask: SignedRecord
-    attached: tuple[SignedRecord, ...]
-    members: tuple[str, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class Settled:
-    """An intent's standing changed."""
-
-    intent: bytes
-    standing: Standing
-
-
-@dataclass(frozen=True, slots=True)
-class WakeAt:
-    """Send `TimePassed` at this time, in seconds."""
-
-    at: float
-
-
-Effect: TypeAlias = StoreOwn | SendAsk | Settled | WakeAt
 
 
 class Requester:
@@ -241,6 +161,8 @@ class Requester:
                 return self._again(now, event.intent)
             case Withdrawn():
                 return self._withdraw(event.intent)
+            case Narrowed():
+                return self._narrow(event)
             case TimePassed():
                 return self._tick(now)
 
@@ -419,6 +341,15 @@ class Requester:
         stored = (*pursuit.signed_votes(), pursuit.permit.record)
         return (StoreOwn(stored), *self._settle(pursuit, "permitted"))
 
+    def _narrow(self, event: Narrowed) -> tuple[Effect, ...]:
+        """Replace a permit by a narrower one with the same votes. Its later time says that it is the newer one."""
+        pursuit = self.pursuit(event.intent)
+        if pursuit is None or pursuit.permit is None:
+            return ()
+        body = msgspec.structs.replace(pursuit.permit.body, salt=NO_SALT, claims=event.claims)
+        pursuit.permit = self._write(pursuit, "permit", body, pursuit.permit.header.at + 1)
+        return (StoreOwn((pursuit.permit.record,)),)
+
     def _refuse(self, pursuit: Pursuit, result: RefusedByQuorum) -> tuple[Effect, ...]:
         ask = pursuit.last_ask()
         epoch = self._holdings.epoch
@@ -436,12 +367,12 @@ class Requester:
         stored = (*pursuit.signed_votes(), pursuit.refusal.record)
         return (StoreOwn(stored), *self._settle(pursuit, "refused"))
 
-    def _write(self, pursuit: Pursuit, kind: str, body: Permit | Refusal) -> AnyRecord:
+    def _write(self, pursuit: Pursuit, kind: str, body: Permit | Refusal, at: int = 0) -> AnyRecord:
         record = self._author.write_verified(
             self._holdings.directory,
             kind,
             body,
-            at=body.t,
+            at=at or body.t,
             subject=(pursuit.intent.id,),
             realm=pursuit.intent.header.realm,
         )

@@ -26,9 +26,9 @@ from comity.node.client.forms import (
     StepForm,
 )
 from comity.node.client.governance_forms import ReleaseForm
-from comity.node.intents import refusals, starts, work
-from comity.node.intents.drafts import is_observed
-from comity.node.intents.explanations import explain_step, perhaps_read
+from comity.node.intents import joint_decisions, joint_work, refusals
+from comity.node.intents.explanations import perhaps_read
+from comity.node.intents.joint_forecasts import explain_jointly, observed_shares
 from comity.node.maintenance import published
 from comity.node.views import node_state, published_assets, verifications
 from comity.protocol.errors import StoreError
@@ -45,7 +45,7 @@ routes = routes_for("bridge")
 )
 async def submit(at: At, form: StepForm) -> Response:
     await at.admit(form)
-    if await at.service.call(partial(is_observed, at.core, form)):
+    if await at.service.call(partial(joint_decisions.is_under_observation, at.core, form)):
         return json_answer(await _observe(at, form))
     return json_answer(await api_steps.submit(at.service, at.surroundings.config, form))
 
@@ -56,9 +56,10 @@ async def _observe(at: RequestContext, form: StepForm) -> StepAnswer:
     try:
         with trio.move_on_after(PREPARE_S):
             await api_steps.prepare(at.service, form)
-        reachable = at.service.connected() | {core.identity.member}
         defaults = await at.service.call(partial(api_steps.defaults_of, core, at.surroundings.config))
-        await at.service.call(partial(at.observer.note, core, form, defaults, reachable))
+        for each, share in (await at.service.call(partial(observed_shares, core, form, defaults))).items():
+            note = at.of(each).observer.note
+            await at.service.call(partial(note, each, share, defaults, at.service.reachable()))
     except StoreError:
         raise
     except Exception as exc:  # noqa: BLE001  # whatever is wrong here must not stop a step that nobody governs yet
@@ -85,13 +86,13 @@ async def read(at: At, form: ReadForm) -> Response:
 @routes.post("/starts", responses=answer_named("StartAnswer"), summary="Begin the work on one output")
 async def start(at: At, form: StartForm) -> Response:
     await at.admit(form)
-    return await at.answer(lambda: starts.start(at.core, form, at.sent_since()))
+    return await at.answer(lambda: joint_work.start(at.core, form, at.sent_since()))
 
 
 @routes.post("/actuations", responses=answer_named("ActuationAnswer"), summary="Record a result")
 async def actuate(at: At, form: ActuationForm) -> Response:
     await at.admit(form)
-    return await at.answer(partial(work.actuate, at.core, form, repeats=at.repeats_s is not None))
+    return await at.answer(partial(joint_work.actuate, at.core, form, repeats=at.repeats_s is not None))
 
 
 @routes.post(
@@ -101,7 +102,7 @@ async def actuate(at: At, form: ActuationForm) -> Response:
 )
 async def discard(at: At, form: DiscardForm) -> Response:
     await at.admit(form)
-    return await at.answer(partial(work.discard, at.core, form, repeats=at.repeats_s is not None))
+    return await at.answer(partial(joint_work.discard, at.core, form, repeats=at.repeats_s is not None))
 
 
 @routes.post(
@@ -109,7 +110,7 @@ async def discard(at: At, form: DiscardForm) -> Response:
 )
 async def refusal(at: At, form: RefusalForm) -> Response:
     await at.admit(form)
-    return await at.answer(lambda: refusals.note(at.core, form, at.sent_since()))
+    return await at.answer(partial(refusals.note_everywhere, at.core, form, at.sent_since()))
 
 
 @routes.post(
@@ -144,10 +145,10 @@ async def explain(
 ) -> Response:
     await at.admit(form)
     await api_steps.prepare(at.service, perhaps_read(form))
-    reachable = at.service.connected() | {at.core.identity.member}
+    reachable = at.service.reachable()
 
     def explained() -> ExplainAnswer:
-        return explain_step(
+        return explain_jointly(
             at.core, form, api_steps.defaults_of(at.core, at.surroundings.config), reachable, tier
         )
 
@@ -165,8 +166,9 @@ async def governed_assets(at: At) -> Response:
     "/partner-assets", responses=list_named("PartnerAsset"), summary="The assets that partners publish"
 )
 async def partner_assets(at: At) -> Response:
-    await api_steps.look_around(at.service)
-    return await at.answer(partial(published_assets.partner_assets, at.core))
+    for each in at.service.all():
+        await api_steps.look_around(each)
+    return await at.answer(partial(published_assets.all_partner_assets, at.core))
 
 
 @routes.post(
@@ -174,4 +176,4 @@ async def partner_assets(at: At) -> Response:
 )
 async def check(at: At, form: CheckForm) -> Response:
     await at.admit(form)
-    return await at.answer(lambda: verifications.checked(at.core, form, at.sent_since()))
+    return await at.answer(lambda: verifications.checked_everywhere(at.core, form, at.sent_since()))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import string
 from collections.abc import Sequence
 
 from comity.node.client.coalition_choice import chosen
-from comity.node.client.problems import Refused
 from comity.node.core.core import Core
-from comity.node.views.lineage import ids_from, slots_of
+from comity.node.intents.joint_decisions import governs
+from comity.node.views.lineage import ID_DIGITS_MIN, ids_from, slots_of
+from comity.protocol.identifiers import DIGEST_BYTES
 
 
 def core_named(core: Core, named: str) -> Core:
@@ -27,7 +29,7 @@ def core_knowing(core: Core, subject: str) -> Core:
     """
     if not subject:
         return _among(list(core.coalitions))
-    knowing = [each for each in core.coalitions if _knows(each, subject)]
+    knowing = cores_knowing(core, subject)
     if knowing:
         return _among(knowing)
     # The answer is probably that nothing is known. A record is only fetched from partners that the request names.
@@ -40,12 +42,27 @@ def _among(cores: Sequence[Core], named: str = "") -> Core:
     return by_belonging[chosen(list(by_belonging), named)]
 
 
-def _knows(core: Core, subject: str) -> bool:
+def cores_knowing(core: Core, subject: str) -> list[Core]:
+    """The cores that know a record or a run, or have the newest version of an asset, or else cover the asset."""
     if not subject.isprintable():
-        return False
-    if slots_of(core, subject.partition("@")[0]) or core.store.intents(run=subject, limit=1):
+        return []
+    name = subject.partition("@")[0]
+    newest = {
+        each: max((head.generation for head in slots_of(each, name)), default=0) for each in core.coalitions
+    }
+    if highest := max(newest.values()):
+        return [each for each, generation in newest.items() if generation == highest]
+    holding = [each for each in core.coalitions if _holds(each, subject)]
+    return holding or [
+        each for each in core.coalitions.present() if not _is_id(subject) and governs(each, name)
+    ]
+
+
+def _is_id(subject: str) -> bool:
+    return len(subject) >= ID_DIGITS_MIN and set(subject.lower()) <= set(string.hexdigits)
+
+
+def _holds(core: Core, subject: str) -> bool:
+    if core.store.intents(run=subject, limit=1):
         return True
-    try:
-        return bool(ids_from(core, subject.lower()))
-    except Refused:
-        return False
+    return _is_id(subject) and len(subject) <= 2 * DIGEST_BYTES and bool(ids_from(core, subject.lower()))

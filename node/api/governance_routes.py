@@ -17,7 +17,8 @@ from comity.node.api.step_requests import defaults_of, prepare
 from comity.node.client.forms import ExplainAnswer
 from comity.node.client.governance_forms import DecisionTrialForm, DeclineForm, ProposalForm, StepTrialForm
 from comity.node.coalition import proposing
-from comity.node.intents.explanations import explain_step, perhaps_read
+from comity.node.intents.explanations import perhaps_read
+from comity.node.intents.joint_forecasts import explain_jointly
 from comity.node.views.policy_trials import core_under, try_decisions
 
 trials = routes_for("reader")
@@ -33,12 +34,12 @@ async def explain(
     at: In, form: StepTrialForm, tier: Annotated[int, msgspec.Meta(ge=0, le=3)] | None = None
 ) -> Response:
     await prepare(at.service, perhaps_read(form.step))
-    reachable = at.service.connected() | {at.core.identity.member}
+    reachable = at.service.reachable()
 
     def explained() -> ExplainAnswer:
         defaults = defaults_of(at.core, at.surroundings.config)
         core = core_under(at.core, form.draft)
-        return explain_step(core, form.step, defaults, reachable, tier, supposes_inputs=True)
+        return explain_jointly(core, form.step, defaults, reachable, tier, supposes_inputs=True)
 
     return await at.answer(explained)
 

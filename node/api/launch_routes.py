@@ -103,7 +103,7 @@ async def ask_for_run(
     pairs: list[tuple[LaunchedStep, StepAnswer]] = list(zip(form.steps, decided, strict=True))
     await service.call(partial(launches.note_refusals, core, form, pairs, defaults, repeats))
     held_already = await service.call(partial(held_runs.remember, core, form, pairs))
-    reachable = service.connected() | {core.identity.member}
+    reachable = service.reachable()
     later: list[ExplainAnswer] = [
         await service.call(partial(launches.explain_unit, core, form, unit, defaults, reachable))
         for unit in form.later

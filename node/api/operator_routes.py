@@ -12,8 +12,10 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from comity.node.api.coalition_meant import cores_knowing
 from comity.node.api.context import At, In, RequestContext, id_of, routes_for
 from comity.node.api.openapi import answer_named
+from comity.node.client.coalition_choice import COALITION
 from comity.node.client.forms import VerificationForm, WithdrawalForm
 from comity.node.client.problems import Refused
 from comity.node.intents import filing as steps
@@ -83,7 +85,12 @@ async def withdraw(at: At, form: WithdrawalForm) -> Response:
     summary="Report for this organization what was found in a version",
 )
 async def verify(at: At, form: VerificationForm, request: Request) -> Response:
-    at = await at.meant(request, form.name)
+    # If a version fails in one coalition, the node says so in the others. Partners learn why only in their own.
+    knowing = await at.service.call(partial(cores_knowing, at.core, form.name)) if at.service.beside else []
+    if form.outcome == "failed" and knowing and COALITION not in request.headers:
+        at = at.of(min(knowing, key=lambda each: not each.is_alone))
+    else:
+        at = await at.meant(request, form.name)
     return await at.answer(partial(verifications.verify_version, at.core, form))
 
 

@@ -13,12 +13,12 @@ import trio
 from comity.node.client.forms import ReadAnswer, ReadForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
+from comity.node.core.crossed import together
 from comity.node.core.heads import standing_heads
 from comity.node.core.service import Service
 from comity.node.home.config import Config
-from comity.node.intents import drafts, work
-from comity.node.intents import filing as steps
-from comity.node.intents.drafts import Defaults
+from comity.node.intents import drafts, joint_decisions, joint_work, work
+from comity.node.intents.authorities import Defaults, realm_foreseen
 from comity.node.intents.unnamed_runs import automation_of, usual_realm
 from comity.node.views.published_assets import published_names
 from comity.protocol.errors import DecodeError
@@ -33,6 +33,7 @@ HEADS_AT_ONCE: Final = 8
 NAMES_LOOKED_AT_MAX: Final = 256
 """Assets of partners that are asked for when somebody looks around."""
 WAIT_S_MAX: Final = 600.0
+LOOK_EVERY_S: Final = 1.0
 
 
 async def submit(service: Service, config: Config, form: StepForm) -> StepAnswer:
@@ -42,7 +43,7 @@ async def submit(service: Service, config: Config, form: StepForm) -> StepAnswer
     core = service.core
 
     def filed() -> StepAnswer:
-        return steps.submit(core, form, defaults_of(core, config))
+        return joint_decisions.submit(core, form, defaults_of(core, config))
 
     answered = await service.call(filed)
     if _is_final(answered):
@@ -53,11 +54,24 @@ async def submit(service: Service, config: Config, form: StepForm) -> StepAnswer
 async def wait(service: Service, intent: bytes, wait_s: float) -> StepAnswer:
     """The state of an intent, after it is decided or the time is over."""
     core = service.core
-    answered = await service.call(partial(steps.answer, core, intent))
-    if not _is_final(answered) and wait_s > 0:
-        await service.wait_for(intent, lambda: _is_final(steps.answer(core, intent)), wait_s)
-        answered = await service.call(partial(steps.answer, core, intent, by_asset=True))
-    return answered
+    answer = partial(joint_decisions.answer, core, intent)
+    answered = await service.call(answer)
+    if _is_final(answered) or wait_s <= 0:
+        return answered
+    intents = await service.call(partial(together, core, intent))
+    with trio.move_on_after(wait_s):
+        async with trio.open_nursery() as nursery:
+
+            async def follow(each: Service, own: bytes) -> None:
+                # With several intents, time changes the answer, too.
+                slice_s = wait_s if len(intents) == 1 else LOOK_EVERY_S
+                while not await each.wait_for(own, lambda: _is_final(answer()), slice_s):
+                    pass
+                nursery.cancel_scope.cancel()
+
+            for deciding, own in intents:
+                nursery.start_soon(follow, service.of(deciding), own)
+    return await service.call(partial(answer, by_asset=True))
 
 
 async def read(service: Service, form: ReadForm) -> ReadAnswer:
@@ -68,10 +82,9 @@ async def read(service: Service, form: ReadForm) -> ReadAnswer:
     version counts, or the sidecar beside the bytes.
     """
     core = service.core
-    if not form.intent:
-        slot = await service.call(lambda: _slot(core, form.asset, form.partition, work.read_in(core, form)))
-        await fetch_heads(service, [slot])
-    answer = await service.call(partial(work.read, core, form))
+    for each in service.all() if not form.intent else ():
+        await fetch_heads(each, await service.call(partial(_read_slots, each.core, form)))
+    answer = await service.call(partial(joint_work.read, core, form))
     hint = "" if answer.admitted else drafts.observed_hint(core, drafts.asset_id(core, form.asset))
     if hint and answer.causes:
         first, *others = answer.causes
@@ -93,7 +106,8 @@ async def prepare(service: Service, *forms: StepForm) -> None:
             await service.call(partial(work.admit_sidecar, core, sidecar))
         except DecodeError as exc:
             raise Refused("sidecar_unreadable", str(exc), 422) from exc
-    await fetch_heads(service, await service.call(partial(_partner_inputs, core, forms)))
+    for each in service.all():
+        await fetch_heads(each, await service.call(partial(_partner_inputs, each.core, forms)))
 
 
 async def look_around(service: Service) -> None:
@@ -119,6 +133,12 @@ def _slot(core: Core, name: str, partition: str, realm: str) -> InputSlot:
     asset = drafts.asset_id(core, name)
     known = bool(standing_heads(core.store, core.holdings, asset, partition, realm))
     return InputSlot(asset, partition, realm, known)
+
+
+def _read_slots(core: Core, form: ReadForm) -> list[InputSlot]:
+    """The slot to ask a coalition for. Partners are not told of assets that only other coalitions cover."""
+    is_known = not core.coalitions.are_several or joint_decisions.governs(core, form.asset)
+    return [_slot(core, form.asset, form.partition, work.read_in(core, form))] if is_known else []
 
 
 async def fetch_heads(service: Service, slots: Iterable[InputSlot]) -> None:
@@ -148,13 +168,13 @@ def _partner_inputs(core: Core, forms: Iterable[StepForm]) -> list[InputSlot]:
     for form in forms:
         if not drafts.is_governed(core, form):
             continue
-        realm = drafts.realm_foreseen(core, form.credential, form.ticket)
+        realm = realm_foreseen(core, form.credential, form.ticket)
         for entry in form.inputs:
             asset = drafts.asset_id(core, entry.asset)
             slot = asset, entry.partition, realm
             if slot in slots or governance is None or not governance.governs(asset):
                 continue
-            if core.holdings.epoch.writer_of(asset) != core.identity.member:
+            if core.holdings.epoch.writer_of(asset) not in (None, core.identity.member):
                 slots[slot] = _slot(core, asset, entry.partition, realm)
     return [slots[each] for each in sorted(slots)]
 

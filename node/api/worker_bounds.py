@@ -25,7 +25,8 @@ from comity.node.client.launch_forms import EndedRunForm, LaunchForm
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import Core
 from comity.node.home.workers import WorkerToken
-from comity.node.intents.drafts import RUN_CHARS, asset_id, is_governed, is_observed, realm_foreseen
+from comity.node.intents.authorities import realm_foreseen
+from comity.node.intents.drafts import RUN_CHARS, asset_id, is_governed, is_observed
 from comity.node.intents.held_runs import HeldRun, held_run
 from comity.node.intents.launches import step_form
 from comity.node.intents.unnamed_runs import realm_under

@@ -117,7 +117,7 @@ def approve(
         return
     signed_intent = hand.record(intent_id)
     shown = shown_intent(hand.reader().intent(intent_id), signed_intent)
-    held = hand.credential(credential)
+    held = _credential_for(hand, credential, signed_intent)
     holder = hand.holder(key, held)
     if decline is not None:
         _require_declinable(shown, holder.signer.key_id.hex(), held.id.hex(), decline)
@@ -135,6 +135,24 @@ def approve(
     done = hand.deliver(_word(holder, signed_intent, hours, decline), out, publish=out is None)
     done |= {"intent": intent_id, "notes": notes}
     _say_signed(hand, done, out, declined=decline is not None, as_json=at.as_json)
+
+
+def _credential_for(hand: Hand, named: str, intent: SignedRecord) -> SignedRecord:
+    """The credential that is named, or that of the same person in the coalition of an intent.
+
+    Raises:
+        ConfigError: the person has none there.
+    """
+    from comity.node.signing.counterparts import credentials_for_run
+
+    held = credentials_for_run(hand, named)
+    own = next((each for each in held if each.header.coalition == intent.header.coalition), None)
+    if own is None and hand.home.has_several:
+        name = hand.within(intent.header.coalition).coalition().name
+        raise ConfigError(
+            f"the intent is of the coalition {name}, and the holder of {named} has no credential there"
+        )
+    return own or held[0]
 
 
 def _word(holder: Author, intent: SignedRecord, hours: int, decline: str | None) -> SignedRecord:
@@ -223,7 +241,7 @@ def _take_back(
     from comity.node.signing.asking import withdrawal
 
     shown = hand.reader().intent(intent_id)
-    holder = hand.holder(key, hand.credential(credential))
+    holder = hand.holder(key, _credential_for(hand, credential, hand.record(intent_id)))
     signer = holder.signer.key_id.hex()
     mine = [
         ("approval", row["approval"], [row["approval"]])
@@ -305,12 +323,12 @@ def ticket(
     With --out, a code location submits the ticket with the steps of the run. If you also give the credential as a file,
     the command needs no node.
     """
-    from comity.node.home.owner_files import write_file
     from comity.node.signing.asking import TicketWords, beyond_credential, launch_ticket
+    from comity.node.signing.counterparts import credentials_for_run, holder_under
     from comity.node.signing.hand import credential_body
 
     hand = at.hand(passphrase_file)
-    held = hand.credential(credential)
+    held, *others = credentials_for_run(hand, credential)
     holder = hand.holder(key, held)
     words = TicketWords(
         run=run,
@@ -329,17 +347,27 @@ def ticket(
             "no held run has this id; name one with --run, or write the ticket to a file with --out"
         )
     record = launch_ticket(holder, words)
-    if out is None:
-        hand.deliver(record, None)
-    else:
-        write_file(out, record.encoded(), replace=force)
+    further = [launch_ticket(holder_under(holder, each), words) for each in others]
+    _hand_in(hand, [record, *further], out, force=force)
     told, where = f"run {run}" if run else "one run", f"in {out}" if out else "which goes on with it"
     file = str(out) if out else ""
     value = {"ticket": record.id.hex(), "file": file, "credential": held.id.hex(), "warnings": warnings}
     show(value, at.as_json, lambda console: console.print(f"Ticket {record.id.hex()} for {told}, {where}"))
 
 
+def _hand_in(hand: Hand, tickets: list[SignedRecord], out: Path | None, *, force: bool) -> None:
+    """Give the tickets of a run, one for each coalition, to the node or to a file."""
+    from comity.node.home.owner_files import write_file
+
+    if out is not None:
+        write_file(out, b"".join(each.encoded() for each in tickets), replace=force)
+    for each in tickets if out is None else ():
+        hand.deliver(each, None)
+
+
 def _is_held(hand: Hand, run: str) -> bool:
     """Whether a run waits. A run whose results wait to be copied for partners is over."""
-    rows = hand.reader().waiting() if run else ()
+    from comity.node.signing.counterparts import hands_of
+
+    rows = [row for each in hands_of(hand) for row in each.reader().waiting()] if run else []
     return any(each["run"] == run and (each["intent"] or each["standing"] == "unasked") for each in rows)

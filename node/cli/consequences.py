@@ -37,6 +37,11 @@ def consequences(hand: Hand, file: CoalitionFile) -> list[str]:
         said += ["No node has to be upgraded.", *renewals]
     else:
         said.append("No node has to be upgraded or restarted.")
+    if len(before.members) == 1 < len(after.members) and before.members[0].id == hand.config().member:
+        said.append(
+            "The newcomers read these rules, and vote on every step that they cover. To keep assets internal, found "
+            "a further coalition with them instead: comity coalition new"
+        )
     return said + departures(hand, file)
 
 

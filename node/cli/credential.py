@@ -178,7 +178,7 @@ def issue(
     """
     from comity.node.signing.credentials import Wish, issued, wider_than_before
 
-    hand = at.hand()
+    hand = at.hand().holding(under or previous)
     wish = Wish(
         subject=subject,
         kind=kind,
@@ -302,19 +302,23 @@ def revoke(
 
     The revocation is effective once a quorum has acknowledged it. From then on nothing new is permitted under the
     credential, even by members that have not received the revocation. Ten minutes later no permitted work can begin.
+
+    The same holder and key lose their credentials in the home's other coalitions, too, unless you give --coalition.
     """
     from comity.node.signing.credentials import effective_within, revoked, standing_before
 
-    hand = at.hand()
+    hand = at.hand().holding(credential)
     before = standing_before(hand, credential)
     record = revoked(hand, credential, reason, under=under, key=key, organization_key=at.organization_key)
     done = hand.deliver(record, out, publish=out is None)
+    elsewhere = _revoke_counterparts(hand, credential, reason, at, signs=out is None and key is None)
     value: dict[str, Any] = {
         "revocation": record.id.hex(),
         "revoked": record.header.subject[0].hex(),
         "subject": before.subject,
         "already": before.revoked,
         "left": list(before.others),
+        "elsewhere": elsewhere,
     } | done
     reach = effective_within(hand, record.id.hex(), wait) if wait and out is None else None
     if reach is not None:
@@ -328,6 +332,13 @@ def revoke(
         told = ", ".join(value.get("told", ())) or "nobody else"
         where = f"written to {out}" if out is not None else f"published, told {told}"
         console.print(f"  the revocation is record {record.id.hex()}, {where}")
+        for each in elsewhere:
+            state = (
+                "revoked, too"
+                if each["revocation"]
+                else "still in force: revoke it with the organization's key"
+            )
+            console.print(f"  its counterpart {short(each['record'])} in {each['coalition']} is {state}")
         if before.automation:
             left = ", ".join(short(each) for each in before.others)
             console.print(
@@ -341,6 +352,26 @@ def revoke(
     show(value, at.as_json, say)
     if reach is not None and not reach["effective"]:
         raise typer.Exit(1)
+
+
+def _revoke_counterparts(
+    hand: Hand, named: str, reason: str, at: Signer, *, signs: bool
+) -> list[dict[str, str]]:
+    """Revoke what vouches for the same holder and key in other coalitions, unless --coalition names one."""
+    from dataclasses import replace
+
+    from comity.node.signing.counterparts import counterparts
+    from comity.node.signing.credentials import revocation_of
+
+    others = counterparts(hand, hand.record(named)) if hand.home.has_several and not at.coalition else []
+    author = hand.organization(at.organization_key, None) if others and signs else None
+    rows: list[dict[str, str]] = []
+    for each in others:
+        there = hand.within(each.header.coalition)
+        said = author and revocation_of(replace(author, coalition=each.header.coalition), each, reason)
+        revocation = there.deliver(said, None)["record"] if said else ""
+        rows.append({"coalition": there.coalition().name, "record": each.id.hex(), "revocation": revocation})
+    return rows
 
 
 def _reached(row: RevocationEntry) -> str:

@@ -119,6 +119,7 @@ def restore(
     after the backup. The new node gets its missing records back from other members by itself.
     """
     from comity.node.coalition.founding import epoch_of
+    from comity.node.coalition.memberships import memberships
     from comity.node.home.tokens import make_tokens
     from comity.node.maintenance.backup import restoring, unpack_backup
     from comity.node.maintenance.renewal import renew
@@ -134,8 +135,7 @@ def restore(
         make_tokens(made)
         renewed = renew(Hand(made, hand.passphrase), organization_key, days=days)
     value = {"home": str(hand.home.path), "node": said.node, "made": said.made} | _renewed_value(renewed)
-    epochs = hand.coalition().epochs if hand.home.coalition.exists() else ()
-    has_ballots = bool(epochs and epoch_of(epochs[-1]).ballot_keys)
+    has_ballots = all(epoch_of(each.file.epochs[-1]).ballot_keys for each in memberships(hand.home))
 
     def say(out: Console) -> None:
         out.print(f"Made {hand.home.path}: {said.node} as of {when(said.made)}, with a new key.")
@@ -316,6 +316,7 @@ def _say_renewed(out: Console, hand: Hand, renewed: Renewed) -> None:
 
 def _replace(at: Signer, whose: str, new: Path | None, *, reason: str, since: int) -> None:
     from comity.node.maintenance.lost_keys import replace_key
+    from comity.node.signing.counterparts import hands_of
     from comity.node.signing.hand import credential_body
 
     if whose == ORGANIZATION:
@@ -325,7 +326,7 @@ def _replace(at: Signer, whose: str, new: Path | None, *, reason: str, since: in
         )
     hand = at.hand()
     # Check this before anything is signed: without a node, no member would learn of the records.
-    hand.operator().status()
+    hands_of(hand)[0].operator().status()
     found = replace_key(hand, whose, new, at.organization_key, reason=reason, since=since)
     for record in (*(back for _, back in found.revoked), *found.issued):
         hand.deliver(record, None)

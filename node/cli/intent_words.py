@@ -281,7 +281,17 @@ def _say_class(out: Console, group: Any, said: IntentDetails) -> None:
         out.print(f"    column {', '.join([named(note['name']), *facts])}")
     for actuation in group["inputs"]:
         _say_input(out, "    ", actuation, said["inputs"])
-    if not group["inputs"] and not any(item.get("inputs") for item in group["items"]):
+    for each in group.get("crossings", ()):
+        state = each["state"]
+        out.print(
+            f"    from {each['asset'] or 'data of another coalition'} ({short(each['origin'])}), by the member's own"
+            f" word: owners {', '.join(state['owners'])}; classes {', '.join(state['data_classes']) or 'none'}"
+        )
+    if (
+        not group["inputs"]
+        and not group.get("crossings")
+        and not any(item.get("inputs") for item in group["items"])
+    ):
         out.print("    from no governed input")
 
 

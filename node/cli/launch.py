@@ -138,6 +138,7 @@ def launch(  # options of a command
     """
     from comity.node.client.dagster_webserver import Launch, Webserver, ticket_tags
     from comity.node.signing.asking import TicketWords, beyond_credential, launch_ticket
+    from comity.node.signing.counterparts import credentials_for_run, holder_under
     from comity.node.signing.hand import credential_body
 
     patterns = tuple(select or asset or ())
@@ -145,7 +146,7 @@ def launch(  # options of a command
         raise ConfigError("the ticket has to name what may be made: give --select ASSET, or --asset PATTERN")
     tags = _tags(tag or [])
     hand = at.hand(passphrase_file)
-    held = hand.credential(credential)
+    held, *others = credentials_for_run(hand, credential)
     holder = hand.holder(key, held)
     partitions = (partition,) if partition else ()
     words = TicketWords("", job, patterns, partitions, purpose, minutes, hand.domains())
@@ -156,7 +157,8 @@ def launch(  # options of a command
     if not _PARTITION_TAGS & tags.keys():
         webserver.require_partition(place, partition, select or ())
     ticket = launch_ticket(holder, words)
-    tags |= ticket_tags(ticket.encoded())
+    further = (launch_ticket(holder_under(holder, each), words) for each in others)
+    tags |= ticket_tags(b"".join(each.encoded() for each in (ticket, *further)))
     run = webserver.launch(Launch(place, tuple(select or ()), partition, _config(config), tags))
     state = _waited(webserver, run, wait)
     _show(state, url, {"ticket": ticket.id.hex(), "warnings": warnings}, as_json=at.as_json)

@@ -131,7 +131,8 @@ def say_lineage(out: Console, said: Lineage) -> None:
             continue
         again = " (as above)" if actuation in shown else ""
         slot = slot_of(each["asset"], each["partition"])
-        out.print(f"{indent}{slot}  {short(actuation)}{again}")
+        where = f"  in {each['coalition']}" if "coalition" in each else ""
+        out.print(f"{indent}{slot}  {short(actuation)}{where}{again}")
         if again:
             continue
         shown.add(actuation)
@@ -142,6 +143,7 @@ def say_lineage(out: Console, said: Lineage) -> None:
             out.print(
                 f"{indent}  it was also made from {counted(len(each['inputs']) - len(inputs), 'version')} further back"
             )
+        inputs += [i for crossing in each.get("crossings", ()) for i in crossing["actuations"] if i in told]
         waiting.extend((input_id, depth + 1) for input_id in reversed(inputs))
     if far:
         _say_far(out, far, len(near))
@@ -173,6 +175,11 @@ def _say_version(out: Console, each: MadeVersion, indent: str) -> None:
         f"{indent}  owners {', '.join(state.get('owners', []))}; tier {state.get('tier')};"
         f" purpose {state.get('purpose')}"
     )
+    for crossing in (crossing for crossing in each.get("crossings", ()) if not crossing["actuations"]):
+        out.print(
+            f"{indent}  from internal data, by the word of {each['member']}: owners {', '.join(crossing['owners'])};"
+            f" classes {', '.join(crossing['data_classes']) or 'none'}"
+        )
     if old := each.get("foreign"):
         out.print(
             f"{indent}  same content as {short(old['actuation'])} of coalition {short(old['coalition'])}"
@@ -252,7 +259,9 @@ def export(
         console.print(
             f"Wrote {out} of {value['target']}: {counted(len(bundle.records), 'record')}, {len(data)} bytes."
         )
-        console.print(f"To verify it: comity verify {word(out)} --roots {word(hand.home.roots)}")
+        console.print(
+            f"To verify it: comity verify {word(out)} --roots {word(hand.within(bundle.coalition).home.roots)}"
+        )
         console.print("Anybody who has that roots file can do the same, without a node.")
 
     show(value, at.as_json, say)

@@ -151,7 +151,7 @@ def lint_policy(
     from comity.node.signing.known_names import known_members
 
     names: list[NameWarning]
-    members = known_members(at.home, card or ()) if file.suffix != ".cedar" else None
+    members = known_members(at.home, card or (), at.coalition) if file.suffix != ".cedar" else None
     published = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
     compared, left_open = None, list["LeftOpen"]()
     if file.suffix == ".cedar":

@@ -27,6 +27,7 @@ from comity.node.cli.terminal import (
     show,
     warn,
 )
+from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -65,6 +66,7 @@ def _deliver(
     "publish",
     "comity transition publish --asset institute.example/survival --purpose survival_study",
     "comity transition publish --type trust --tier-to 0 --asset institute.example/pooled --days 30",
+    "comity transition publish --type cross --to COALITION-ID --asset institute.example/report",
 )
 def publish_transition(
     at: Signer,
@@ -72,9 +74,14 @@ def publish_transition(
         str, option("PATTERN", "The outputs that it is about, with the member that writes them.")
     ],
     kind: Annotated[
-        Literal["release", "trust"],
-        flag("--type", "release: give up the say over these outputs; trust: allow a lower tier."),
+        Literal["release", "trust", "cross"],
+        flag(
+            "--type",
+            "release: give up the say over these outputs; trust: allow a lower tier; cross: let them into a"
+            " coalition that you are not in.",
+        ),
     ] = "release",
+    to: Annotated[str, option("ID", "With --type cross, the id of that coalition: all 64 digits.")] = "",
     purpose: Annotated[
         str, option("NAME", "The purpose of the outputs that it is about; without it, any.")
     ] = "",
@@ -85,16 +92,22 @@ def publish_transition(
     strict: StrictOption = False,
     out: OutOption = None,
 ) -> None:
-    """Sign a transition with the organization's key: release your say over outputs, or allow a lower tier.
+    """Sign a transition with the organization's key: release your say over outputs, or allow a tier or a crossing.
 
     If all owners of an input release an output, the classes of its columns end there, too.
 
     The owner of an input also owns the output, until it releases its say by such a record.
     """
+    from comity.node.signing.hand import is_id
     from comity.node.signing.known_names import known_names
     from comity.node.signing.publications import transition_record
     from comity.protocol.spelling import whole_pattern
 
+    if (kind == "cross") != is_id(to) or (to and kind != "cross"):
+        raise ConfigError(
+            "--type cross needs --to with the id of a coalition, and only that type takes it. Its"
+            " members see the id with `comity coalition list --json`"
+        )
     hand = at.hand()
     author = hand.organization(at.organization_key, hand.coalition_id())
     # The writer of the output may join the coalition later.
@@ -104,8 +117,14 @@ def publish_transition(
     if asset not in (whole, "**"):
         warnings.append(f"{asset} is read as {whole}: to name another member's output, add its writer")
     warn(warnings, strict=strict)
-    signed = transition_record(author, kind, whole, purpose=purpose, tier_to=tier_to, days=days)
-    what = "releases its say over" if kind == "release" else f"lets its data flow to tier {tier_to} in"
+    signed = transition_record(
+        author, kind, whole, purpose=purpose, tier_to=tier_to, days=days, to=bytes.fromhex(to) or None
+    )
+    what = {
+        "release": "releases its say over",
+        "trust": f"lets its data flow to tier {tier_to} in",
+        "cross": f"lets its data cross into the coalition {short(to)}, whose members then decide without it, in",
+    }[kind]
     sentence = f"{author.member} {what} {whole}" + (f", made for {purpose}." if purpose else ".")
     _deliver(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)
 
@@ -147,7 +166,7 @@ def withdraw_transition(
     from comity.node.client import NodeError
     from comity.node.signing.credentials import revoked
 
-    hand, warnings = at.hand(), list[str]()
+    hand, warnings = at.hand().holding(named), list[str]()
     signed = revoked(hand, named, "withdrawn", organization_key=at.organization_key, kinds=("transition",))
     taken = signed.header.subject[0].hex()
     with contextlib.suppress(NodeError):

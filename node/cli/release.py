@@ -116,7 +116,7 @@ def withdraw(
     """Withdraw an agreement with the key that signed it. Copies that were made stay where they are."""
     from comity.node.signing.asking import withdrawal
 
-    hand = at.hand()
+    hand = at.hand().holding(named)
     author = _author(at, hand, key, credential)
     record = hand.id_of(named, "observation")
     done = hand.deliver(withdrawal(author, record), out, publish=out is None) | {"withdrawn": record}

@@ -7,17 +7,24 @@ from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
 from comity.node.client.problems import Refused, first_of
+from comity.protocol.errors import ConfigError
 
 COALITION: Final = "Comity-Coalition"
 """The header of a request that names a coalition, by its name in percent-encoding or by its id."""
 COALITION_VARIABLE: Final = "COMITY_COALITION"
 UNDECIDED: Final = "coalition_missing"
 UNKNOWN: Final = "not_a_member"
+COALITIONS_MAX: Final = 64
+"""Coalitions of one home. Each has a store with two open connections, and a stream to each of its peers."""
 DIGITS_MIN: Final = 6
 """The shortest beginning of an id that names a coalition."""
 
 Part: TypeAlias = Literal["member", "left", "succeeded"]
 """The part that an organization has in a coalition. `succeeded`: the home also has the successor of the coalition."""
+
+
+class UndecidedError(Refused, ConfigError):
+    """Several coalitions could be meant."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +61,9 @@ def chosen(coalitions: Sequence[Belonging], named: str = "") -> Belonging:
     first, *others = present(fitting)
     if others:
         said = f"several coalitions could be meant: {listed([first, *others])}"
-        raise Refused(UNDECIDED, said, 409, f"name one with --coalition NAME, or with {COALITION_VARIABLE}")
+        raise UndecidedError(
+            UNDECIDED, said, 409, f"name one with --coalition NAME, or with {COALITION_VARIABLE}"
+        )
     return first
 
 

@@ -323,6 +323,8 @@ class ReadAnswer:
     put_back: str = ""
     bound: bool = True
     """False if the record names no content, so that nobody can tell whether the data are those that were made."""
+    unrecorded_in: list[str] = field(default_factory=list[str])
+    """The names of coalitions whose policy covers the asset, and that have no record of this version."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -304,8 +304,8 @@ class RevocationEntry(TypedDict):
 class TransitionTerms(TypedDict):
     """The content of a transition."""
 
-    type: Literal["release", "trust"]
-    """`release` if the owner gives up its say over an output, `trust` if it allows a lower trust tier."""
+    type: Literal["release", "trust", "cross"]
+    """The owner gives up its say over an output, allows a lower trust tier, or lets its data into another coalition."""
     asset: str
     """The pattern of the assets."""
     not_before: int
@@ -316,6 +316,8 @@ class TransitionTerms(TypedDict):
     """The purpose for which the transition counts; empty for all."""
     tier_to: int
     """The lowest trust tier that is allowed."""
+    to: str | None
+    """The id of the coalition that the data may cross into; null for other types."""
 
 
 class TransitionEntry(TransitionTerms):

@@ -109,11 +109,28 @@ class ForeignVersion(TypedDict):
     """The id of the version's actuation there."""
 
 
+class CrossedData(TypedDict):
+    """Data that a version was made from, and that only another coalition of its writer has records of."""
+
+    origin: str
+    """The name that the writer has given these data in this coalition."""
+    owners: list[str]
+    """The organizations that have a say over the data, by the writer's word."""
+    data_classes: list[str]
+    """The data classes, by the writer's word."""
+    actuations: list[str]
+    """The ids of the versions in the other coalition. Only the writer's node knows them."""
+
+
 class KnownOfVersion(TypedDict, total=False):
     """Facts of other records than the actuation. They are missing if this node does not hold the record."""
 
     foreign: ForeignVersion
     """The same content in the coalition that this one succeeds, if the organization has named it."""
+    crossings: list[CrossedData]
+    """The data of other coalitions that the version was made from. Missing if there are none."""
+    coalition: str
+    """The name of the coalition that has this record. Missing if it is that of the lineage's target."""
     governance: VersionGovernance
     """The rules that apply to the version."""
     voters: list[str]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from comity.node.client.coalition_choice import UNDECIDED, Belonging, Part, chosen
+from comity.node.client.coalition_choice import COALITIONS_MAX, UNDECIDED, Belonging, Part, chosen, present
 from comity.node.client.problems import Refused
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.founding import epoch_of
 from comity.node.home.config import read_config
-from comity.node.home.home import COALITIONS_MAX, Home
+from comity.node.home.home import Home
 from comity.protocol.errors import ConfigError
 
 
@@ -43,6 +43,13 @@ def memberships(home: Home) -> list[Membership]:
     return found
 
 
+def taken_part_in(home: Home) -> list[Membership]:
+    """The coalitions of a home that the organization takes part in, or else all."""
+    found = memberships(home)
+    parts = present([each.belonging for each in found])
+    return [each for each in found if each.belonging in parts]
+
+
 def meant(home: Home, named: str = "") -> tuple[Home, str]:
     """The home with the coalition that is meant, and the id in hex that tells a node so.
 
@@ -52,7 +59,7 @@ def meant(home: Home, named: str = "") -> tuple[Home, str]:
         Refused: `not_a_member`: the home has no coalition of that name.
         ConfigError: as `memberships`.
     """
-    if not named and not home.further.exists():
+    if not named and not home.has_several:
         return home, ""
     found = memberships(home)
     try:

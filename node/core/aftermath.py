@@ -4,20 +4,23 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from comity.attestation.authority.authoring import Author
 from comity.attestation.judgement.reporting_rights import is_report
 from comity.attestation.machines.aftermath import is_wrong, mark, take_back
 from comity.attestation.machines.holdings import Holdings
+from comity.node.core.crossed import pass_on, wrong_origin
 from comity.node.core.heads import standing_heads
 from comity.node.store.port import Store, used_subject
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation
 from comity.protocol.state import TAKING_BACK
 from comity.protocol.verified import AnyRecord
+
+if TYPE_CHECKING:
+    from comity.node.core.core import Core
 
 log = structlog.get_logger("comity.node")
 
@@ -97,17 +100,17 @@ def _first(waiting: OrderedDict[bytes, None], holdings: Holdings) -> list[AnyRec
     return [record for record in held if record is not None and isinstance(record.body, Actuation)]
 
 
-def aftermath_to_publish(
-    unsettled: Unsettled, holdings: Holdings, store: Store, author: Author, now: int
-) -> list[SignedRecord]:
+def aftermath_to_publish(core: Core) -> list[SignedRecord]:
     """Write the records that take back or mark the next few unsettled versions, and log them.
 
     Nothing is written until the taxonomy and the policies of the epoch have arrived, because adverse records cannot be
     weighed without them.
     """
+    unsettled, holdings, store = core.unsettled, core.holdings, core.store
     if not unsettled or holdings.governance() is None:
         return []
     said: list[SignedRecord] = []
+    author, now = core.identity.author, core.clock.now()
     wrong, made = unsettled.take(holdings, store)
     for version in wrong:
         newest = newest_of(store, holdings, version)
@@ -122,8 +125,9 @@ def aftermath_to_publish(
             )
             said.append(answer)
         unsettled.add_used(version.id, wrong=is_wrong(holdings, version.id, now))
+        pass_on(core, version)
     for version in made:
-        for each in mark(holdings, author, version, now):
+        for each in mark(holdings, author, version, now, wrong_origin(core, version)):
             if each.header.kind == "observation":
                 log.warning("version_marked", asset=version.body.asset, actuation=version.id.hex())
             else:

@@ -41,7 +41,7 @@ class Coalitions:
         return len(self._cores) > 1
 
     def beside(self, core: Core) -> list[Core]:
-        return [each for each in self._cores if each is not core]
+        return [each for each in self._cores if each.coalition != core.coalition]
 
     def present(self) -> list[Core]:
         """The cores of the coalitions that the organization takes part in, or else all."""
@@ -49,13 +49,23 @@ class Coalitions:
             return self._cores
         return [each for each in self._cores if self.part_in(each) == "member"] or self._cores
 
+    def successor_of(self, core: Core) -> Core | None:
+        """The coalition that was founded to take the place of another."""
+        founded = ((other, other.holdings.chain[0].body.founded_from) for other in self.beside(core))
+        return next(
+            (other for other, old in founded if old is not None and core.holdings.knows_epoch(old)), None
+        )
+
     def part_in(self, core: Core) -> Part:
-        founded_from = (other.holdings.chain[0].body.founded_from for other in self.beside(core))
-        if any(epoch is not None and core.holdings.knows_epoch(epoch) for epoch in founded_from):
+        if self.successor_of(core) is not None:
             return "succeeded"
         return (
             "left" if core.has_left() or core.identity.member not in core.holdings.epoch.members else "member"
         )
+
+    def domains(self) -> set[str]:
+        """The domains in which members of any of the coalitions write assets, or wrote them."""
+        return {domain for core in self._cores for domain in core.holdings.domains}
 
     def belonging(self, core: Core) -> Belonging:
         return Belonging(core.name, core.coalition.hex(), self.part_in(core))
@@ -76,7 +86,9 @@ class Coalitions:
         return [(core, made) for core, made in held if made is not None]
 
     def twins(self, core: Core, made: AnyRecord) -> list[tuple[Core, AnyRecord]]:
-        """The records that other coalitions have of a version of this organization."""
+        """The records of a version of this organization in the other coalitions that it takes part in."""
         slot = slot_of(made) if self.are_several and made.member == core.identity.member else None
         found = self.versions_in(slot) if slot is not None else []
-        return [(other, twin) for other, twin in found if other is not core]
+        return [
+            (other, twin) for other, twin in found if other is not core and self.part_in(other) == "member"
+        ]

@@ -18,14 +18,14 @@ from comity.attestation.machines.acknowledger import acknowledge
 from comity.attestation.machines.holdings import EPOCHS_COMING_MAX, SLOT_RIVALS_MAX, Admission, Holdings
 from comity.attestation.machines.launches import RUNS_PER_TICKET_MAX
 from comity.attestation.machines.pursuit import UNDECIDED
-from comity.attestation.machines.requester import (
+from comity.attestation.machines.requester import Requester
+from comity.attestation.machines.requester_events import (
     AskAgain,
     Declined,
     Effect,
     Event,
     IntentFiled,
     NewsArrived,
-    Requester,
     SendAsk,
     Settled,
     StoreOwn,
@@ -42,6 +42,7 @@ from comity.node.core.aftermath import Unsettled, aftermath_to_publish
 from comity.node.core.batches import admit_unharmed, in_frames
 from comity.node.core.choosing import Choosing, stored_commits
 from comity.node.core.coalitions import Coalitions
+from comity.node.core.crossed import crossed_into, key_of
 from comity.node.core.heads import heads_among
 from comity.node.core.identity import Identity
 from comity.node.core.intent_state import decode_state
@@ -187,7 +188,7 @@ class Core:
 
     def maintain(self) -> None:
         """Do the maintenance of the store. It takes time, so call it between requests."""
-        if not self.unsettled and not self.holdings.acknowledged.owes:
+        if not any(each.unsettled for each in self.coalitions) and not self.holdings.acknowledged.owes:
             self._verified.follow(len(self.holdings.state), self._is_verified)
         if self.clock.monotonic() >= self._lets_go_at:
             self._lets_go_at = self.clock.monotonic() + UNUSED_S
@@ -231,7 +232,7 @@ class Core:
         said = (
             *proofs_to_publish(self.holdings, author, now),
             *(() if self._untold else acknowledge(self.holdings, author, now)),
-            *aftermath_to_publish(self.unsettled, self.holdings, self.store, author, now),
+            *aftermath_to_publish(cast("Any", self)),
         )
         if said:
             self.publish(said)
@@ -435,7 +436,8 @@ class Core:
             slot = slot_of(record)
             if slot is not None:
                 self.store.file_under(slot_subject(self.coalition, *slot), record.id)
-                for used in record.body.inputs:
+                crossed = (key_of(each) for _, each in crossed_into(cast("Any", self), record))
+                for used in (*record.body.inputs, *crossed):
                     self.store.file_under(used_subject(self.coalition, used), record.id)
             ticket = self.holdings.launches.add(record)
             if ticket is not None:

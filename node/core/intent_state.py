@@ -1,4 +1,4 @@
-"""The state that a node keeps beside its own intents: the launch ticket, the ways looked at, and the abstentions.
+"""The state that a node keeps beside its own intents: the launch ticket, the ways, the abstentions, the crossings.
 
 This state cannot be derived from the records later. A launch ticket names no intent. The forecast for a way depended on
 the records that were held then. A member that abstains signs nothing.
@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from comity.node.client.forms import WayTried
+from comity.protocol.contradictions import Slot
 from comity.protocol.identifiers import DIGEST_BYTES
 
 TERMS_KEPT_MAX: Final = 16
@@ -27,23 +28,29 @@ class IntentState:
         ways: the ways that were looked at before the intent was asked for, the least harmful first.
         together: whether the outputs of the intent have to be made together or not at all.
         declined: the reasons of members that did not vote on the last ask. Saved when the intent is finished.
+        together_with: if several coalitions decide on the step, the ids of all of its intents, in hex.
+        crossed: the versions behind each origin that the intent names, by the origin in hex.
     """
 
     ticket: bytes = b""
     ways: list[WayTried] = field(default_factory=list[WayTried])
     together: bool = False
     declined: dict[str, str] = field(default_factory=dict[str, str])
+    together_with: list[str] = field(default_factory=list[str])
+    crossed: dict[str, list[Slot]] = field(default_factory=dict[str, list[Slot]])
 
     def encoded(self) -> bytes:
         """The state in bytes. If only the ticket is set, these are the id of the ticket alone."""
-        if not self.ways and not self.together and not self.declined:
+        more = self.together or self.declined or self.together_with or self.crossed
+        if not self.ways and not more:
             return self.ticket
         kept = [
             replace(way, causes=way.causes[:TERMS_KEPT_MAX], needs=way.needs[:TERMS_KEPT_MAX])
             for way in self.ways
         ]
-        more = self.together or self.declined
-        beside = _Beside(kept, self.together, self.declined) if more else kept
+        beside = (
+            _Beside(kept, self.together, self.declined, self.together_with, self.crossed) if more else kept
+        )
         # The id is padded, so that the rest always begins at the same position.
         return self.ticket.ljust(DIGEST_BYTES, b"\0") + msgspec.json.encode(beside)
 
@@ -58,6 +65,8 @@ class _Beside:
     ways: list[WayTried]
     together: bool = True
     declined: dict[str, str] = field(default_factory=dict[str, str])
+    together_with: list[str] = field(default_factory=list[str])
+    crossed: dict[str, list[Slot]] = field(default_factory=dict[str, list[Slot]])
 
 
 def decode_state(state: bytes) -> IntentState:
@@ -68,5 +77,7 @@ def decode_state(state: bytes) -> IntentState:
     beside = msgspec.json.decode(ways, type=list[WayTried] | _Beside)
     ticket = ticket if any(ticket) else b""
     if isinstance(beside, _Beside):
-        return IntentState(ticket, beside.ways, beside.together, beside.declined)
+        return IntentState(
+            ticket, beside.ways, beside.together, beside.declined, beside.together_with, beside.crossed
+        )
     return IntentState(ticket, beside)

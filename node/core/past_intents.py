@@ -95,7 +95,7 @@ def past_pursuit(store: Store, holdings: Holdings, author: Author, intent_id: by
         pursuit.causes, pursuit.needs = _lacked(pursuit, holdings)
         return pursuit
     decisions = [record for record in past.own if isinstance(record.body, Permit | Refusal)]
-    decision = max(decisions, key=lambda record: (record.body.t, record.id), default=None)
+    decision = max(decisions, key=lambda record: (record.body.t, record.header.at, record.id), default=None)
     if decision is None:
         return None
     if isinstance(decision.body, Permit):

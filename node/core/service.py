@@ -130,7 +130,8 @@ class Service:
 
         def run() -> tuple[T, list[tuple[Service, list[Outgoing]]]]:
             result, own = function(), self._core.drain()
-            others = [each for each in self.beside if each.core.has_work]
+            # Each core may leave work for those after it.
+            others = (each for each in (*self.beside, self) if self.beside and each.core.has_work)
             return result, [(self, own), *((each, each.core.drain()) for each in others)]
 
         try:
@@ -150,14 +151,26 @@ class Service:
     def core(self) -> Core:
         return self._core
 
-    async def wait_for(self, intent: bytes, done: Callable[[], bool], wait_s: float) -> None:
-        """Wait until `done` (run in the worker's thread) is true, at most `wait_s` and never more than `WAIT_S_MAX`."""
+    def all(self) -> list[Service]:
+        """The services of all coalitions of this node."""
+        return [self, *self.beside]
+
+    def of(self, core: Core) -> Service:
+        return next(each for each in self.all() if each.core is core)
+
+    def reachable(self) -> frozenset[str]:
+        """The members that could vote now in any coalition of this node, its own among them."""
+        return frozenset({self._core.identity.member}).union(*(each.connected() for each in self.all()))
+
+    async def wait_for(self, intent: bytes, done: Callable[[], bool], wait_s: float) -> bool:
+        """Wait until `done` is true, at most `wait_s` and `WAIT_S_MAX`. `done` runs in the worker's thread."""
         with trio.move_on_after(min(max(wait_s, 0.0), WAIT_S_MAX)):
             while True:
                 event = self.changed(intent)
                 if await self.call(done):
-                    return
+                    return True
                 await event.wait()
+        return False
 
     def changed(self, intent: bytes) -> trio.Event:
         """An event that is set when the intent's standing changes next."""

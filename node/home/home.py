@@ -31,8 +31,6 @@ ROLES: Final = ("bridge", "operator", "reader")
 """The roles that have a token."""
 SOCKET_BYTES_MAX: Final = 103
 """Bytes in the path of a Unix socket. With the zero at its end, macOS and the BSDs allow 104, and Linux 108."""
-COALITIONS_MAX: Final = 64
-"""Coalitions of one home. Each has a store with two open connections, and a stream to each of its peers."""
 _OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 _IGNORE: Final = b"*\n"
 """With it, a `.gitignore` leaves out everything in its folder, and itself."""
@@ -67,6 +65,11 @@ class Home:
     @property
     def further(self) -> Path:
         return self.path / "coalitions"
+
+    @property
+    def has_several(self) -> bool:
+        """Whether the home may have further coalitions. False if this user cannot look into it."""
+        return os.path.isdir(self.further)  # noqa: PTH112  it raises no error
 
     def coalitions(self) -> list[Home]:
         """This home once for each of its coalitions, beginning with the first."""

@@ -54,6 +54,8 @@ def with_notes(
     for group in classes:
         notes = _notes(group.asset, outputs[group.asset].column_notes, classed)
         classed.update((column_key(note.name) for note in notes), *listing(governance, group.asset).values())
+        for crossing in group.crossings:
+            classed.update(*unpacked(governance, crossing.state.column_classes).values())
         noted.append(msgspec.structs.replace(group, column_notes=notes))
     return tuple(noted)
 

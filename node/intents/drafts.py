@@ -6,9 +6,6 @@ credential, and its signature. Signed policy says which assets are governed.
 
 from __future__ import annotations
 
-import base64
-import binascii
-import contextlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
@@ -27,16 +24,18 @@ from comity.node.client.launch_forms import continues
 from comity.node.client.problems import Refused, first_of, id_in_form
 from comity.node.core.core import Core
 from comity.node.core.heads import generation_made, is_previewed, replaced, standing_heads
+from comity.node.intents.authorities import Defaults, credential_of, ticket_of
 from comity.node.intents.bounds import require_bounds
 from comity.node.intents.column_notes import with_notes
 from comity.node.intents.outdated_versions import columns_outdated, require_up_to_date
 from comity.node.intents.purposes import purpose_of, require_purpose
-from comity.node.intents.unnamed_runs import automation_in, realm_under, usual_realm
+from comity.node.intents.shares import Share
+from comity.node.intents.unnamed_runs import realm_under
 from comity.node.messages.escaping import word
 from comity.node.messages.misfits import misfit
 from comity.protocol.editions import Edition
 from comity.protocol.encoding import encode
-from comity.protocol.envelope import SignedRecord, decode_record
+from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
 from comity.protocol.execution import (
     Ask,
@@ -50,9 +49,8 @@ from comity.protocol.execution import (
     RunReference,
     ScopeEpoch,
 )
-from comity.protocol.governance import Credential
 from comity.protocol.identifiers import PRODUCTION, sha256
-from comity.protocol.limits import ASK_AGE_S_MAX, RECORD_BYTES_MAX
+from comity.protocol.limits import ASK_AGE_S_MAX
 from comity.protocol.spelling import asset_spelled, assets_as_written, column_spelled
 from comity.protocol.verified import VerifiedRecord
 from comity.protocol.ways import Way, realm_of
@@ -62,20 +60,10 @@ ATTEMPTS_MAX: Final = 100
 begins before its work. A start has no larger number."""
 RUN_CHARS: Final = 255
 """Characters of a run's id that an intent and a start contain: as many as a short text holds."""
-PREVIEW: Final = "preview/"
-"""The beginning of the realm of each preview."""
 
 
 _Slot: TypeAlias = tuple[str, tuple[str, ...], str, bool, bool]
 """The common facts of the items of a class: asset, columns, media type, reversibility, and outside effect."""
-
-
-@dataclass(frozen=True, slots=True)
-class Defaults:
-    """The values of the node's configuration for a step that does not name its own."""
-
-    purpose: str
-    credential: bytes | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,9 +81,21 @@ def asset_id(core: Core, name: str) -> str:
     """The whole id of an asset: a name without the domain of a present or former member is this organization's own."""
     name = asset_spelled(name)
     domain, slash, _ = name.partition("/")
-    if slash and domain in core.holdings.domains:
+    if slash and domain in core.coalitions.domains():
         return name
     return f"{core.identity.member}/{name}"
+
+
+def governance_in(core: Core) -> Governance:
+    """The governance in force in a coalition.
+
+    Raises:
+        Refused: `governance_missing`.
+    """
+    governance = core.holdings.governance()
+    if governance is None:
+        raise Refused("governance_missing", "the taxonomy or policies of the epoch have not arrived yet", 503)
+    return governance
 
 
 def is_governed(core: Core, form: StepForm) -> bool:
@@ -103,9 +103,9 @@ def is_governed(core: Core, form: StepForm) -> bool:
 
     A step that would make another member's asset is always governed, because only the asset's writer makes it.
     """
-    governance = core.holdings.governance()
-    if governance is None:
-        raise Refused("governance_missing", "the taxonomy or policies of the epoch have not arrived yet", 503)
+    governance = governance_in(core)
+    if isinstance(form, Share):
+        return True
     made = [asset_id(core, output.asset) for output in form.outputs]
     if any(core.holdings.epoch.writer_of(name) not in (None, core.identity.member) for name in made):
         return True
@@ -118,7 +118,7 @@ def is_observed(core: Core, form: StepForm) -> bool:
     Observation has to cover everything that the step makes, or else every governed asset that it makes or reads.
     """
     observed = core.observed()
-    if not observed.patterns:
+    if not observed.patterns or isinstance(form, Share):
         return False
     made = [asset_id(core, output.asset) for output in form.outputs]
     if made and all(map(observed.covers, made)):
@@ -191,11 +191,11 @@ def draft(core: Core, form: StepForm, defaults: Defaults, way: Way = "staged") -
     Raises:
         Refused: the step cannot become an intent: no credential, an input without lineage, an invalid ticket.
     """
-    run = _run(form)
-    ticket = _ticket(core, form.ticket, run)
-    credential = _credential(core, form, defaults, ticket)
+    run = _run(core, form)
+    ticket = ticket_of(core, form.ticket, run)
+    credential = credential_of(core, form, defaults)
     purpose = purpose_of(core, form.purpose or defaults.purpose)
-    require_purpose(core, purpose, credential.body)
+    require_purpose(core, purpose, credential.body, is_known=isinstance(form, Share) and form.purpose_known)
     realm = realm_of(way) or realm_under(credential.body)
     classes = with_notes(
         core, _classes(core, form, realm), {asset_id(core, o.asset): o for o in form.outputs}
@@ -229,7 +229,11 @@ def draft(core: Core, form: StepForm, defaults: Defaults, way: Way = "staged") -
         requester=credential.body.subject,
         credential=credential.id,
         purpose=purpose,
-        code=CodeReference(digest=code, location=form.location[:255], revision=form.revision[:255]),
+        code=CodeReference(
+            digest=code,
+            location="" if _is_outside(core) else form.location[:255],
+            revision=form.revision[:255],
+        ),
         run=run,
         classes=classes,
         expires=now + ASK_AGE_S_MAX - withdrawn,
@@ -247,7 +251,12 @@ def draft(core: Core, form: StepForm, defaults: Defaults, way: Way = "staged") -
     return Draft(intent, tuple(offered), dedup, before)
 
 
-def _run(form: StepForm) -> RunReference:
+def _is_outside(core: Core) -> bool:
+    """Whether partners read an intent who take no part in some of the organization's work."""
+    return core.coalitions.are_several and not core.is_alone
+
+
+def _run(core: Core, form: StepForm) -> RunReference:
     """The reference to the run that a step belongs to: the run that its own one continues, or else its own.
 
     Raises:
@@ -255,110 +264,19 @@ def _run(form: StepForm) -> RunReference:
     """
     if form.continues and not continues(form.run, form.continues):
         raise Refused("form_invalid", f"run {form.run[:64]} does not go on for {form.continues[:64]}", 422)
-    return RunReference(form.orchestrator[:255], run_of(form)[:RUN_CHARS], form.step[:255], form.job[:255])
-
-
-def realm_foreseen(core: Core, credential: str, ticket: str) -> str:
-    """The realm in which a step with this credential or ticket will work, unless it does so in a less harmful way.
-
-    A malformed credential or ticket is refused when the step is drafted. Until then, the usual realm is assumed.
-    """
-    if credential.startswith(PREVIEW):
-        return credential
-    named = None
-    with contextlib.suppress(Refused):
-        if credential:
-            named = id_in_form(credential, "credential")
-        elif ticket:
-            named = _ticket_record(ticket).header.authority
-    record = core.holdings.get(named) if named is not None else None
-    if record is None or not isinstance(record.body, Credential):
-        return usual_realm(core)
-    return realm_under(record.body)
-
-
-def _ticket_record(text: str) -> SignedRecord:
-    try:
-        data = base64.b64decode(text, validate=True)
-        if len(data) > RECORD_BYTES_MAX:
-            raise DecodeError("too long")
-        return decode_record(data)
-    except (binascii.Error, ValueError, DecodeError) as exc:
-        raise Refused("ticket_unreadable", f"the launch ticket is not a record: {exc}", 422) from exc
-
-
-def _ticket(core: Core, text: str, run: RunReference) -> SignedRecord | None:
-    if not text:
-        return None
-    record = _ticket_record(text)
-    if record.header.kind != "launch_ticket":
-        raise Refused(
-            "ticket_unreadable", f"a record of kind {record.header.kind} is not a launch ticket", 422
-        )
-    admission = core.admit([record])
-    if admission.rejected or admission.parked:
-        reason = str(admission.rejected[0][1]) if admission.rejected else "its credential is not known here"
-        raise Refused("ticket_unverified", reason, 422)
-    verified = core.holdings.get(record.id)
-    if verified is not None and not verified.body.run:
-        first = core.holdings.launches.first_run(core.identity.member, record.id)
-        if first is not None and first != run.run:
-            raise Refused(
-                "ticket_used",
-                f"the launch ticket was used for run {first} already",
-                hint="a ticket is for one run: launch the run anew with `comity launch`, or remove the tag"
-                " comity/ticket",
-            )
-    return record
-
-
-def _credential(
-    core: Core, form: StepForm, defaults: Defaults, ticket: SignedRecord | None
-) -> VerifiedRecord[Credential]:
-    wanted = ticket.header.authority if ticket is not None else None
-    if form.credential:
-        wanted = _credential_named(core, form.credential)
-    if wanted is None:
-        wanted = defaults.credential
-    if wanted is None:
-        raise Refused(
-            "credential_missing",
-            "the step names no credential and this node has no automation credential for production",
-            422,
-            "issue one: comity credential issue --kind automation --node-key --subject NAME --class CLASS; a run of "
-            "a preview has to name the preview's credential",
-        )
-    record = core.holdings.get(wanted)
-    if record is None or not isinstance(record.body, Credential):
-        raise Refused(
-            "credential_unknown",
-            f"this node holds no credential {wanted.hex()[:16]}",
-            422,
-            "`comity credential list` shows the credentials that it holds",
-        )
-    return record
-
-
-def _credential_named(core: Core, text: str) -> bytes:
-    """The credential with an id, or the one for a preview, such as `preview/pr-12`. A preview never gets another."""
-    if not text.startswith(PREVIEW):
-        return id_in_form(text, "credential")
-    found = automation_in(core, text)
-    if found is None:
-        name = word(text.removeprefix(PREVIEW))
-        raise Refused(
-            "credential_missing",
-            f"this node has no credential in force for {text!r:.80}",
-            422,
-            f"the preview has ended or was never started: comity preview start {name} --class CLASS",
-        )
-    return found
+    step, job = form.step, form.job
+    if _is_outside(core):
+        # Names of steps and jobs tell of other assets. Only voters who check a launch ticket need the job.
+        step = "" if isinstance(form, Share) and not form.is_whole else step
+        job = job if form.ticket or form.credential else ""
+    return RunReference(form.orchestrator[:255], run_of(form)[:RUN_CHARS], step[:255], job[:255])
 
 
 def _classes(core: Core, form: StepForm, realm: str) -> tuple[ItemClass, ...]:
     """One class per output asset with equal declarations; its items are the partitions."""
     inputs = _inputs(core, form, realm)
     origins = _origins(core, form, inputs)
+    crossings = form.crossings if isinstance(form, Share) else {}
     groups: dict[_Slot, list[Item]] = {}
     for output in form.outputs:
         asset = asset_id(core, output.asset)
@@ -375,6 +293,7 @@ def _classes(core: Core, form: StepForm, realm: str) -> tuple[ItemClass, ...]:
                 media_type=slot[2],
                 reversible=slot[3],
                 external_effect=slot[4],
+                crossings=crossings.get(slot[0], ()),
                 parents=tuple(
                     i
                     for i, each in enumerate(slots)
@@ -461,10 +380,13 @@ def _item(core: Core, asset: str, output: OutputForm, realm: str) -> Item:
         raise Refused(
             "form_invalid", f"partition {output.partition[:80]!r} of {asset}: {bound}", 422
         ) from exc
-    # Numbers go on after a rollback, and over all realms: each generation has one version for ever.
+    # Numbers go on after a rollback, and over all realms and coalitions: each generation has one version for ever.
     # A copy of a store does not know what the original has made since. It goes on from the second in which it was
     # copied, because no partition gets a new version every second for all of its life.
-    made = max(generation_made(core.store, core.coalition, asset, output.partition), core.store.copied)
+    made = max(
+        max(generation_made(each.store, each.coalition, asset, output.partition), each.store.copied)
+        for each in core.coalitions
+    )
     before = replaced(core.store, core.holdings, asset, output.partition, realm)
     return Item(generation=made + 1, partition=output.partition, previous=before.get(output.partition))
 
@@ -545,10 +467,7 @@ def _evidence(core: Core, intent: SignedRecord, form: ContextForm, now: int) -> 
 
 def case_of(core: Core, drafted: Draft) -> Case:
     """The case of an ask that is never sent, from the records that this node holds."""
-    holdings = core.holdings
-    governance = holdings.governance()
-    if governance is None:
-        raise Refused("governance_missing", "the taxonomy or policies of the epoch have not arrived yet", 503)
+    holdings, governance = core.holdings, governance_in(core)
     try:
         intent: VerifiedRecord[Intent] = verify(drafted.intent, holdings.directory)
         offered = [holdings.get(r.id) or verify(r, holdings.directory) for r in drafted.offered]

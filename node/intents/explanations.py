@@ -37,17 +37,10 @@ from comity.node.client.forms import (
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
+from comity.node.intents.authorities import Defaults, realm_foreseen
 from comity.node.intents.causes_shown import causes_shown
 from comity.node.intents.column_notes import with_notes
-from comity.node.intents.drafts import (
-    Defaults,
-    asset_id,
-    case_of,
-    columns_made,
-    is_governed,
-    missing_inputs,
-    realm_foreseen,
-)
+from comity.node.intents.drafts import asset_id, case_of, columns_made, is_governed, missing_inputs
 from comity.node.intents.filing import claimed_outputs
 from comity.node.intents.ways import Chosen, draft_least_harmful, outcome_of, reason_of
 from comity.node.messages.sentences import cause_sentence, need_sentence
@@ -77,7 +70,7 @@ def perhaps_read(form: StepForm) -> StepForm:
     return replace(form, inputs=[*form.inputs, *more])
 
 
-def _as_read(core: Core, form: StepForm) -> StepForm:
+def as_read(core: Core, form: StepForm) -> StepForm:
     """The step with its inputs as an orchestrator would name them.
 
     If an input names no partition and its asset has some, the step reads the partitions of its outputs that are known
@@ -119,7 +112,7 @@ def explain_step(
     """
     if not is_governed(core, form) or not form.outputs:
         return ExplainAnswer(outcome="ungoverned")
-    asked = _as_read(core, form)
+    asked = as_read(core, form)
     lacking = not_made(core, asked) if supposes_inputs else {}
     try:
         case, chosen = supposed_case(core, asked, defaults, dict.fromkeys(lacking), tier)

@@ -12,7 +12,7 @@ from comity.attestation.authority.credentials import Chain, read_chain, ticket_f
 from comity.attestation.authority.findings import Finding
 from comity.attestation.judgement.tally import refused_classes
 from comity.attestation.machines.pursuit import UNDECIDED, Pursuit
-from comity.attestation.machines.requester import Withdrawn
+from comity.attestation.machines.requester_events import Withdrawn
 from comity.node.client.forms import (
     LeftOut,
     PermittedOutput,
@@ -25,22 +25,14 @@ from comity.node.client.forms import (
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.intent_state import IntentState, decode_state
+from comity.node.intents.authorities import Defaults, realm_foreseen
 from comity.node.intents.causes_shown import causes_shown
 from comity.node.intents.declined import declined, declined_causes
-from comity.node.intents.drafts import (
-    RUN_CHARS,
-    Defaults,
-    Draft,
-    asset_id,
-    case_of,
-    is_governed,
-    is_observed,
-    realm_foreseen,
-    run_of,
-)
+from comity.node.intents.drafts import RUN_CHARS, Draft, asset_id, case_of, is_governed, is_observed, run_of
 from comity.node.intents.permit_use import doubtful, is_spoken_against
+from comity.node.intents.shares import Share
 from comity.node.intents.unnamed_runs import is_apart
-from comity.node.intents.ways import draft_least_harmful, reason_of
+from comity.node.intents.ways import Chosen, draft_least_harmful, reason_of
 from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.node.store.port import IntentRow, RunRow
 from comity.protocol.column_classes import WITHOUT_CLASS, keys_withheld
@@ -63,6 +55,7 @@ ASKED_TOGETHER_MAX: Final = 64
 """Intents of one run that are asked for again together at most, after their permits ran out."""
 WITHDRAWN: Final = cause_form(Cause(code="intent_revoked", parameters={"kind": "intent"}))
 """The cause given for a withdrawn intent. Voters give the same one."""
+UNGOVERNED: Final = StepAnswer(intent="", outcome="ungoverned", governed_inputs=[])
 
 
 def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
@@ -72,7 +65,7 @@ def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
         Refused: as `draft`.
     """
     if is_observed(core, form) or not is_governed(core, form):
-        return StepAnswer(intent="", outcome="ungoverned", governed_inputs=[])
+        return UNGOVERNED
     if not form.outputs:
         # Nothing is made, so there is nothing to decide. The inputs are still verified.
         realm = realm_foreseen(core, form.credential, form.ticket)
@@ -86,15 +79,30 @@ def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
     if core.identity.member not in core.holdings.epoch.members:
         left = f"{core.identity.member} has left the coalition: it is no member of epoch {core.holdings.epoch.number}"
         raise Refused("member_left", left, 409, "comity coalition show")
-    chosen = draft_least_harmful(core, form, defaults)
+    intent = file_step(core, form, draft_least_harmful(core, form, defaults))
+    ask_if_lapsed(core, intent)
+    return answer(core, intent)
+
+
+def ask_if_lapsed(core: Core, intent: bytes) -> None:
+    """Ask again for an intent whose permit can no longer be used, and for those of its run whose permits ran out."""
+    if _wants_asking(core, intent):
+        for lapsed in (intent, *_lapsed_beside(core, intent)):
+            core.ask_again(lapsed)
+
+
+def file_step(core: Core, form: StepForm, chosen: Chosen) -> bytes:
+    """File the draft of a step, unless the step resumes an intent. Returns the id of its intent."""
     drafted = chosen.draft
     known = _resumable(core, drafted, form)
     if known is not None:
         _let_begin(core, known, form.run)
-        if _wants_asking(core, known):
-            for lapsed in (known, *_lapsed_beside(core, known)):
-                core.ask_again(lapsed)
-        return answer(core, known)
+        return known
+    crossed = (
+        {origin.hex(): list(slots) for origin, slots in form.crossed.items()}
+        if isinstance(form, Share)
+        else {}
+    )
     # Only the ticket is noted: evidence names its intent and is found by that.
     ticket = next((r.id for r in drafted.offered if r.header.kind == "launch_ticket"), b"")
     row = IntentRow(
@@ -103,7 +111,7 @@ def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
         step=form.step,
         dedup=drafted.dedup,
         status="asking",
-        state=IntentState(ticket, list(chosen.tried), form.together).encoded(),
+        state=IntentState(ticket, list(chosen.tried), form.together, crossed=crossed).encoded(),
         updated=core.clock.now(),
     )
     # In one batch: a row is useless without its intent, and nobody would pursue an intent without its row.
@@ -111,7 +119,7 @@ def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
         core.store.save_intent(row)
         core.file(drafted.intent, drafted.offered, together=form.together)
         _let_begin(core, drafted.intent.id, form.run)
-    return answer(core, drafted.intent.id)
+    return drafted.intent.id
 
 
 def _governed_names(core: Core, form: StepForm) -> list[str]:

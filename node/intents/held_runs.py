@@ -19,12 +19,15 @@ from comity.node.client.forms import StepAnswer, TermForm
 from comity.node.client.launch_forms import EndedRunAnswer, LaunchedStep, LaunchForm, RunStanding
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
+from comity.node.core.crossed import together
 from comity.node.core.heads import is_overtaken
+from comity.node.intents.authorities import realm_foreseen
 from comity.node.intents.causes_shown import with_modes
-from comity.node.intents.drafts import asset_id, columns_made, missing_inputs, realm_foreseen
-from comity.node.intents.filing import WITHDRAWN, answer, withdraw
+from comity.node.intents.drafts import asset_id, columns_made
+from comity.node.intents.filing import WITHDRAWN, withdraw
+from comity.node.intents.joint_decisions import answer, lacking_inputs
 from comity.node.messages.sentences import deed_for
-from comity.node.store.port import RunRow
+from comity.node.store.port import RunRow, Store
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import StoreError
 from comity.protocol.identifiers import PRODUCTION, sha256
@@ -80,6 +83,7 @@ class HeldRun:
         resumes: earlier runs that this one executes again, all of them over. It may wait for an intent of theirs.
         makes: every asset that the run would make, also in later steps. Runs that earlier versions held list none.
         ticket: the launch ticket that somebody has signed for the run since it is held, in base64.
+        asked_with: the tickets that the run was asked for with, in base64. They are for some of its coalitions.
         purposes: whether its steps have different purposes, so that its ticket cannot name one.
     """
 
@@ -93,6 +97,7 @@ class HeldRun:
     makes: list[str] = field(default_factory=list[str])
     ticket: str = ""
     purposes: bool = False
+    asked_with: str = ""
 
     @property
     def wanted_by(self) -> frozenset[str]:
@@ -103,14 +108,19 @@ class HeldRun:
 # Remembering and forgetting
 
 
+def _store(core: Core) -> Store:
+    """The store with the held runs. A run belongs to no coalition."""
+    return core.coalitions.first.store
+
+
 def held_runs(core: Core) -> list[HeldRun]:
     """The runs that are held, at most `QUERY_ROWS_MAX`: those that their queues asked for last."""
     heard = core.clock.now() - UNHEARD_S_MAX
-    return [_read(row) for row in core.store.runs() if row.updated >= heard]
+    return [_read(row) for row in _store(core).runs() if row.updated >= heard]
 
 
 def held_run(core: Core, run: str) -> HeldRun | None:
-    row = core.store.run(run)
+    row = _store(core).run(run)
     return _read(row) if row is not None else None
 
 
@@ -126,21 +136,21 @@ def remember(core: Core, form: LaunchForm, answers: Iterable[tuple[LaunchedStep,
     before = _intents(known.steps) if known is not None else frozenset[str]()
     now = frozenset(each.intent for _, each in said if each.intent)
     if not form.holds or all(each.outcome not in _UNDECIDED for _, each in said):
-        core.store.forget_run(form.run)
+        _store(core).forget_run(form.run)
         _withdraw_unwanted(core, whose, before - now)
         return ""
     since = known.since if known is not None else core.clock.now()
     same = _sameness(form, said)
     other = _waits_for_the_same(core, form, same, since, known) if form.recurring else ""
     if other:
-        core.store.forget_run(form.run)
+        _store(core).forget_run(form.run)
         _withdraw_unwanted(core, whose, before | now)
         return other
     realm = realm_foreseen(core, form.credential, form.ticket)
     steps = [_step(core, unit, each, realm) for unit, each in said if each.outcome != "ungoverned"]
     makes = {asset_id(core, made.asset) for unit in (*form.steps, *form.later) for made in unit.outputs}
     # Somebody may sign while the run is asked for without a ticket.
-    ticket = known.ticket if known is not None and not form.ticket else ""
+    ticket = known.ticket if known is not None and len(known.ticket) > len(form.ticket) else ""
     purposes = {unit.purpose or form.purpose for unit in (*form.steps, *form.later)}
     held = HeldRun(
         form.run,
@@ -153,9 +163,10 @@ def remember(core: Core, form: LaunchForm, answers: Iterable[tuple[LaunchedStep,
         sorted(makes),
         ticket,
         purposes=len(purposes) > 1,
+        asked_with=form.ticket,
     )
     state, updated = msgspec.json.encode(held), core.clock.now()
-    core.store.save_run(RunRow(form.run, same=same, state=state, updated=updated))
+    _store(core).save_run(RunRow(form.run, same=same, state=state, updated=updated))
     # The run has waited for these intents until now. Their inputs have newer versions.
     _withdraw_unwanted(core, whose, before - now)
     return ""
@@ -164,7 +175,7 @@ def remember(core: Core, form: LaunchForm, answers: Iterable[tuple[LaunchedStep,
 def _waits_for_the_same(core: Core, form: LaunchForm, same: bytes, since: int, known: HeldRun | None) -> str:
     """The run that waits for the same and did so first; empty if there is none."""
     heard = core.clock.now() - UNHEARD_S_MAX
-    for row in core.store.runs(same=same):
+    for row in _store(core).runs(same=same):
         other = _read(row)
         earlier = known is None or (other.since, other.run) < (since, form.run)
         if other.run != form.run and earlier and row.updated >= heard:
@@ -182,16 +193,17 @@ def end(core: Core, run: str) -> EndedRunAnswer:
     held = held_run(core, run)
     if held is None:
         return EndedRunAnswer([])
-    core.store.forget_run(run)
+    _store(core).forget_run(run)
     return EndedRunAnswer(_withdraw_unwanted(core, held.wanted_by, _intents(held.steps)))
 
 
 def remember_ticket(core: Core, held: HeldRun, ticket: SignedRecord) -> None:
     """Remember that somebody has signed a launch ticket for a held run. The queue asks for the run again with it."""
-    row = core.store.run(held.run)
+    row = _store(core).run(held.run)
     if row is not None:
-        signed = replace(held, ticket=base64.b64encode(ticket.encoded()).decode())
-        core.store.save_run(replace(row, state=msgspec.json.encode(signed)))
+        before = base64.b64decode(held.ticket or held.asked_with)
+        signed = replace(held, ticket=base64.b64encode(before + ticket.encoded()).decode())
+        _store(core).save_run(replace(row, state=msgspec.json.encode(signed)))
 
 
 def _intents(steps: Iterable[HeldStep]) -> frozenset[str]:
@@ -208,15 +220,16 @@ def _withdraw_unwanted(core: Core, whose: frozenset[str], intents: frozenset[str
     heir_of = {intent: other for other in held_runs(core) for intent in _intents(other.steps)}
     withdrawn: list[str] = []
     for intent in sorted(intents):
-        pursuit, row = core.requester.pursuit(bytes.fromhex(intent)), core.store.intent(bytes.fromhex(intent))
-        if pursuit is None or row is None or pursuit.standing not in UNDECIDED or row.run not in whose:
-            continue
-        heir = heir_of.get(intent)
-        if heir is not None:
-            core.store.save_intent(replace(row, run=heir.origin))
-        else:
-            withdraw(core, bytes.fromhex(intent))
-            withdrawn.append(intent)
+        for each, own in together(core, bytes.fromhex(intent)):
+            pursuit, row = each.requester.pursuit(own), each.store.intent(own)
+            if pursuit is None or row is None or pursuit.standing not in UNDECIDED or row.run not in whose:
+                continue
+            heir = heir_of.get(intent)
+            if heir is not None:
+                each.store.save_intent(replace(row, run=heir.origin))
+            else:
+                withdraw(each, own)
+                withdrawn.append(own.hex())
     return withdrawn
 
 
@@ -232,7 +245,11 @@ def withdraw_overtaken(core: Core) -> list[bytes]:
     withdrawn: list[bytes] = []
     for pursuit in core.requester.under_way():
         intent = pursuit.intent
-        if pursuit.standing not in UNDECIDED or intent.header.at > before or intent.id.hex() in waited_for:
+        if (
+            pursuit.standing not in UNDECIDED
+            or intent.header.at > before
+            or together(core, intent.id)[0][1].hex() in waited_for
+        ):
             continue
         if is_overtaken(core.store, core.holdings, intent, core.clock.now()):
             withdraw(core, intent.id)
@@ -272,7 +289,7 @@ def _step(core: Core, unit: LaunchedStep, said: StepAnswer, realm: str) -> HeldS
         for asset, partitions in sorted(slots.items())
     ]
     read = ((each.asset, each.partition) for each in unit.inputs)
-    lacks = missing_inputs(core, read, realm, columns_made(core, unit.outputs))
+    lacks = lacking_inputs(core, read, realm, columns_made(core, unit.outputs))
     return HeldStep(
         unit.step, "", assets, said.outcome, said.causes, lacks[:LACKING_MAX], realm, unit.purpose
     )
@@ -283,12 +300,12 @@ def _step(core: Core, unit: LaunchedStep, said: StepAnswer, realm: str) -> HeldS
 
 def standing_of(core: Core, run: str) -> RunStanding | None:
     """The standing of a held run; None if nothing is remembered of the run."""
-    row = core.store.run(run)
+    row = _store(core).run(run)
     if row is None:
         return None
     now = core.clock.now()
     if now - row.updated >= HEARD_EVERY_S:
-        core.store.save_run(replace(row, updated=now))
+        _store(core).save_run(replace(row, updated=now))
     held = _read(row)
     if held.ticket:
         return RunStanding(run, "ready", ticket=held.ticket)
@@ -307,16 +324,18 @@ def standing_of(core: Core, run: str) -> RunStanding | None:
 
 def _is_lost(core: Core, step: HeldStep) -> bool:
     """Whether this process does not pursue the intent that a step waits for. Then the run is asked for anew."""
-    if not step.intent or core.requester.pursuit(bytes.fromhex(step.intent)) is not None:
-        return False
-    row = core.store.intent(bytes.fromhex(step.intent))
-    return row is None or row.status != "withdrawn"
+    lost = (each.store.intent(own) for each, own in _asked(core, step) if each.requester.pursuit(own) is None)
+    return any(row is None or row.status != "withdrawn" for row in lost)
+
+
+def _asked(core: Core, step: HeldStep) -> list[tuple[Core, bytes]]:
+    return together(core, bytes.fromhex(step.intent)) if step.intent else []
 
 
 def _said(core: Core, step: HeldStep) -> StepAnswer:
     if not step.intent:
         return StepAnswer(intent="", outcome="defer", causes=step.causes, needs=step.causes)
-    if core.requester.pursuit(bytes.fromhex(step.intent)) is None:
+    if any(each.requester.pursuit(own) is None for each, own in _asked(core, step)):
         # It was withdrawn in a process before this one.
         return StepAnswer(intent=step.intent, outcome="refuse", causes=[WITHDRAWN])
     return answer(core, bytes.fromhex(step.intent))
@@ -324,21 +343,23 @@ def _said(core: Core, step: HeldStep) -> StepAnswer:
 
 def _is_here(core: Core, step: HeldStep) -> bool:
     """Whether an input that a step lacked is known now."""
-    return bool(step.lacks) and len(missing_inputs(core, step.lacks, step.realm)) < len(step.lacks)
+    return bool(step.lacks) and len(lacking_inputs(core, step.lacks, step.realm)) < len(step.lacks)
 
 
 def _is_overtaken(core: Core, step: HeldStep) -> bool:
     """Whether the intent that a step waits for can no longer succeed. Then its run is asked for anew."""
-    pursuit = core.requester.pursuit(bytes.fromhex(step.intent)) if step.intent else None
-    if pursuit is None or pursuit.standing not in UNDECIDED:
-        return False
-    return is_overtaken(core.store, core.holdings, pursuit.intent, core.clock.now())
+    pursuits = ((each, each.requester.pursuit(own)) for each, own in _asked(core, step))
+    return any(
+        is_overtaken(each.store, each.holdings, pursuit.intent, core.clock.now())
+        for each, pursuit in pursuits
+        if pursuit is not None and pursuit.standing in UNDECIDED
+    )
 
 
 def _is_observed(core: Core, step: HeldStep) -> bool:
     """Whether everything that a step makes is under observation now, so that it need not wait any more."""
-    intent = core.holdings.get(bytes.fromhex(step.intent)) if step.intent else None
-    slots = [group.asset for group in intent.body.classes] if intent is not None else []
+    intents = (each.holdings.get(own) for each, own in _asked(core, step))
+    slots = [group.asset for intent in intents if intent is not None for group in intent.body.classes]
     made = slots or [str(each["asset"]) for each in step.assets]
     return bool(made) and all(map(core.observed().covers, made))
 

@@ -23,13 +23,10 @@ from comity.node.client.launch_forms import (
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.intents import held_runs
-from comity.node.intents.drafts import Defaults, Draft, case_of, is_governed, is_observed
-from comity.node.intents.explanations import explain_step
-from comity.node.intents.filing import (
-    answer,
-    submit,
-)
-from comity.node.intents.ways import draft_least_harmful
+from comity.node.intents.authorities import Defaults
+from comity.node.intents.drafts import Draft, case_of
+from comity.node.intents.joint_decisions import Part, answer, drafted, is_under_observation, submit
+from comity.node.intents.joint_forecasts import explain_jointly
 from comity.protocol.encoding import pack
 from comity.protocol.identifiers import sha256
 from comity.protocol.limits import ITEMS_MAX
@@ -40,7 +37,9 @@ REPEAT_S_MAX: Final = 3_600
 bounds, or as soon as a record arrives that matters to it."""
 REFUSALS_KEPT_MAX: Final = 1_024
 
-WAITING: Final = frozenset({"input_without_lineage", "governance_missing", "starting", "credential_missing"})
+WAITING: Final = frozenset(
+    {"input_without_lineage", "governance_missing", "starting", "credential_missing", "crossing_not_agreed"}
+)
 """Codes of problems that can be solved without changing the run. A step with such a problem is held, not refused. For
 example, the automation's credential ended overnight, or its successor is issued a moment after its revocation."""
 
@@ -81,7 +80,11 @@ class RefusedRepeats:
             self._refused.popitem(last=False)
 
 
-def basis_of(core: Core, drafted: Draft) -> bytes:
+def _basis(parts: Iterable[Part]) -> bytes:
+    return b"".join(basis_of(part.core, part.chosen.draft) for part in parts)
+
+
+def basis_of(core: Core, written: Draft) -> bytes:
     """A digest of what the answer to a step rests on. It stays equal until something new could change the answer.
 
     It covers:
@@ -91,8 +94,8 @@ def basis_of(core: Core, drafted: Draft) -> bytes:
 
     Records that came with the step itself are left out, because its evidence is different each time.
     """
-    case = case_of(core, drafted)
-    offered = {record.id for record in drafted.offered}
+    case = case_of(core, written)
+    offered = {record.id for record in written.offered}
     against = {record.id for record in case.candidates}
     return sha256(pack([core.holdings.epoch.id, sorted(case.relied.keys() - offered), sorted(against)]))
 
@@ -145,16 +148,11 @@ def submit_unit(
     asked = step_form(form, unit)
 
     def answered() -> StepAnswer:
-        if (
-            not form.recurring
-            or not asked.outputs
-            or is_observed(core, asked)
-            or not is_governed(core, asked)
-        ):
-            return submit(core, asked, defaults)
-        drafted = draft_least_harmful(core, asked, defaults).draft
-        known = repeats.standing(drafted.dedup, core.clock.now(), basis_of(core, drafted))
-        if known is None or core.requester.pursuit(known.intent) is None:
+        parts = drafted(core, asked, defaults) if form.recurring else []
+        known = (
+            repeats.standing(parts[0].chosen.draft.dedup, core.clock.now(), _basis(parts)) if parts else None
+        )
+        if known is None or parts[0].core.requester.pursuit(known.intent) is None:
             return submit(core, asked, defaults)
         said = answer(core, known.intent)
         term = TermForm(
@@ -177,8 +175,11 @@ def note_refusals(
     """Remember the refused steps of a run that nobody started by hand."""
     for unit, said in answers:
         if form.recurring and said.outcome == "refuse" and said.intent:
-            drafted = draft_least_harmful(core, step_form(form, unit), defaults).draft
-            repeats.note(drafted.dedup, bytes.fromhex(said.intent), core.clock.now(), basis_of(core, drafted))
+            parts = drafted(core, step_form(form, unit), defaults)
+            for first in parts[:1]:
+                repeats.note(
+                    first.chosen.draft.dedup, bytes.fromhex(said.intent), core.clock.now(), _basis(parts)
+                )
 
 
 def explain_unit(
@@ -187,9 +188,9 @@ def explain_unit(
     """Explain what would be decided on a step that cannot be asked for yet."""
     asked = step_form(form, unit)
     try:
-        if is_observed(core, asked):
+        if is_under_observation(core, asked):
             return ExplainAnswer(outcome="ungoverned")
-        return explain_step(core, asked, defaults, reachable)
+        return explain_jointly(core, asked, defaults, reachable)
     except Refused as exc:
         return ExplainAnswer(
             outcome="defer" if exc.code in WAITING else "refuse", causes=[_term(exc)], needs=[]
@@ -202,9 +203,10 @@ def standing_of(core: Core, run: str) -> RunStanding:
     if held is not None:
         return held
     steps: dict[str, StepAnswer] = {}
-    for row in core.store.intents(run=run):
-        if row.step not in steps and core.requester.pursuit(row.intent) is not None:
-            steps[row.step] = answer(core, row.intent)
+    for each in core.coalitions:
+        for row in each.store.intents(run=run):
+            if row.step not in steps and each.requester.pursuit(row.intent) is not None:
+                steps[row.step] = answer(each, row.intent)
     if not steps:
         return RunStanding(run, "unknown")
     waits = any(said.outcome in ("defer", "held") for said in steps.values())

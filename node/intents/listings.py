@@ -151,7 +151,7 @@ class Filter:
             said = f"no entry of this list can have the outcome or state {wanted.outcome!r:.80}"
             raise Refused("form_invalid", said, 422, f"choose one of these: {', '.join(outcomes)}")
         try:
-            member, domains = core.identity.member, core.holdings.domains
+            member, domains = core.identity.member, core.coalitions.domains()
             pattern = wanted.asset and whole_pattern(
                 wanted.asset, member=member, domains=domains, of_everybody=True
             )

@@ -20,8 +20,9 @@ from comity.attestation.judgement.judge import judge
 from comity.node.client.forms import StepForm, TermForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
+from comity.node.intents.authorities import Defaults, defaults_in, realm_foreseen
 from comity.node.intents.causes_shown import causes_by_mode
-from comity.node.intents.drafts import Defaults, asset_id, input_hint, is_governed, realm_foreseen
+from comity.node.intents.drafts import asset_id, input_hint, is_governed
 from comity.node.intents.explanations import not_made, reach_of, row_counts, supposed_case
 from comity.node.intents.launches import WAITING
 from comity.node.messages.sentences import with_counting
@@ -134,7 +135,7 @@ class Observer:
         if not form.outputs:
             return
         if is_governed(core, form):
-            found = _foreseen(core, form, defaults, frozenset(reachable))
+            found = _foreseen(core, form, defaults_in(core, defaults), frozenset(reachable))
         else:
             declared = {
                 asset_id(core, each.asset): (each.columns or [])[:COLUMNS_KEPT_MAX] for each in form.outputs

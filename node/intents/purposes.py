@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+from collections.abc import Sequence
 
 import msgspec
 
@@ -19,6 +20,18 @@ def purpose_of(core: Core, named: str) -> str:
     return named or (next(iter(known)) if len(known) == 1 else "")
 
 
+def common_purpose(cores: Sequence[Core], named: str, default: str) -> tuple[str, bool]:
+    """The one purpose of a step in all coalitions that decide on it, and whether a policy of one of them names it.
+
+    The node's default is for its own work. It gives way to the only purpose of a coalition that does not know it.
+    """
+    known = [_purposes_named(core) for core in cores]
+    only = (next(iter(each)) for each in known if len(each) == 1)
+    fits = default and all(default in each for each in known[:1] if each)
+    purpose = named or (default if fits else next(only, default))
+    return purpose, any(purpose in each for each in known)
+
+
 def _purposes_named(core: Core) -> set[str]:
     """The purposes that the policies in force list."""
     governance = core.holdings.governance()
@@ -26,10 +39,13 @@ def _purposes_named(core: Core) -> set[str]:
     return {each.name for bundle in bundles for each in bundle.policy.purposes}
 
 
-def require_purpose(core: Core, purpose: str, credential: Credential) -> None:
+def require_purpose(core: Core, purpose: str, credential: Credential, *, is_known: bool = False) -> None:
     """Check that a purpose is one that policies know, or the credential. A misspelt one would lift their restrictions.
 
     Coalitions that judge by the first edition keep the purposes that they have used without listing them.
+
+    Args:
+        is_known: whether another coalition of the step names it. That is enough for a coalition of one.
 
     Raises:
         Refused: `purpose_missing`, `form_invalid`, `purpose_unknown`.
@@ -53,10 +69,13 @@ def require_purpose(core: Core, purpose: str, credential: Credential) -> None:
     known = sorted(_purposes_named(core))
     if core.holdings.edition is Edition.FIRST or not known or purpose in {*known, *credential.purposes}:
         return
+    if is_known and core.is_alone:
+        return
+    of = f" of {core.name}" if core.coalitions.are_several else ""
     near = difflib.get_close_matches(purpose, known, n=1)
     raise Refused(
         "purpose_unknown",
-        f"no policy names the purpose {purpose}"
+        f"no policy{of} names the purpose {purpose}"
         + (f": did you mean {near[0]}?" if near else f"; there are {first_of(known)}"),
         422,
         "correct it where it is set: `comity/purpose` of the asset, job or run, govern(defs, purpose=...), --purpose or"

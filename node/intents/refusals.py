@@ -31,6 +31,12 @@ COPY: Final = "copy_"
 """How the codes begin that say why partners get no copy of a version that was made."""
 
 
+def note_everywhere(core: Core, form: RefusalForm, since: int | None = None) -> RefusalAnswer:
+    """Keep a refusal for each coalition of the node, as `note` does."""
+    said = [note(each, form, since) for each in core.coalitions]
+    return RefusalAnswer(said[0].at, list(dict.fromkeys(words for each in said for words in each.withheld)))
+
+
 def note(core: Core, form: RefusalForm, since: int | None = None) -> RefusalAnswer:
     """Keep a refusal, or the failure of a step that read restricted inputs. The oldest is dropped if there are many.
 

@@ -7,6 +7,7 @@ Functions of the core.
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -15,15 +16,17 @@ from comity.attestation.authority.findings import Finding
 from comity.attestation.machines.gathering import chain_of
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
+from comity.node.core.crossed import together
 from comity.node.intents.entitlements import credentials_for
 from comity.node.intents.held_runs import HeldRun, held_runs, remember_ticket
+from comity.node.intents.joint_decisions import governs
 from comity.node.intents.revocations import state_of
 from comity.node.intents.unnamed_runs import realm_under
 from comity.node.messages.sentences import cause_sentence
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Intent, LaunchTicket
 from comity.protocol.governance import Credential
-from comity.protocol.tickets import ticket_named
+from comity.protocol.tickets import ticket_named, tickets_in
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 if TYPE_CHECKING:
@@ -46,7 +49,7 @@ def signable(core: Core, intent: VerifiedRecord[Intent], needs: Iterable[Term], 
     """
     if intent.member != core.identity.member or all(need["code"] != NEED for need in needs):
         return None
-    wanted = intent.id.hex()
+    wanted = together(core, intent.id)[0][1].hex()
     waiting = [each for each in held_runs(core) if any(step.intent == wanted for step in each.steps)]
     # Of equal runs, the one that the intent belongs to comes first.
     waiting.sort(key=lambda each: (each.origin != intent.body.run.run, each.since, each.run))
@@ -57,7 +60,7 @@ def signable(core: Core, intent: VerifiedRecord[Intent], needs: Iterable[Term], 
     return {
         "run": held.origin,
         "job": held.job,
-        "assets": held.makes,
+        "assets": _named_in(core, held),
         "purpose": "" if held.purposes else intent.body.purpose,
         "signers": [
             {
@@ -69,6 +72,14 @@ def signable(core: Core, intent: VerifiedRecord[Intent], needs: Iterable[Term], 
             for each in own
         ],
     }
+
+
+def _named_in(core: Core, held: HeldRun) -> list[str]:
+    """The assets for a ticket. Partners do not get the names of those that only other coalitions know."""
+    if core.is_alone or not core.coalitions.are_several:
+        return held.makes
+    asked = {group.asset for intent in _intents(core, held) for group in intent.body.classes}
+    return [asset for asset in held.makes if asset in asked or governs(core, asset)]
 
 
 def take_ticket(core: Core, record: SignedRecord) -> None:
@@ -119,12 +130,16 @@ def _why_not(core: Core, held: HeldRun, credential: VerifiedRecord[Credential]) 
 
 def _is_signed(core: Core, held: HeldRun) -> bool:
     """Whether somebody has signed a ticket for a run, or it was asked for with one."""
-    return bool(held.ticket) or any(ticket_named(each) is not None for each in _intents(core, held))
+    tickets = tickets_in(base64.b64decode(held.ticket)) if held.ticket else []
+    return any(each.header.coalition == core.coalition for each in tickets) or any(
+        ticket_named(each) is not None for each in _intents(core, held)
+    )
 
 
 def _intents(core: Core, held: HeldRun) -> list[AnyRecord]:
     """The intents that a run waits for. They name the governed assets; a credential need not cover any others."""
-    found = (core.holdings.get(bytes.fromhex(step.intent)) for step in held.steps if step.intent)
+    steps = (together(core, bytes.fromhex(step.intent)) for step in held.steps if step.intent)
+    found = (core.holdings.get(intent) for asked in steps for _, intent in asked)
     return [each for each in found if each is not None and isinstance(each.body, Intent)]
 
 

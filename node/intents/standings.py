@@ -60,7 +60,7 @@ def newest_decision(core: Core, intent: VerifiedRecord[Intent]) -> AnyRecord | N
         for r in _about(core, intent.id, kind, intent.member)
         if isinstance(r.body, Permit | Refusal)
     ]
-    return max(decisions, key=lambda r: (r.body.t, r.id), default=None)
+    return max(decisions, key=lambda r: (r.body.t, r.header.at, r.id), default=None)
 
 
 def _about(core: Core, intent: bytes, kind: str, member: str) -> list[AnyRecord]:

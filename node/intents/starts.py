@@ -64,13 +64,7 @@ def start(core: Core, form: StartForm, since: int | None = None) -> StartAnswer:
         Refused: `not_permitted`, `permit_expired`, `permit_used`, `permit_of_another_run`, `slot_taken`,
             `adverse_held`, `voted_twice`, `attempts_used`; nothing is begun then.
     """
-    if len(form.also) > STARTED_TOGETHER_MAX:
-        raise Refused("form_invalid", f"also: more than {STARTED_TOGETHER_MAX} partitions", 422)
-    beginning = _beginning(core, form, since)
-    ready = [_ready(core, form, beginning, form.partition)]
-    with contextlib.suppress(Refused):
-        for partition in form.also:
-            ready.append(_ready(core, form, beginning, partition))  # noqa: PERF401  # a refusal leaves those before it
+    beginning, ready = _checked(core, form, since)
     answers: list[StartAnswer] = []
     written: list[SignedRecord] = []
     with core.store.batch(durable=True):
@@ -83,6 +77,26 @@ def start(core: Core, form: StartForm, since: int | None = None) -> StartAnswer:
         core.admit(written, own=True)
     first, *also = answers
     return replace(first, also=also)
+
+
+def count_ready(core: Core, form: StartForm, since: int | None = None) -> int:
+    """The number of partitions that `start` would begin. Nothing is written.
+
+    Raises:
+        Refused: as `start`.
+    """
+    return len(_checked(core, form, since)[1])
+
+
+def _checked(core: Core, form: StartForm, since: int | None) -> tuple[_Beginning, list[_Ready]]:
+    if len(form.also) > STARTED_TOGETHER_MAX:
+        raise Refused("form_invalid", f"also: more than {STARTED_TOGETHER_MAX} partitions", 422)
+    beginning = _beginning(core, form, since)
+    ready = [_ready(core, form, beginning, form.partition)]
+    with contextlib.suppress(Refused):
+        for partition in form.also:
+            ready.append(_ready(core, form, beginning, partition))  # noqa: PERF401  # a refusal leaves those before it
+    return beginning, ready
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,8 @@ from comity.protocol.ways import APART
 
 def automation_of(core: Core) -> bytes | None:
     """The credential of runs that name none: the one that the settings name, or the newest that fits."""
-    return core.identity.automation or _own_automation(core)
+    named = core.identity.automation
+    return named if named and core.coalitions.holder(named, core) is core else _own_automation(core)
 
 
 def usual_realm(core: Core) -> str:

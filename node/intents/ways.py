@@ -8,7 +8,7 @@ Spec: docs/spec/governance.md section 4.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal, TypeAlias
 
@@ -18,17 +18,20 @@ from comity.node.client.forms import StepForm, TermForm, WayOutcome, WayTried
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.intent_state import decode_state
+from comity.node.intents.authorities import Defaults, defaults_in
 from comity.node.intents.causes_shown import causes_shown
-from comity.node.intents.drafts import Defaults, Draft, case_of, draft, run_of
+from comity.node.intents.drafts import Draft, case_of, draft, run_of
 from comity.node.intents.purposes import purpose_of
+from comity.node.intents.shares import Share
 from comity.node.messages.terms import need_form
 from comity.node.store.port import IntentRow
 from comity.protocol.outcome import Mode, union
-from comity.protocol.ways import Way, least_harmful_first
+from comity.protocol.ways import Way, least_harmful_first, way_in
 
 Tried: TypeAlias = tuple[WayTried, ...]
 
 _STAGED: Final[tuple[Way, ...]] = ("staged",)
+_RISING: Final = ("refuse", "defer", "confirm", "restrict", "execute")
 _GOES: Final = frozenset({"execute", "restrict"})
 
 
@@ -60,6 +63,8 @@ def draft_least_harmful(core: Core, form: StepForm, defaults: Defaults, tier: in
     Raises:
         Refused: as `draft`.
     """
+    if isinstance(form, Share) and form.way is not None:
+        return Chosen(draft(core, form, defaults, form.way), form.way)
     ways = ways_that_serve(core, form, defaults)
     if ways == _STAGED:
         return Chosen(draft(core, form, defaults), "staged")
@@ -77,6 +82,33 @@ def draft_least_harmful(core: Core, form: StepForm, defaults: Defaults, tier: in
         for way, said in outcomes.items()
     )
     return Chosen(drafts[chosen], chosen, tried)
+
+
+def way_for_all(shares: Mapping[Core, StepForm], defaults: Defaults) -> Way:
+    """The one way in which a step works that several coalitions decide on, chosen as in `draft_least_harmful`.
+
+    Raises:
+        Refused: `way_not_possible`, or as `draft`.
+    """
+    named = [
+        ways_that_serve(c, form, defaults) for c, form in shares.items() if _ways_named(c, form, defaults)
+    ]
+    ways = tuple(way for way in named[0] if all(way in each for each in named)) if named else _STAGED
+    if not ways:
+        names = " and ".join(core.name for core in shares)
+        raise Refused("way_not_possible", f"the policies of {names} name no common way for the purpose", 409)
+    (first, form), *_ = shares.items()
+    for row in first.store.intents(run=run_of(form), step=form.step, limit=1) if len(ways) > 1 else ():
+        asked = first.holdings.get(row.intent)
+        if asked is not None and way_in(asked.header.realm) in ways:
+            return way_in(asked.header.realm)
+    outcomes = {way: WayTried(way, "execute") for way in ways}
+    for core, share in shares.items() if len(ways) > 1 else ():
+        drafts, lacking = _drafts(core, share, defaults_in(core, defaults), ways)
+        for way in ways:
+            said = lacking[way] if way in lacking else _foreseen(core, way, drafts[way], 0)
+            outcomes[way] = min(outcomes[way], said, key=lambda each: _RISING.index(each.outcome))
+    return _choice(ways, outcomes)
 
 
 def _drafts(
@@ -101,19 +133,24 @@ def _drafts(
     return drafts, lacking
 
 
-def ways_that_serve(core: Core, form: StepForm, defaults: Defaults) -> tuple[Way, ...]:
-    """The ways that the purpose admits and that the step can do, the least harmful first.
-
-    If several policies name ways for a purpose, only the ways that all of them name are admitted.
-    """
+def _ways_named(core: Core, form: StepForm, defaults: Defaults) -> list[frozenset[str]]:
+    """The ways for the purpose of a step, by each policy that names some."""
     governance = core.holdings.governance()
     purpose = purpose_of(core, form.purpose or defaults.purpose)
-    named = [
+    return [
         frozenset(entry.ways)
         for bundle in (governance.bundles if governance is not None else ())
         for entry in bundle.policy.purposes
         if entry.name == purpose and entry.ways
     ]
+
+
+def ways_that_serve(core: Core, form: StepForm, defaults: Defaults) -> tuple[Way, ...]:
+    """The ways that the purpose admits and that the step can do, the least harmful first.
+
+    If several policies name ways for a purpose, only the ways that all of them name are admitted.
+    """
+    purpose, named = purpose_of(core, form.purpose or defaults.purpose), _ways_named(core, form, defaults)
     if not named:
         return _STAGED
     serving = {way for way in named[0] if all(way in each for each in named)}

@@ -85,12 +85,17 @@ def admit_sidecar(core: Core, text: str) -> bytes | None:
         sidecar = decode_sidecar(base64.b64decode(text, validate=True))
     except (binascii.Error, ValueError) as exc:
         raise DecodeError("the sidecar is not base64") from exc
-    core.admit(decode_record(data) for data in sidecar.records)
+    records = [decode_record(data) for data in sidecar.records]
+    named = records[0].header.coalition if records else None
+    next((each for each in core.coalitions.beside(core) if each.coalition == named), core).admit(records)
     return sidecar.actuation
 
 
-def read(core: Core, form: ReadForm) -> ReadAnswer:
+def read(core: Core, form: ReadForm, wanted: bytes | None = None) -> ReadAnswer:
     """Whether the bytes of an input may be deserialised: a valid actuation has to say that they were made.
+
+    Args:
+        wanted: the version, if another coalition of this node has decided on it.
 
     Raises:
         Refused: the form is malformed. That the bytes are not admitted is an answer, not an error.
@@ -102,9 +107,9 @@ def read(core: Core, form: ReadForm) -> ReadAnswer:
     except DecodeError as exc:
         return _not_admitted("sidecar_unreadable", detail=str(exc)[:200])
     intent = core.requester.pursuit(id_in_form(form.intent, "intent")) if form.intent else None
-    if intent is not None:
-        wanted = _read_by(core, intent.intent.body, asset, form.partition)
-    else:
+    if wanted is None and intent is not None:
+        wanted = read_by(core, intent.intent.body, asset, form.partition)
+    elif wanted is None:
         heads = standing_heads(core.store, core.holdings, asset, form.partition, read_in(core, form))
         wanted = heads[0].actuation if heads else pointed
     if wanted is None:
@@ -211,7 +216,7 @@ def read_in(core: Core, form: ReadForm) -> str:
     return form.realm or usual_realm(core)
 
 
-def _read_by(core: Core, intent: Intent, asset: str, partition: str) -> bytes | None:
+def read_by(core: Core, intent: Intent, asset: str, partition: str) -> bytes | None:
     """The actuation that the decision rested on. If there are several versions, only that one may be read."""
     for actuation_id in sorted(intent.inputs()):
         record = core.holdings.get(actuation_id)
@@ -293,6 +298,23 @@ def actuate(core: Core, form: ActuationForm, *, repeats: bool = False) -> Actuat
     core.tell_news()
     first, *also = made
     return replace(first, also=also)
+
+
+def count_recordable(core: Core, form: ActuationForm, *, repeats: bool = False) -> int:
+    """The number of versions that `actuate` could record. Nothing is written.
+
+    Raises:
+        Refused: as `actuate`.
+    """
+    versions = _recordable(core, form, repeats=repeats)
+    for count, each in enumerate(versions):
+        try:
+            _actuation(core, each, "promoted")
+        except Refused:
+            if count:
+                return count
+            raise
+    return len(versions)
 
 
 @dataclass(frozen=True, slots=True)

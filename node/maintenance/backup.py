@@ -46,9 +46,12 @@ STORE: Final = "store.sqlite3"
 """The name of the store in a backup, wherever the settings keep the store."""
 WEBHOOK: Final = "notify-secret"
 """The name of the webhook's secret in a backup."""
+_STORES: Final = re.compile(r"store(-[0-9a-f]{32})?\.sqlite3")
+"""The names of the stores of all coalitions."""
 _NAMES: Final = re.compile(
-    r"(node|card|coalition|roots)\.toml|(signed-successors|observed)\.json|roots/epoch-[0-9]{1,9}\.toml"
-    rf"|keys/({TRANSPORT_KEY}\.pem|({TRANSPORT_KEY}|{ORGANIZATION_KEY})\.pub\.json)|{re.escape(STORE)}|{WEBHOOK}"
+    r"(node|card)\.toml|(signed-successors|observed)\.json"
+    r"|(coalitions/[0-9a-f]{32}/)?((coalition|roots)\.toml|roots/epoch-[0-9]{1,9}\.toml|left)"
+    rf"|keys/({TRANSPORT_KEY}\.pem|({TRANSPORT_KEY}|{ORGANIZATION_KEY})\.pub\.json)|{_STORES.pattern}|{WEBHOOK}"
 )
 """The names of all files that a backup may hold. Keys that sign and tokens are not among them."""
 
@@ -93,7 +96,7 @@ def write_backup(home: Home, target: Path, *, force: bool = False, told: Told = 
         ConfigError: the home has no node or no coalition, or the file exists already or cannot be written.
         StoreError: the store cannot be read, or is damaged.
     """
-    config = read_config(home.config)
+    home, config = Home(home.path), read_config(home.config)
     if not home.coalition.exists():
         raise ConfigError(
             f"{home.path} belongs to no coalition yet, so there is nothing to back up: a new home has the same"
@@ -104,14 +107,15 @@ def write_backup(home: Home, target: Path, *, force: bool = False, told: Told = 
     with _folder_beside(target) as folder, _translated(target, "written"):
         # Copy the files first: a running node may change them meanwhile.
         for name, path in _small_files(home, config.notify_secret_file):
-            (folder / name).parent.mkdir(exist_ok=True)
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_bytes(read_file(path, FILE_BYTES_MAX)[0])
-        store = config.store_path(home.path)
-        if store.exists():
-            told("copying the store")
-            snapshot(store, folder / STORE)
-            told("checking the copy")
-            require_sound(folder / STORE)
+        for each in home.coalitions():
+            store, copy = each.store_at(config.store), folder / each.store.name
+            if store.exists():
+                told("copying the store")
+                snapshot(store, copy)
+                told("checking the copy")
+                require_sound(copy)
         told("writing the backup")
         names = sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
         manifest = Manifest(
@@ -134,8 +138,14 @@ def _small_files(home: Home, secret: str) -> Iterator[tuple[str, Path]]:
         companion(home.key(TRANSPORT_KEY)),
         companion(home.key(ORGANIZATION_KEY)),
     )
-    named = [home.config, home.card, home.coalition, home.roots, home.signed_successors, home.observed, *keys]
-    named += sorted(home.roots_of(0).parent.glob("epoch-*.toml"))
+    named = [home.config, home.card, home.signed_successors, home.observed, *keys]
+    for each in home.coalitions():
+        named += [
+            each.coalition,
+            each.roots,
+            each.left,
+            *sorted(each.roots_of(0).parent.glob("epoch-*.toml")),
+        ]
     for path in named:
         if path.exists():
             yield path.relative_to(home.path).as_posix(), path
@@ -198,9 +208,9 @@ def unpack_backup(source: Path, home: Home, told: Told = lambda _: None) -> Mani
     kept = replace(config, store=Path(STORE), notify_secret_file=config.notify_secret_file and WEBHOOK)
     if kept != config:
         write_config(home.config, kept, replace=True)
-    if manifest.files.get(STORE) is not None:
+    for name in filter(_STORES.fullmatch, manifest.files):
         told("checking the store")
-        require_sound(home.path / STORE)
+        require_sound(home.path / name)
     return manifest
 
 
@@ -223,7 +233,7 @@ def _manifest(source: Path, first: tarfile.TarInfo | None, archive: tarfile.TarF
     if len(manifest.files) > FILES_MAX or "node.toml" not in manifest.files:
         raise ConfigError(f"{source}: this is not a backup of a node: it has {len(manifest.files)} files")
     for name, entry in manifest.files.items():
-        if not _NAMES.fullmatch(name) or (name != STORE and entry.bytes > FILE_BYTES_MAX):
+        if not _NAMES.fullmatch(name) or (not _STORES.fullmatch(name) and entry.bytes > FILE_BYTES_MAX):
             raise ConfigError(
                 f"{source}: this is not a backup of a node: it has a file {name!r:.80} of {entry.bytes} bytes"
             )
@@ -240,7 +250,8 @@ def _unpack(source: Path, archive: tarfile.TarFile, manifest: Manifest, home: Ho
         path = home.path / header.name
         digest = hashlib.sha256()
         with _translated(path, "written"):
-            path.parent.mkdir(mode=0o700, exist_ok=True)
+            for folder in reversed(Path(header.name).parents):
+                (home.path / folder).mkdir(mode=0o700, exist_ok=True)
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, OWNER_ONLY)
             with os.fdopen(descriptor, "wb") as out:
                 while chunk := held.read(CHUNK_BYTES):

@@ -6,11 +6,13 @@ The check also compares the files: a name in the settings that is in no other fi
 from __future__ import annotations
 
 import ssl
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
 from comity.node.coalition.cards import read_card
-from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
+from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.founding import epoch_of, verified
+from comity.node.coalition.memberships import taken_part_in
 from comity.node.home.config import CONFIG_BYTES_MAX, Config, read_config
 from comity.node.home.home import NODE_KEY, ROLES, TRANSPORT_KEY, Home
 from comity.node.home.keystore import load_key
@@ -61,18 +63,21 @@ def check_home(home: Home) -> Checked:
     if not folder.is_dir():
         raise document.error(("store",), f"there is no folder {folder}")
     _compare_card(home, config, document)
-    if not home.coalition.exists():
+    if not home.coalitions():
         return Checked(config, None, worker_warnings)
-    file = read_coalition(home.coalition)
-    try:
-        verified(file)
-    except ConfigError as exc:
-        raise ConfigError(f"{home.coalition}: {exc}") from exc
-    _compare_members(file, config, document)
+    files: list[CoalitionFile] = []
+    for each in taken_part_in(home):
+        try:
+            verified(each.file)
+        except ConfigError as exc:
+            raise ConfigError(f"{each.home.coalition}: {exc}") from exc
+        files.append(each.file)
+    _compare_members(files, config, document)
+    # The settings are for all coalitions, so it is enough that one knows a name.
+    purposes = [tuple(_purpose_warnings(file, config, document)) for file in files]
+    listed = replace(files[0], members=tuple(entry for file in files for entry in file.members))
     return Checked(
-        config,
-        file,
-        (*_purpose_warnings(file, config, document), *_peer_warnings(file, document), *worker_warnings),
+        config, files[0], (*min(purposes, key=len), *_peer_warnings(listed, document), *worker_warnings)
     )
 
 
@@ -107,15 +112,14 @@ def _compare_card(home: Home, config: Config, document: TomlDocument) -> None:
             raise document.error((key,), f"{said} is not on the card beside it; did you mean {on_card}?")
 
 
-def _compare_members(file: CoalitionFile, config: Config, document: TomlDocument) -> None:
+def _compare_members(files: Sequence[CoalitionFile], config: Config, document: TomlDocument) -> None:
     """Check that the settings name members of the coalition, and do not list the node itself as a peer.
 
     Raises:
         ConfigError: a name is wrong.
     """
-    draft = file.draft
-    epoch = file.epochs[-1] if file.epochs else draft
-    members = [member.id for member in epoch_of(epoch).members] if epoch is not None else []
+    newest = (file.epochs[-1] if file.epochs else file.draft for file in files)
+    members = [member.id for epoch in newest if epoch is not None for member in epoch_of(epoch).members]
     if config.member not in members:
         raise document.unknown_value(("member",), "member of the coalition is", config.member, members)
     for peer in config.peers:

@@ -9,8 +9,11 @@ check needs something that is not sound, it is not tried, and its finding says w
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
 
 from comity.node.clock import Clock
+from comity.node.coalition.memberships import Membership, taken_part_in
 from comity.node.home.home import Home
 from comity.node.maintenance import (
     doctor_home,
@@ -21,10 +24,29 @@ from comity.node.maintenance import (
     doctor_workers,
 )
 from comity.node.maintenance.doctor_findings import CHECKS, Check, DoctorFinding, Examination, not_tried
+from comity.protocol.errors import ConfigError
 
 
 def examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[DoctorFinding]:
-    """Run every check that can be tried. The findings are in the order of `CHECKS`."""
+    """Run every check that can be tried, for each coalition of a home. The findings are in the order of `CHECKS`."""
+    several: list[Membership] = []
+    # The checks of the files say what is wrong with them.
+    with suppress(ConfigError, OSError):
+        several = taken_part_in(home) if home.has_several else []
+    if not several:
+        return _examine(home, clock, environment)
+    by_name = {each.file.name: _examine(each.home, clock, environment) for each in several}
+    found = [
+        finding
+        if all(finding in others for others in by_name.values())
+        else replace(finding, about=f"{finding.about} in {name}".lstrip())
+        for name, findings in by_name.items()
+        for finding in findings
+    ]
+    return sorted(dict.fromkeys(found), key=lambda finding: CHECKS.index(finding.check))
+
+
+def _examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[DoctorFinding]:
     examined = Examination(home, clock, environment)
     found = [*doctor_home.home(examined)]
     if not examined.entered:

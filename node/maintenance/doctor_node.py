@@ -11,6 +11,7 @@ from comity.node.client import NodeClient, NodeError, NodeNotRunningError
 from comity.node.client.governance_forms import DecisionTrialForm, DraftForm
 from comity.node.client.node_errors import NodeStartingError
 from comity.node.client.process_lock import has_process
+from comity.node.coalition.coalition_file import read_coalition
 from comity.node.coalition.founding import DAY_S, epoch_of
 from comity.node.maintenance.doctor_findings import Check, DoctorFinding, Examination, not_tried, ok
 from comity.node.maintenance.doctor_machine import newest_epoch
@@ -40,12 +41,18 @@ _DOWN: Final = "it needs a running node"
 _SILENT: Final = "the node runs, and does not answer"
 
 
+def _client(examined: Examination) -> NodeClient:
+    home = examined.home
+    coalition = read_coalition(home.coalition).coalition if home.has_several else None
+    return NodeClient.of_home(home.path, "reader", TIMEOUT_S).within((coalition or b"").hex())
+
+
 def answering(examined: Examination) -> Iterator[DoctorFinding]:
     """Check that the node answers on its socket, and keep its answers for other checks."""
     examined.is_up = has_process(examined.home.path)
     began = examined.clock.now()
     try:
-        client = NodeClient.of_home(examined.home.path, "reader", TIMEOUT_S)
+        client = _client(examined)
         status = client.status()
         answered = examined.clock.now()
         examined.asked = began, answered
@@ -313,7 +320,7 @@ def outdated(examined: Examination) -> Iterator[DoctorFinding]:
     bodies = {sha256(r.body_bytes): r.body_bytes for r in examined.file.of_kind("policy") if r.body_bytes}
     draft = DraftForm([base64.b64encode(bodies[digest]).decode() for digest in wanted if digest in bodies])
     try:
-        client = NodeClient.of_home(examined.home.path, "reader", TIMEOUT_S)
+        client = _client(examined)
         # No decision is that new, so none is judged again.
         found = client.try_decisions(DecisionTrialForm(draft, INT_MAX)).outdated
     except (NodeError, ConfigError) as exc:

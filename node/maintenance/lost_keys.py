@@ -6,7 +6,7 @@ All credentials of the old key are revoked, and a new key can get the same autho
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.node.home.keystore import load_public
 from comity.node.maintenance.renewal import held_credentials
+from comity.node.signing.counterparts import hands_of
 from comity.node.signing.credentials import sequence_number
 from comity.node.signing.hand import Hand, credential_body, now, whole_subject
 from comity.protocol.envelope import SignedRecord
@@ -41,7 +42,7 @@ class Replaced:
 def replace_key(
     hand: Hand, whose: str, new: Path | None, organization_key: Path | None, *, reason: str, since: int = 0
 ) -> Replaced:
-    """Sign the records that are needed after the loss of a key. Nothing is published here.
+    """Sign the records that all coalitions of the home need after the loss of a key. Nothing is published here.
 
     Args:
         whose: the subject, as credentials name it, or the file of the public key.
@@ -53,8 +54,8 @@ def replace_key(
         ConfigError: no credential of the organization in force has this holder, `new` is the lost key, or the
             organization's key is not here.
     """
-    author = hand.organization(organization_key, hand.coalition_id())
-    held = held_credentials(hand, author.member)
+    author = hand.organization(organization_key, None)
+    held = [record for each in hands_of(hand) for record in held_credentials(each, author.member)]
     lost = _of(held, author.member, whose)
     if not lost:
         subjects = sorted({credential_body(r).subject for r in held})
@@ -90,7 +91,9 @@ def _of(held: Sequence[SignedRecord], member: str, whose: str) -> list[SignedRec
 
 def _taken_back(author: Author, record: SignedRecord, reason: str, since: int) -> SignedRecord:
     body = Revocation(salt=NO_SALT, reason=reason, compromised_since=since)
-    return author.write("revocation", body, now(), subject=(record.id,))
+    return replace(author, coalition=record.header.coalition).write(
+        "revocation", body, now(), subject=(record.id,)
+    )
 
 
 def _given(author: Author, record: SignedRecord, key: PublicKey) -> SignedRecord:
@@ -98,4 +101,6 @@ def _given(author: Author, record: SignedRecord, key: PublicKey) -> SignedRecord
     body: Credential = credential_body(record)
     changes: dict[str, Any] = {"salt": NO_SALT, "key": key, "previous": record.id}
     again = msgspec.structs.replace(body, **changes)
-    return author.write("credential", again, now(), name=body.subject, number=sequence_number())
+    return replace(author, coalition=record.header.coalition).write(
+        "credential", again, now(), name=body.subject, number=sequence_number()
+    )

@@ -6,15 +6,20 @@ reads the notes (`node/maintenance/doctor_published.py`).
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+from dataclasses import astuple
+from itertools import chain
+
 import msgspec
 
-from comity.attestation.machines.releasing import lacking, release, released
-from comity.node.client.forms import GovernanceForm, PublishedForm
+from comity.attestation.machines.releasing import Lacking, lacking, release, released
+from comity.node.client.forms import GovernanceForm, PublishedForm, TermForm
 from comity.node.client.governance_forms import EVERYBODY, ReleaseAnswer, ReleaseForm
 from comity.node.client.problems import Refused, not_found
 from comity.node.core.core import Core
 from comity.node.home.home import Home
 from comity.node.home.owner_files import write_file
+from comity.node.intents.drafts import governance_in
 from comity.node.intents.refusals import forget_copies
 from comity.node.intents.work import sidecar_for
 from comity.node.maintenance.doctor_published import Note
@@ -34,18 +39,22 @@ def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAns
     Raises:
         Refused: `not_found`: this organization has made no such version; `form_invalid`; `governance_missing`.
     """
-    made, state = _own_version(core, actuation)
-    governance = core.holdings.governance()
-    if governance is None:
-        raise Refused("governance_missing", "the taxonomy or policies of the epoch have not arrived yet", 503)
-    members = governance.epoch.members
-    if form.member not in (*members, EVERYBODY):
-        raise Refused("form_invalid", f"member: {form.member!r:.80} is not a member of the coalition", 422)
+    core = core.coalitions.holder(actuation, core)
+    made, _ = _own_version(core, actuation)
+    records = {core: made, **dict(core.coalitions.twins(core, made))}
+    sharing = _sharing(records, form.member)
+    if len(sharing) != 1:
+        return ReleaseAnswer(False, [], [], [_not_shared(made.body.asset, form.member, sharing)], "", "")
+    core = sharing[0]
+    made, state = _own_version(core, records[core].id)
+    members = core.holdings.epoch.members
     # A coalition of one has nobody else yet: then the release has to be for everybody.
     others = [each for each in members if each != core.identity.member] or [EVERYBODY]
     now = core.clock.now()
     found = {
-        member: lacking(core.holdings, governance, made, member, now)
+        member: _all(
+            lacking(each.holdings, governance_in(each), twin, member, now) for each, twin in records.items()
+        )
         for member in (others if form.member == EVERYBODY else [form.member])
     }
     allowed = not any(found.values())
@@ -54,15 +63,49 @@ def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAns
         said = release(core.identity.author, made, form.member, now)
         core.publish([said], set(state.owners) & set(members))
         record = said.id
-        forget_copies(core, made.body.asset)
+        for each in core.coalitions:
+            forget_copies(each, made.body.asset)
     return ReleaseAnswer(
         allowed,
         sorted({name for each in found.values() for name in each.needed}),
         sorted({name for each in found.values() for name in each.withheld}),
         [term for member, each in found.items() for term in copy_lacks(made.body.asset, member, each)],
         record.hex() if record is not None else "",
-        sidecar_for(core, actuation) if allowed and form.copying else "",
+        sidecar_for(core, made.id) if allowed and form.copying else "",
     )
+
+
+def _sharing(cores: Iterable[Core], member: str) -> list[Core]:
+    """Those of the coalitions of a version in which it could be given to a member, or to everybody.
+
+    Raises:
+        Refused: `form_invalid`: no coalition of the node has the member.
+    """
+    cores = list(cores)
+    present = cores[0].coalitions.present()
+    if member == EVERYBODY:
+        is_alone = all(each.is_alone for each in present)
+        return cores[:1] if is_alone else [each for each in cores if each in present and not each.is_alone]
+    if not any(member in each.holdings.epoch.members for each in present):
+        raise Refused("form_invalid", f"member: {member!r:.80} is not a member of the coalition", 422)
+    return [each for each in cores if each in present and member in each.holdings.epoch.members][:1]
+
+
+def _not_shared(asset: str, member: str, sharing: Sequence[Core]) -> TermForm:
+    """Why a copy is not made: its sidecar would show the records of a coalition to somebody outside of it."""
+    names, whom = " and ".join(each.name for each in sharing), "partners" if member == EVERYBODY else member
+    message = (
+        f"{names} have each decided on {asset}, so name a location for each member instead of one for everybody"
+        if sharing
+        else f"no coalition with {whom} has decided on this version of {asset}: its policy has to cover it"
+    )
+    return TermForm("copy_not_shared", {"asset": asset, "member": member}, message=message)
+
+
+def _all(found: Iterable[Lacking]) -> Lacking:
+    """What a copy lacks in any coalition."""
+    lists = zip(*map(astuple, found), strict=True)
+    return Lacking(*(tuple(dict.fromkeys(chain(*each))) for each in lists))
 
 
 def published(core: Core, home: Home, actuation: bytes, form: PublishedForm) -> GovernanceForm:
@@ -71,7 +114,7 @@ def published(core: Core, home: Home, actuation: bytes, form: PublishedForm) -> 
     Raises:
         Refused: `not_found`: this organization has made no such version.
     """
-    made, state = _own_version(core, actuation)
+    made, state = _own_version(core.coalitions.holder(actuation, core), actuation)
     asset = made.body.asset
     path = home.given_away / f"{sha256(asset.encode()).hex()[:32]}.json"
     if form.wildcard:

@@ -30,9 +30,9 @@ from comity.node.home.home import BALLOT_KEY, NODE_KEY, TRANSPORT_KEY, Home
 from comity.node.home.keystore import companion, create_key, load_key, write_companion
 from comity.node.home.owner_files import write_file
 from comity.node.maintenance.home_coalition import keep_coalition
+from comity.node.signing.counterparts import hands_of, known_records
 from comity.node.signing.credentials import sequence_number
 from comity.node.signing.hand import PREFIX_MIN, Hand, now
-from comity.node.store.snapshot import records_of_kind
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
 from comity.protocol.governance import Credential, PublicKey, Revocation
@@ -102,7 +102,7 @@ def renew(
     again: Sequence[str] = (),
     taken: Taken | None = None,
 ) -> Renewed:
-    """Give a home's node new keys. The node uses them after its next start; until then the old ones work.
+    """Give a home's node new keys, in all of its coalitions. The old ones work until its next start.
 
     With `again`, a node whose certificate counts keeps its keys.
 
@@ -120,50 +120,87 @@ def renew(
         NodeError: `taken` is given, and the node does not run.
         StoreError: the store cannot be read.
     """
-    file = hand.coalition()
-    author = _author(hand, organization_key, file)
+    hands = hands_of(hand)
+    signer = hands[0].organization(organization_key, hands[0].coalition_id())
     card = read_card(hand.home.card)
-    held = _held(hand, file, author.member)
-    wanted = _named(held.void, again)
-    running = _runs(hand, needed=taken is not None)
+    authors = {each: _author(signer, each.coalition()) for each in hands}
+    held = {each: _held(each, each.coalition(), signer.member) for each in hands}
+    void = [record for each in held.values() for record in each.void]
+    wanted = _named(void, again)
+    running = _runs(hands[0], needed=taken is not None)
     connected = taken is None and hand.home.key(TRANSPORT_KEY).exists()
-    valid = _valid_certificate(hand, file, card) if again and connected else None
-    names = () if valid is not None else (NODE_KEY,) if connected else (NODE_KEY, TRANSPORT_KEY)
-    staged = _stage(hand.home, names, taken)
-    newer = _newer_card(card, staged, author, keys_of(file, author.member))
-    certificate = valid or certify(author, newer, now(), days=days, number=sequence_number())
-    # A thief of the newest key may have the earlier ones, too: none of them was revoked when it was replaced. An
-    # interrupted call may already have written the card, or certified the new key.
-    fresh = newer.node_key
-    certificates = [record for record in _certificates(hand, file, card) if _key_of(record) != fresh]
-    had = {key for key in (card.node_key, *map(_key_of, certificates)) if key != fresh}
-    rooted = [record for record in held.counting if record.header.authority is None]
-    old = [*(r for r in rooted if _holder(r) == card.node_key != fresh), *wanted]
-    anew = tuple(_signed_again(author, record, had, fresh) for record in old)
-    back: tuple[SignedRecord, ...] = ()
-    if taken is not None:
-        under_old_keys = [r for r in held.counting if _holder(r) in had]
-        back = tuple(_taken_back(author, r, taken) for r in (*certificates, *under_old_keys))
-    _keep(hand.home, file, newer, (certificate, *anew, *back))
-    if running:
-        _tell(hand, (certificate, *anew))
+    valid = {each: _valid_certificate(each, each.coalition(), card) for each in hands if again and connected}
+    keeps = bool(valid) and all(valid.values())
+    staged = _stage(
+        hand.home, () if keeps else (NODE_KEY,) if connected else (NODE_KEY, TRANSPORT_KEY), taken
+    )
+    newer = _newer_card(card, staged, signer, keys_of(hands[0].coalition(), signer.member))
+    signed: list[_Signed] = []
+    for each, author in authors.items():
+        certificate = (keeps and valid[each]) or certify(
+            author, newer, now(), days=days, number=sequence_number()
+        )
+        own = [record for record in wanted if record.header.coalition == author.coalition]
+        signed.append(_sign(each, author, (card, newer), certificate, Held(held[each].counting, own), taken))
+        if running:
+            _tell(each, (certificate, *signed[-1].anew.values()))
     write_card(hand.home.card, newer)
     if staged:
         _keep_for_ballots(hand.home, taken)
     for name in staged:
         _put_in_place(hand.home, name, taken)
-    named = hand.config().automation
+    anew = {was: new for each in signed for was, new in each.anew.items()}
+    automation = anew.get(hand.config().automation or b"")
     return Renewed(
         bool(staged),
-        certificate,
-        again=anew,
-        void=tuple(record for record in held.void if record not in wanted),
-        revocations=back,
+        signed[0].certificate,
+        again=tuple(anew.values()),
+        void=tuple(record for record in void if record not in wanted),
+        revocations=tuple(record for each in signed for record in each.back),
         running=running,
-        delegated_anew=_delegated_below(held.counting, old),
-        automation=next((new.id.hex() for was, new in zip(old, anew, strict=True) if was.id == named), ""),
+        delegated_anew=_delegated_below([r for each in held.values() for r in each.counting], anew),
+        automation=automation.id.hex() if automation is not None else "",
         unknown=TRANSPORT_KEY in staged and not running,
     )
+
+
+@dataclass(frozen=True, slots=True)
+class _Signed:
+    """The records for new keys in one coalition. `anew` are by the ids of the records that they replace."""
+
+    certificate: SignedRecord
+    anew: dict[bytes, SignedRecord]
+    back: tuple[SignedRecord, ...]
+
+
+def _sign(
+    hand: Hand,
+    author: Author,
+    cards: tuple[Card, Card],
+    certificate: SignedRecord,
+    held: Held,
+    taken: Taken | None,
+) -> _Signed:
+    """Sign the records of one coalition for the newer of two cards, and keep them in its file.
+
+    Args:
+        held: the organization's records there, with only those void ones that are to be signed again.
+    """
+    file, (card, newer) = hand.coalition(), cards
+    # A thief of the newest key may have the earlier ones, too: none of them was revoked when it was replaced. An
+    # interrupted call may already have written the card, or certified the new key.
+    fresh = newer.node_key
+    certificates = [record for record in _certificates(hand, card) if _key_of(record) != fresh]
+    had = {key for key in (card.node_key, *map(_key_of, certificates)) if key != fresh}
+    rooted = [record for record in held.counting if record.header.authority is None]
+    old = [*(r for r in rooted if _holder(r) == card.node_key != fresh), *held.void]
+    anew = {record.id: _signed_again(author, record, had, fresh) for record in old}
+    back: tuple[SignedRecord, ...] = ()
+    if taken is not None:
+        under_old_keys = [r for r in held.counting if _holder(r) in had]
+        back = tuple(_taken_back(author, r, taken) for r in (*certificates, *under_old_keys))
+    _keep(hand.home, file, newer, (certificate, *anew.values(), *back))
+    return _Signed(certificate, anew, back)
 
 
 def _newer_card(
@@ -178,8 +215,8 @@ def _newer_card(
     )
 
 
-def _author(hand: Hand, organization_key: Path | None, file: CoalitionFile) -> Author:
-    author = hand.organization(organization_key, hand.coalition_id())
+def _author(signer: Author, file: CoalitionFile) -> Author:
+    author = replace(signer, coalition=file.coalition)
     keys = keys_of(file, author.member)
     if not keys:
         raise ConfigError(
@@ -188,8 +225,8 @@ def _author(hand: Hand, organization_key: Path | None, file: CoalitionFile) -> A
         )
     if author.signer.public not in keys:
         raise ConfigError(
-            f"the newest epoch has another key for {author.member} than this one: name the right one with "
-            "--organization-key"
+            f"the newest epoch of {file.name} has another key for {author.member} than this one: name the right "
+            "one with --organization-key"
         )
     return author
 
@@ -255,21 +292,8 @@ def _put_in_place(home: Home, name: str, taken: Taken | None) -> None:
     companion(left).unlink(missing_ok=True)
 
 
-def _known(hand: Hand, file: CoalitionFile, kind: str, member: str) -> list[SignedRecord]:
-    """Return a member's records of one kind, from the home's store and from its coalition file.
-
-    The node takes the records of the file into its store at its next start.
-    """
-    known = {record.id: record for record in file.of_kind(kind) if record.header.member == member}
-    store = hand.home.store_at(hand.config().store)
-    if store.exists():
-        stored = records_of_kind(store, kind, coalition=hand.coalition_id(), member=member)
-        known |= {record.id: record for record in stored}
-    return list(known.values())
-
-
-def _taken_back_by(hand: Hand, file: CoalitionFile, member: str) -> set[bytes]:
-    revocations = _known(hand, file, "revocation", member)
+def _taken_back_by(hand: Hand, member: str) -> set[bytes]:
+    revocations = known_records(hand, "revocation", member)
     return {subject for record in revocations for subject in record.header.subject}
 
 
@@ -280,10 +304,10 @@ def _held(hand: Hand, file: CoalitionFile, member: str) -> Held:
     found = [
         record
         for kind in kinds_with("signed_again")
-        for record in _known(hand, file, kind, member)
+        for record in known_records(hand, kind, member)
         if record.header.authority is not None or _is_genuine(record, directory)
     ]
-    back = _taken_back_by(hand, file, member)
+    back = _taken_back_by(hand, member)
     keys = {key_id(key) for key in keys_of(file, member)}
     counting = [r for r in found if r.header.authority is not None or r.header.key in keys]
     # A revoked or ended record still replaces the one before it: ending it was not meant to bring the earlier one back.
@@ -385,11 +409,11 @@ def _taken_back(author: Author, record: SignedRecord, taken: Taken) -> SignedRec
     return author.write("revocation", body, now(), subject=(record.id,))
 
 
-def _certificates(hand: Hand, file: CoalitionFile, card: Card) -> list[SignedRecord]:
+def _certificates(hand: Hand, card: Card) -> list[SignedRecord]:
     """Return the certificates in force for any key that the card's node has or had, from the file and the store."""
-    back = _taken_back_by(hand, file, card.member)
+    back = _taken_back_by(hand, card.member)
     found: list[SignedRecord] = []
-    for record in _known(hand, file, "node_certificate", card.member):
+    for record in known_records(hand, "node_certificate", card.member):
         body: Any = decode_body(record)
         if body.node == card.node and now() < body.not_after and record.id not in back:
             found.append(record)
@@ -403,7 +427,7 @@ def _valid_certificate(hand: Hand, file: CoalitionFile, card: Card) -> SignedRec
     if not path.exists() or load_key(path).public != card.node_key:
         return None
     signers = {key_id(key) for key in keys_of(file, card.member)}
-    counting = [record for record in _certificates(hand, file, card) if record.header.key in signers]
+    counting = [record for record in _certificates(hand, card) if record.header.key in signers]
     return certificate_for(counting, card.node, card.node_key)
 
 
@@ -428,8 +452,7 @@ def _tell(hand: Hand, records: Sequence[SignedRecord]) -> None:
             client.submit_record(record.encoded())
 
 
-def _delegated_below(held: Sequence[SignedRecord], replaced: Sequence[SignedRecord]) -> tuple[str, ...]:
+def _delegated_below(held: Sequence[SignedRecord], above: Container[bytes]) -> tuple[str, ...]:
     """Return the subjects of credentials that were delegated from a replaced one."""
-    above = {record.id for record in replaced}
     below = [record for record in held if record.header.authority in above]
     return tuple(sorted({body.subject for r in below if isinstance(body := decode_body(r), Credential)}))

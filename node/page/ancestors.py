@@ -61,5 +61,9 @@ def _told(group: list[MadeVersion]) -> Json:
 
 def _inputs(asset: str, group: list[MadeVersion], asset_of: Mapping[str, str]) -> list[str]:
     """Return the other data sets that these versions were made from, each once."""
-    named = (asset_of.get(each, asset) for made in group for each in made["inputs"])
+    named = (
+        asset_of.get(each, asset)
+        for made in group
+        for each in (*made["inputs"], *(i for c in made.get("crossings", ()) for i in c["actuations"]))
+    )
     return [each for each in dict.fromkeys(named) if each != asset]

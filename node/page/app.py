@@ -20,11 +20,14 @@ import trio
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
 
 from comity.node.api.app import application
+from comity.node.api.coalition_meant import cores_knowing
 from comity.node.api.context import PageRole, brought, id_of, in_turns, json_answer
 from comity.node.api.operations import Operations
 from comity.node.api.socket_server import open_port, serve
+from comity.node.client.coalition_choice import COALITION
 from comity.node.client.problems import Refused
 from comity.node.core.presence import Seen
 from comity.node.core.service import Service
@@ -80,24 +83,33 @@ class SignedForm:
     record: str
 
 
-@dataclass
-class Page:
-    """The page of one node.
-
-    Attributes:
-        public: the origin at which a proxy offers the page; empty if only this machine reaches it.
-        address: the URL of the page while it is served; else empty.
-    """
+@dataclass(frozen=True, slots=True)
+class Shown:
+    """One coalition of a node, as the page shows it."""
 
     service: Service
     watch: Watch
     listens: Callable[[], tuple[str, ...]]
     seen: Callable[[], Mapping[str, Seen]]
+    days: DecisionDays = field(default_factory=DecisionDays)
+
+
+@dataclass
+class Page:
+    """The page of one node. It shows one coalition at a time.
+
+    Attributes:
+        coalitions: by their ids in hex. The node adds those that it joins.
+        public: the origin at which a proxy offers the page; empty if only this machine reaches it.
+        address: the URL of the page while it is served; else empty.
+    """
+
+    coalitions: Mapping[str, Shown]
     count: Callable[[str, int], None]
     public: str = ""
     sessions: Sessions = field(default_factory=lambda: Sessions(trio.current_time))
     address: str = ""
-    days: DecisionDays = field(default_factory=DecisionDays)
+    _applications: dict[str, Starlette] = field(default_factory=dict[str, Starlette])
 
     def link(self, role: PageRole) -> str:
         """Make a link that logs in one browser, once.
@@ -123,7 +135,7 @@ class Page:
         with open_port(where, "page.listen") as listener:
             bound: tuple[str, int] = listener.getsockname()[:2]
             host = f"[{bound[0]}]" if ":" in bound[0] else bound[0]
-            door = PageAccess(self._application(), self.sessions, bound[1], self.count, self.public)
+            door = PageAccess(self._answer, self.sessions, bound[1], self.count, self.public)
             self.address = f"{self.public or f'http://{host}:{bound[1]}'}/"
             task_status.started(bound)
             try:
@@ -131,15 +143,22 @@ class Page:
             finally:
                 self.address = ""
 
-    def _application(self) -> Starlette:
-        return application(
-            [
-                *_entrance(self.sessions).listed,
-                *_shown(self).listed,
-                *_people(self.service, self.watch, self.sessions).listed,
-                *_files().listed,
-            ]
-        )
+    async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Pass a request to the routes of the coalition that it names, or else to those of the first one."""
+        named = dict(scope["headers"]).get(COALITION.lower().encode(), b"").decode("latin-1")
+        if named not in self.coalitions:
+            first = next(iter(self.coalitions.values())).service.core
+            named = next(
+                each
+                for core in first.coalitions.present()
+                if (each := core.coalition.hex()) in self.coalitions
+            )
+        if named not in self._applications:
+            shown = self.coalitions[named]
+            people = _people(shown.service, shown.watch, self.sessions)
+            groups = (_entrance(self.sessions), _shown(shown), people, _files())
+            self._applications[named] = application([each for group in groups for each in group.listed])
+        await self._applications[named](scope, receive, send)
 
 
 def _session(request: Request) -> Session:
@@ -180,17 +199,32 @@ def _entrance(sessions: Sessions) -> Operations:
     return router
 
 
-def _shown(page: Page) -> Operations:
+def _shown(page: Shown) -> Operations:
     """Return the routes that show the node's state, waiting and decided intents, and explanations."""
     router = Operations(prefix="/api")
     service, core = page.service, page.service.core
+
+    async def require_here(name: str) -> None:
+        """Send the browser to the coalition that knows a record, an asset or a run, if this one does not."""
+        knowing = await service.call(partial(cores_knowing, core, name)) if service.beside else []
+        if knowing and core not in knowing:
+            raise Refused(
+                "coalition_other",
+                f"this is of the coalition {knowing[0].name}",
+                409,
+                knowing[0].coalition.hex(),
+            )
+
+    @router.get("/coalitions")
+    async def coalitions() -> Response:
+        return json_answer(await service.call(partial(page_views.coalitions, core)))
 
     @router.get("/people")
     async def people(request: Request) -> Response:
         role = _session(request).role
         connected, seen = service.connected(), page.seen()
         shown = await service.call(partial(views.status, core, connected, page.listens(), seen))
-        return json_answer(shown | {"role": role})
+        return json_answer(shown | {"role": role, "coalitions": 1 + len(service.beside)})
 
     @router.get("/waiting")
     async def waiting(key: PublicKeyText = "") -> Response:
@@ -206,16 +240,19 @@ def _shown(page: Page) -> Operations:
 
     @router.get("/why")
     async def why(name: Name) -> Response:
+        await require_here(name)
         await service.bring(partial(page_views.votes_missing, core, name), FETCH_S)
         return json_answer(await service.call(partial(page_views.told, core, name)))
 
     @router.get("/lineage")
     async def lineage(name: Name) -> Response:
+        await require_here(name)
         target = await brought(service, name)
         return json_answer(await service.call(partial(ancestors, core, target)))
 
     @router.get("/uses")
     async def uses(name: Name, days: Days = 0) -> Response:
+        await require_here(name)
         period = Period(core.clock.now() - days * DAY_S if days else 0)
         used = await in_turns(service, asset_uses.uses(core, name, period))
         made = await in_turns(service, asset_uses.made_from(core, name, period))
@@ -225,6 +262,7 @@ def _shown(page: Page) -> Operations:
     @router.get("/intents/{intent}")
     async def intent(intent: str, request: Request, key: PublicKeyText = "") -> Response:
         wanted = id_of(intent)
+        await require_here(intent)
         await service.bring(lambda: () if core.store.holds([wanted]) else (wanted,), FETCH_S)
         shown = await service.call(partial(page_views.intent, core, wanted, key))
         return json_answer(shown | {"role": _session(request).role})

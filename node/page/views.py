@@ -85,8 +85,15 @@ def _signs(held: Json) -> bool:
 def _asked(core: Core, record: AnyRecord) -> Json:
     """Return the inputs of a request and the kind of its requester, for the first sentence of the page."""
     inputs = inputs_shown(core, record.body, INPUTS_MAX + 1)
+    crossed = sorted(
+        {o for group in record.body.classes for each in group.crossings for o in each.state.owners}
+    )
     first = dict(list(inputs.items())[:INPUTS_MAX])
-    return _requester_kind(core, record) | {"inputs": first, "inputs_more": len(inputs) > INPUTS_MAX}
+    return _requester_kind(core, record) | {
+        "inputs": first,
+        "inputs_more": len(inputs) > INPUTS_MAX,
+        "crossed": crossed,
+    }
 
 
 def _requester_kind(core: Core, record: AnyRecord) -> Json:
@@ -212,3 +219,16 @@ def _codes(value: Any) -> Iterable[str]:
     elif isinstance(value, list | tuple):
         for each in cast("list[Any]", value):
             yield from _codes(each)
+
+
+def coalitions(core: Core) -> Json:
+    """Return the coalitions to choose from, each with the number of things that wait in it. Empty if there is one."""
+    return [
+        {
+            "name": each.name,
+            "coalition": each.coalition.hex(),
+            "shown": each is core,
+            "waiting": waiting(each, "")["count"],
+        }
+        for each in (core.coalitions if core.coalitions.are_several else ())
+    ]

@@ -298,6 +298,15 @@ def revoked(
         raise ConfigError(
             f"the record belongs to {target.header.member}, and only that organization can revoke it"
         )
+    return revocation_of(author, target, reason)
+
+
+def revocation_of(author: Author, target: SignedRecord, reason: str) -> SignedRecord:
+    """Sign the revocation of a record.
+
+    Raises:
+        ConfigError: the reason is not a code.
+    """
     try:
         code = msgspec.convert(reason, Code, strict=True)
     except msgspec.ValidationError as exc:

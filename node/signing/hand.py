@@ -84,7 +84,7 @@ class Hand:
         """Raises: Refused: the home has no such coalition."""
         is_named = home is not None or HOME_VARIABLE in os.environ
         place, asks = find_home(home, os.environ), ""
-        if coalition or place.further.exists():
+        if coalition or place.has_several:
             from comity.node.coalition.memberships import meant
 
             place, asks = meant(place, coalition)
@@ -97,6 +97,10 @@ class Hand:
         if coalition is None:
             return self
         return replace(self, home=place_of(self.home, coalition), asks=coalition.hex())
+
+    def holding(self, named: str) -> Hand:
+        """The same home, for the coalition of a record that is named by its file or its id."""
+        return self.within(self.record(named).header.coalition) if named and self.home.undecided else self
 
     def config(self) -> Config:
         """Raises: ConfigError: there is no home, or it has no sound settings."""

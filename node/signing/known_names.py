@@ -18,6 +18,7 @@ from comity.node.client.problems import first_of
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.founding import epoch_of
+from comity.node.signing.counterparts import hands_of
 from comity.node.signing.hand import Hand
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.governance import Epoch, Member, Policy, Taxonomy
@@ -188,7 +189,7 @@ def names_of_file(file: CoalitionFile) -> KnownNames | None:
     )
 
 
-def known_members(home: Path | None, cards: Iterable[Path]) -> tuple[Member, ...] | None:
+def known_members(home: Path | None, cards: Iterable[Path], coalition: str = "") -> tuple[Member, ...] | None:
     """The members that a policy is checked against: those of the home's coalition, and those whose cards are given.
 
     None if there are neither. If `home` is not given, the home need not exist.
@@ -197,10 +198,10 @@ def known_members(home: Path | None, cards: Iterable[Path]) -> tuple[Member, ...
         ConfigError: a card cannot be read, or `home` is not the home of a node.
     """
     members = {card.member: card.entry().member() for card in map(read_card, cards)}
-    hand = Hand.of(home)
+    hand = Hand.of(home, None, coalition)
     if home is not None:
         hand.require_made()
-    if hand.home.coalition.exists():
-        file = hand.coalition()
+    for each in hands_of(hand) if hand.home.undecided else [hand] if hand.home.coalition.exists() else ():
+        file = each.coalition()
         members |= {member.id: member for member in epoch_of(file.epochs[-1]).members} if file.epochs else {}
     return tuple(members.values()) or None

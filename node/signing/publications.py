@@ -32,9 +32,16 @@ STANDING_DAYS_MAX: Final = 3_650
 
 
 def transition_record(
-    author: Author, kind: Literal["release", "trust"], asset: str, *, purpose: str, tier_to: int, days: int
+    author: Author,
+    kind: Literal["release", "trust", "cross"],
+    asset: str,
+    *,
+    purpose: str,
+    tier_to: int,
+    days: int,
+    to: bytes | None = None,
 ) -> SignedRecord:
-    """Sign an owner's explicit transition: the release of an asset, or a step down of trust.
+    """Sign an owner's explicit transition: the release of an asset, a step down of trust, or leave to cross.
 
     Raises:
         ConfigError: the asset is not a pattern.
@@ -48,6 +55,7 @@ def transition_record(
         not_after=at + days * DAY_S,
         purpose=purpose,
         tier_to=tier_to,
+        to=to,
     )
     return author.write("transition", body, at)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -40,9 +40,9 @@ _SUFFIXES: Final = ("", "-wal", "-shm")
 class _Standing:
     """The part of the node's state that only the worker's thread may read."""
 
-    members: tuple[str, ...]
-    voting_members: frozenset[str]
-    quorum: int
+    members: dict[str, int]
+    read_at: dict[str, int]
+    has_quorum: bool
     epoch: int
     voting: bool
     complete: bool
@@ -59,7 +59,7 @@ class Facts:
     """The metrics of one node, as text.
 
     Args:
-        store: the store's file; None if the store is not on disk.
+        stores: returns the files of the stores.
         queue: returns how many calls wait for the worker's thread.
         known: returns how many nodes the other members have.
     """
@@ -69,13 +69,13 @@ class Facts:
         metrics: Metrics,
         service: Service,
         *,
-        store: Path | None = None,
+        stores: Callable[[], Iterable[Path]] = tuple,
         queue: Callable[[], int] = lambda: 0,
         known: Callable[[], int] = lambda: 0,
     ) -> None:
         self._metrics = metrics
         self._service = service
-        self._store = store
+        self._stores = stores
         self._queue = queue
         self._known = known
         self._turn = trio.Lock()
@@ -108,28 +108,23 @@ class Facts:
         async with self._turn:
             if time.monotonic() - self._read_at >= FRESH_S:
                 waiting = self._queue()
-                standing = await self._service.call(partial(_standing, self._service.core))
-                self._set(standing, waiting)
+                self._set(await self._service.call(partial(_of_all, self._service)), waiting)
                 self._text = await trio.to_thread.run_sync(generate_latest, self._metrics.registry)
                 self._read_at = time.monotonic()
             return self._text
 
     def _set(self, standing: _Standing, queue: int) -> None:
         metrics, core = self._metrics, self._service.core
-        reachable = self._service.connected() | {core.identity.member}
-        in_reach = {name: float(name in reachable) for name in standing.members}
         metrics.queue.set(queue)
-        metrics.store_bytes.set(_size(self._store))
-        free, whole = _room(self._store)
+        metrics.store_bytes.set(sum(map(_size, self._stores())))
+        free, whole = _room(next(iter(self._stores()), None))
         metrics.disk_free.set(free)
         metrics.disk.set(whole)
         metrics.peers_known.set(self._known())
-        metrics.peers_connected.set(len(self._service.connected_nodes()))
-        metrics.members.set(in_reach)
-        read = self._service.read_to_end
-        others = (name for name in standing.members if name != core.identity.member)
-        metrics.members_read.set({name: float(read.get(name, 0)) for name in others})
-        metrics.quorum_reachable.set(len(reachable & standing.voting_members) >= standing.quorum)
+        metrics.peers_connected.set(sum(len(each.connected_nodes()) for each in self._service.all()))
+        metrics.members.set({name: float(is_up) for name, is_up in standing.members.items()})
+        metrics.members_read.set({name: float(at) for name, at in standing.read_at.items()})
+        metrics.quorum_reachable.set(standing.has_quorum)
         metrics.voting.set(standing.voting)
         metrics.governance.set(standing.complete)
         metrics.waiting.set({word: float(standing.waiting.get(word, 0)) for word in WAITING})
@@ -147,10 +142,8 @@ class Facts:
         self._dropped = dropped
 
 
-def _size(store: Path | None) -> int:
+def _size(store: Path) -> int:
     """Return the bytes of the store and of the existing files that belong to it."""
-    if store is None:
-        return 0
     files = [store.with_name(store.name + suffix) for suffix in _SUFFIXES]
     return sum(file.stat().st_size for file in files if file.exists())
 
@@ -167,13 +160,40 @@ def _room(store: Path | None) -> tuple[int, int]:
     return disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
 
 
-def _standing(core: Core) -> _Standing:
-    epoch, now = core.holdings.epoch, core.clock.now()
+def _of_all(service: Service) -> _Standing:
+    """The state of a node over its coalitions: the sum of what is counted, and otherwise the worst value."""
+    some = [_standing(service.of(core)) for core in service.core.coalitions.present()]
+    return _Standing(
+        members=_least(each.members for each in some),
+        read_at=_least(each.read_at for each in some),
+        has_quorum=all(each.has_quorum for each in some),
+        epoch=sum(each.epoch for each in some),
+        voting=all(each.voting for each in some),
+        complete=all(each.complete for each in some),
+        accused=sum(each.accused for each in some),
+        wrong=sum((Counter(each.wrong) for each in some), Counter[str]()),
+        waiting=sum((Counter(each.waiting) for each in some), Counter[str]()),
+        needs=sum((Counter(each.needs) for each in some), Counter[str]()),
+        oldest_s=max(each.oldest_s for each in some),
+        certificate_expires=min(each.certificate_expires for each in some),
+        credential_expires=_least(each.credential_expires for each in some),
+    )
+
+
+def _least(values: Iterable[dict[str, int]]) -> dict[str, int]:
+    """The smallest value of each key."""
+    return dict(sorted((item for each in values for item in each.items()), reverse=True))
+
+
+def _standing(service: Service) -> _Standing:
+    core = service.core
+    epoch, now, own = core.holdings.epoch, core.clock.now(), core.identity.member
+    reachable = service.connected() | {own}
     open_ones = [pursuit for pursuit in core.requester.under_way() if pursuit.standing in WAITING]
     return _Standing(
-        members=tuple(sorted(epoch.members)),
-        voting_members=voting_members(core),
-        quorum=epoch.quorum,
+        members={name: name in reachable for name in epoch.members},
+        read_at={name: service.read_to_end.get(name, 0) for name in epoch.members if name != own},
+        has_quorum=len(reachable & voting_members(core)) >= epoch.quorum,
         epoch=epoch.number,
         voting=core.voter.votes(now),
         complete=core.holdings.governance() is not None,

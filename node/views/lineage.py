@@ -18,6 +18,7 @@ from comity.node.client.plain_values import plain_term
 from comity.node.client.problems import Refused, first_of
 from comity.node.client.selections import Listed
 from comity.node.core.core import Core
+from comity.node.core.crossed import crossed_into
 from comity.node.core.heads import standing_heads
 from comity.node.intents.drafts import asset_id
 from comity.node.intents.revocations import marks_of
@@ -36,6 +37,7 @@ from comity.protocol.verified import VerifiedRecord
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import NamedRecord
     from comity.node.client.version_answers import (
+        CrossedData,
         KnownOfVersion,
         Lineage,
         MadeVersion,
@@ -224,27 +226,47 @@ def lineage(core: Core, target: bytes, choose: Choice | None = None) -> Lineage:
         raise Refused("not_found", what, 404)
     versions: list[VerifiedRecord[Actuation]] = []
     missing: list[str] = []
-    ids = {target: None}
+    cores = {target: core}
     for wanted in (queue := [target]):
-        made = core.holdings.get(wanted)
+        made = cores[wanted].holdings.get(wanted)
         if made is None or not isinstance(made.body, Actuation):
             missing.append(wanted.hex())
             continue
         versions.append(made)
-        queue += [each for each in made.body.inputs if each not in ids]
-        ids |= dict.fromkeys(made.body.inputs)
+        read = dict.fromkeys(made.body.inputs, cores[wanted])
+        read |= {
+            i: holder for behind in _behind(cores[wanted], made).values() for i, holder in behind.items()
+        }
+        queue += [each for each in read if each not in cores]
+        cores |= read
     nearest = Listed(versions[:ANCESTORS_MAX], left_out=max(0, len(versions) - ANCESTORS_MAX))
     page = nearest if choose is None else choose(versions)
     return {
         "target": target.hex(),
         "asset": first.body.asset,
         "partition": first.body.partition,
-        "actuations": [version_row(core, made) for made in page.rows],
+        "actuations": [_row_in(core, cores[made.id], made) for made in page.rows],
         "next": page.next,
         "left_out": page.left_out,
         "missing": sorted(missing),
         "complete": not missing and len(page.rows) == len(versions),
     }
+
+
+def _behind(core: Core, made: VerifiedRecord[Actuation]) -> dict[bytes, dict[bytes, Core]]:
+    """For each crossing into a version of this organization, the records behind it, each with its core."""
+    found: dict[bytes, dict[bytes, Core]] = {}
+    for origin, slot in crossed_into(core, made):
+        records = sorted(core.coalitions.versions_in(slot), key=lambda each: not each[0].is_alone)
+        found.setdefault(origin, {}).update((record.id, holder) for holder, record in records[:1])
+    return found
+
+
+def _row_in(core: Core, holder: Core, made: VerifiedRecord[Actuation]) -> MadeVersion:
+    row = version_row(holder, made)
+    if holder is not core:
+        row["coalition"] = holder.name
+    return row
 
 
 def version_row(core: Core, made: VerifiedRecord[Actuation]) -> MadeVersion:
@@ -265,6 +287,8 @@ def version_row(core: Core, made: VerifiedRecord[Actuation]) -> MadeVersion:
         known["run"], known["step"] = run.run, run.step
         known["adopted"] = (run.orchestrator, run.step) == ("comity", "adopt")
         known["marks"] = marks_of(core, intent, made)
+        if crossings := _crossings(core, intent.body, made):
+            known["crossings"] = crossings
     for said in holdings.about(made.id):
         if isinstance(said.body, Observation) and said.body.claim == FOREIGN and said.member == made.member:
             old = {name: str(value) for name, value in said.body.parameters.items()}
@@ -293,6 +317,22 @@ def version_row(core: Core, made: VerifiedRecord[Actuation]) -> MadeVersion:
         **known,
         **permitted,
     }
+
+
+def _crossings(core: Core, intent: Intent, made: VerifiedRecord[Actuation]) -> list[CrossedData]:
+    behind, groups = (
+        _behind(core, made),
+        (group for group in intent.classes if group.asset == made.body.asset),
+    )
+    return [
+        {
+            "origin": origin.hex(),
+            "owners": list(state.owners),
+            "data_classes": list(state.data_classes),
+            "actuations": [each.hex() for each in behind.get(origin, ())],
+        }
+        for origin, state in {each.origin: each.state for group in groups for each in group.crossings}.items()
+    ]
 
 
 def _governance(state: GovernanceState) -> VersionGovernance:

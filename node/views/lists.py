@@ -263,15 +263,16 @@ def lineage(core: Core, target: bytes, wanted: Selection) -> Lineage:
     chosen = Filter.of(core, wanted, ("promoted", "quarantined", "rolled_back", "execute", "restrict"))
 
     def is_wanted(made: VerifiedRecord[Actuation]) -> bool:
-        state, intent = made.header.governance, core.holdings.get(made.body.intent)
+        holder = core.coalitions.holder(made.id, core)
+        state, intent = made.header.governance, holder.holdings.get(made.body.intent)
         if not (
             chosen.of_member(made.member)
             and chosen.of_assets([made.body.asset])
             and chosen.of_classes(state.data_classes if state is not None else ())
-            and chosen.of_people(_people(core, intent) if intent is not None else ())
+            and chosen.of_people(_people(holder, intent) if intent is not None else ())
         ):
             return False
-        row = ancestry.version_row(core, made) if wanted.outcome else None
+        row = ancestry.version_row(holder, made) if wanted.outcome else None
         return row is None or chosen.of_outcome(row["state"], row.get("mode", ""))
 
     def choose(versions: list[VerifiedRecord[Actuation]]) -> Listed:

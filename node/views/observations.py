@@ -59,7 +59,7 @@ def report(core: Core, pattern: str = "", since: int = 0) -> ObservationReport:
         Refused: `form_invalid`.
     """
     try:
-        member, domains = core.identity.member, core.holdings.domains
+        member, domains = core.identity.member, core.coalitions.domains()
         wanted = whole_pattern(pattern or EVERYTHING, member=member, domains=domains, of_everybody=True)
     except ConfigError as exc:
         raise Refused("form_invalid", str(exc), 422) from exc

@@ -20,6 +20,13 @@ PARTNER_SLOTS_MAX: Final = 2_000
 another."""
 
 
+def all_partner_assets(core: Core) -> list[PartnerAsset]:
+    """The same as `partner_assets`, in all coalitions of the node. Of each slot the newest version counts."""
+    rows = (row for each in core.coalitions.present() for row in partner_assets(each))
+    newest = {(row.asset, row.partition): row for row in sorted(rows, key=lambda row: row.generation)}
+    return [newest[slot] for slot in sorted(newest)]
+
+
 def partner_assets(core: Core) -> list[PartnerAsset]:
     """The newest promoted versions of other members' assets whose lineage this node holds and finds sound.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from comity.attestation.authority.authoring import NO_SALT
@@ -77,6 +78,16 @@ def verify_version(core: Core, form: VerificationForm) -> VerificationAnswer:
         outcome=form.outcome,
         counts=counts,
     )
+
+
+def checked_everywhere(core: Core, form: CheckForm, since: int | None = None) -> CheckAnswer:
+    """Record the result of a check in each coalition that has a record of the version, as `checked` does."""
+    version = id_in_form(form.actuation, "actuation")
+    core = core.coalitions.holder(version, core)
+    said = checked(core, form, since)
+    for other, twin in core.coalitions.twins(core, _held(core, version)):
+        checked(other, replace(form, actuation=twin.id.hex()), since)
+    return said
 
 
 def checked(core: Core, form: CheckForm, since: int | None = None) -> CheckAnswer:

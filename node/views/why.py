@@ -30,7 +30,7 @@ from comity.node.messages.terms import cause_form
 from comity.node.store.head_names import filed_as
 from comity.node.store.port import Head
 from comity.node.views import node_state as views
-from comity.node.views.lineage import ID_DIGITS_MIN, is_whole_id, named_by_id, partitions_listed
+from comity.node.views.lineage import ID_DIGITS_MIN, is_whole_id, named_by_id, partitions_listed, slots_of
 from comity.node.views.published_assets import published_names
 from comity.node.views.releases import copies_lacking
 from comity.node.views.wrong_versions import wrong_version
@@ -112,7 +112,7 @@ def why(core: Core, name: str) -> Reasons:
     if asked is None or asked.is_unmade:
         found = _by_column(core, name, newest)
         asked, column = found if found is not None else (asked, "")
-    if asked is None:
+    if asked is None or _is_of_others(core, asked):
         raise _not_found(core, name, newest)
     shown = asked.intents[:INTENTS_MAX]
     intents = [_told(core, record, *code) for record, code in zip(shown, _codes(asked), strict=False)]
@@ -137,6 +137,17 @@ def why(core: Core, name: str) -> Reasons:
         "member": core.identity.member,
         "now": core.clock.now(),
     }
+
+
+def _is_of_others(core: Core, asked: Asked) -> bool:
+    """Whether nothing is known of an asset or a run here, and another coalition of this node could know more."""
+    if not core.coalitions.are_several or asked.intents or asked.head is not None:
+        return False
+    if asked.kind == "run":
+        return any(each.store.intents(run=asked.name, limit=1) for each in core.coalitions.beside(core))
+    return not _is_governed(core, asked.name) and any(
+        _is_governed(each, asked.name) or slots_of(each, asked.name) for each in core.coalitions.beside(core)
+    )
 
 
 def _refused(core: Core, asked: Asked) -> list[BridgeRefusal]:

@@ -14,6 +14,7 @@ from comity.attestation.machines.aftermath import against, taken_back
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
+from comity.node.core.crossed import crossed_into
 from comity.node.core.heads import standing_heads
 from comity.node.intents.listings import newest_of_each
 from comity.node.store.head_names import filed_as
@@ -175,7 +176,13 @@ def _input_named(core: Core, made: Made, beginning: str) -> str:
     named = next((i for i in made.body.inputs if beginning and short(i) == beginning), None)
     source = core.holdings.get(named) if named is not None else None
     if source is None or not isinstance(source.body, Actuation):
-        return beginning or "something"
+        inside = next(
+            (slot[1] for origin, slot in crossed_into(core, made) if short(origin) == beginning), ""
+        )
+        intent = core.holdings.get(made.body.intent)
+        crossings = (each for group in intent.body.classes for each in group.crossings) if intent else ()
+        is_crossing = any(short(each.origin) == beginning for each in crossings)
+        return inside or (f"internal data of {made.member}" if is_crossing else beginning or "something")
     body = source.body
     return f"{body.asset}{f'@{body.partition}' if body.partition else ''}, generation {body.generation}"
 

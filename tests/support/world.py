@@ -18,11 +18,11 @@ from comity.attestation.judgement.evidence import binding_of
 from comity.attestation.judgement.passed_checks import ASSET_CHECK
 from comity.attestation.machines.gathering import VOTES_WAIT_S
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.requester import (
+from comity.attestation.machines.requester import Requester
+from comity.attestation.machines.requester_events import (
     Declined,
     Effect,
     IntentFiled,
-    Requester,
     SendAsk,
     StoreOwn,
     TimePassed,

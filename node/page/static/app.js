@@ -5,7 +5,7 @@ import { el, replace } from "./dom.js";
 import { key as keyView } from "./key.js";
 import { heldKey } from "./keys.js";
 import { lineage } from "./lineage.js";
-import { enter, follow, get, hasSession, leave } from "./server.js";
+import { choose, enter, follow, get, hasSession, leave } from "./server.js";
 import { uses } from "./uses.js";
 import { decided, people, waiting, why } from "./views.js";
 
@@ -16,6 +16,7 @@ const main = document.getElementById("main");
 const status = document.getElementById("status");
 const who = document.getElementById("who");
 const nav = document.getElementById("nav");
+const coalition = document.getElementById("coalition");
 
 // What is pressed must still be there when it is let go: a view is not changed under a finger.
 const pressed = new Set();
@@ -133,6 +134,15 @@ function count(number) {
   document.getElementById("count").textContent = number ? String(number) : "";
 }
 
+/** Offer the node's coalitions, each with what waits there, so that nobody misses a request. */
+async function offer() {
+  const all = await get("/api/coalitions");
+  coalition.hidden = !all.length;
+  if (document.activeElement === coalition && coalition.options.length) return;
+  const words = (each) => (each.waiting ? `${each.name} (${each.waiting} waiting)` : each.name);
+  coalition.replaceChildren(...all.map((each) => new Option(words(each), each.coalition, false, each.shown)));
+}
+
 function ended() {
   turn += 1;
   nav.hidden = true;
@@ -224,6 +234,7 @@ async function begin() {
     const said = await get("/api/people");
     who.textContent = said.member;
     nav.hidden = false;
+    if (said.coalitions > 1) await offer();
     const key = await heldKey();
     const { rows, count: all } = await get("/api/waiting", key ? { key: key.public } : {});
     count(all);
@@ -239,7 +250,15 @@ async function begin() {
     say(error.message);
   }
   addEventListener("hashchange", () => { if (!codeOf()) show(); });
-  setInterval(() => { if (!document.hidden && hasSession()) show(); }, REFRESH_MS);
+  setInterval(() => {
+    if (document.hidden || !hasSession()) return;
+    show();
+    if (!coalition.hidden) offer().catch(() => {});
+  }, REFRESH_MS);
+  coalition.addEventListener("change", () => {
+    history.replaceState(null, "", "/#/waiting");
+    choose(coalition.value);
+  });
   document.getElementById("leave").addEventListener("click", async () => {
     await leave().catch(() => {});
     state = {};

@@ -62,6 +62,7 @@ function request({ header, body }, said) {
     member: header.member,
     assets: body.classes.map(slot),
     inputs: Object.fromEntries([...ids].map((each) => [each, said.inputs[each] || { held: false }])),
+    crossed: [...new Set(body.classes.flatMap((group) => (group.crossings ?? []).flatMap((each) => each.state.owners)))].sort(),
     purpose: body.purpose,
     realm: header.realm,
   };
@@ -130,7 +131,7 @@ function asked(shown, said) {
 
 const KNOWN = {
   body: "attempts_max classes code credential expires purpose requester run salt",
-  class: "asset column_notes columns external_effect inputs items media_type parents reversible",
+  class: "asset column_notes columns crossings external_effect inputs items media_type parents reversible",
   item: "generation inputs partition previous",
   code: "authors digest location reviewers revision",
   run: "job orchestrator run step",
@@ -148,6 +149,7 @@ function output(group, said, all) {
   const classes = (said.data_classes[group.asset] || []).join(", ") || "no data class";
   const inputs = group.inputs ?? [];
   const parents = (group.parents ?? []).map((each) => [el("bdi", { class: "asset" }, all[each]?.asset ?? "nothing"), ", which the same step makes"]);
+  parents.push(...(group.crossings ?? []).map(crossing));
   const any = inputs.length || parents.length || group.items.some((item) => item.inputs?.length);
   return el(
     "div",
@@ -178,6 +180,15 @@ const columnNote = ({ name, classes, sources }) => [
   (classes ?? []).map((each) => [", classed ", quoted(each)]),
   (sources ?? []).map((each) => [", made from ", quoted(each)]),
 ];
+
+/** Data of another coalition of the requester. Only the requester vouches for what is said of them. */
+function crossing({ asset, state, marked }) {
+  return [
+    asset ? el("bdi", { class: "asset" }, asset) : "internal data",
+    `, by the requester's own word owned by ${state.owners.join(", ")} and classed ${(state.data_classes ?? []).join(", ") || "nothing"}`,
+    marked ? ", made from something that was found wrong" : null,
+  ];
+}
 
 const isLasting = (group) => group.external_effect || !group.reversible;
 

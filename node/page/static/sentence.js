@@ -35,7 +35,7 @@ export function made(assets, member, realm = "production") {
 }
 
 /** From whose data. Owners are the organizations that have a say over it. */
-function sources({ inputs, inputs_more, requester }) {
+function sources({ inputs, inputs_more, requester, crossed = [] }) {
   const all = Object.values(inputs);
   const held = all.filter((each) => each.held);
   const owners = [...new Set(held.flatMap((each) => (each.owners.length ? each.owners : [each.member])))].sort();
@@ -44,6 +44,7 @@ function sources({ inputs, inputs_more, requester }) {
   const parts = [
     held.length && ["data of ", same ? "the same organization" : row(owners), " (", row(names.map(quoted), NAMED_MAX), ")"],
     held.length < all.length && "data that your node does not know",
+    crossed.length && ["internal data of ", row(crossed)],
     inputs_more && "other data",
   ].filter(Boolean);
   return parts.length ? [" from ", row(parts)] : "";
@@ -79,7 +80,7 @@ export function sentence(asked, wanted = [], you = false) {
     made(asked.assets, member, realm),
     asked.inputs ? sources(asked) : "",
     purpose ? [" for the purpose ", quoted(purpose)] : " for a purpose that is not stated yet",
-    asked.inputs && !Object.keys(asked.inputs).length ? ", and names no data that it reads" : "",
+    asked.inputs && !Object.keys(asked.inputs).length && !asked.crossed?.length ? ", and names no data that it reads" : "",
     open ? ["; ", readers, reason(wanted, you)] : "",
     ".",
   ];

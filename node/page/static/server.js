@@ -1,6 +1,7 @@
 // What the page asks its node. The session's cookie is the browser's; the second secret is kept for this origin alone.
 
 const KEPT = "comity page key";
+const CHOSEN = "comity coalition";
 const SILENT = "the node does not answer: it may have stopped";
 
 /** An error that the node explained. */
@@ -22,9 +23,15 @@ function forgetSession() {
   localStorage.removeItem(KEPT);
 }
 
+/** Show another coalition of the node in this tab. */
+export function choose(coalition) {
+  sessionStorage.setItem(CHOSEN, coalition);
+  location.reload();
+}
+
 async function asked(path, options = {}) {
   const key = kept();
-  const headers = { "x-comity-page-key": key, ...options.headers };
+  const headers = { "x-comity-page-key": key, "comity-coalition": sessionStorage.getItem(CHOSEN) || "", ...options.headers };
   let answer;
   try {
     answer = await fetch(path, { ...options, headers, cache: "no-store", redirect: "error" });
@@ -42,6 +49,8 @@ async function asked(path, options = {}) {
     said = { message: answer.status >= 502 ? SILENT : `the node answered with status ${answer.status}` };
   }
   if (answer.status === 401) forgetSession();
+  // A link may lead to a request of another coalition.
+  if (said.code === "coalition_other") choose(said.hint);
   throw new Problem(said);
 }
 

@@ -10,14 +10,13 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.machines.gathering import VOTES_WAIT_S
 from comity.attestation.machines.pursuit import Pursuit, Standing
-from comity.attestation.machines.requester import (
-    RETURNS_MAX,
+from comity.attestation.machines.requester import RETURNS_MAX, Requester
+from comity.attestation.machines.requester_events import (
     AskAgain,
     Effect,
     Event,
     IntentFiled,
     NewsArrived,
-    Requester,
     SendAsk,
     Settled,
     StoreOwn,

@@ -20,7 +20,7 @@ from comity.attestation.judgement.tally import (
     permit_problem,
     tally,
 )
-from comity.attestation.machines.requester import VoteArrived
+from comity.attestation.machines.requester_events import VoteArrived
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote
 from comity.protocol.contradictions import proof_of
 from comity.protocol.envelope import SignedRecord

@@ -18,7 +18,7 @@ from comity.attestation.judgement import tally as tally_module
 from comity.attestation.judgement.lineage import read_input
 from comity.attestation.judgement.tally import Permitted, tally
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.requester import AskAgain, NewsArrived
+from comity.attestation.machines.requester_events import AskAgain, NewsArrived
 from comity.attestation.machines.voter import AskArrived, SendVote
 from comity.protocol.editions import BOUNDS
 from comity.protocol.envelope import SignedRecord, assemble

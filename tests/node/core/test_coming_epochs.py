@@ -10,7 +10,7 @@ import pytest
 import trio.testing
 
 from comity.attestation.machines.holdings import EPOCHS_COMING_MAX
-from comity.attestation.machines.requester import IntentFiled, SendAsk
+from comity.attestation.machines.requester_events import IntentFiled, SendAsk
 from comity.node.clock import ManualClock
 from comity.node.core.answering import answer_peer
 from comity.node.core.core import Core

@@ -12,7 +12,7 @@ import trio.testing
 
 from comity.attestation.machines import requester
 from comity.attestation.machines.pursuit import Pursuit
-from comity.attestation.machines.requester import Declined, NewsArrived, VoteArrived
+from comity.attestation.machines.requester_events import Declined, NewsArrived, VoteArrived
 from comity.attestation.machines.voter import AskArrived, SendVote
 from comity.node.client.forms import StepAnswer, StepForm
 from comity.node.client.problems import Refused

@@ -12,7 +12,7 @@ import trio
 from comity.node.client.forms import InputForm, ReadForm, StepForm
 from comity.node.core.heads import standing_heads
 from comity.node.intents import filing, unnamed_runs, work
-from comity.node.intents.drafts import Defaults
+from comity.node.intents.authorities import Defaults
 from comity.node.store.port import Head
 from comity.node.store.sqlite import SqliteStore
 from comity.node.views import lineage as ancestry

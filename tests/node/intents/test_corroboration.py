@@ -9,7 +9,7 @@ import trio
 
 from comity.node.client.forms import CheckForm, InputForm, OutputForm, StepForm, TermForm, VerificationForm
 from comity.node.intents import explanations
-from comity.node.intents.drafts import Defaults
+from comity.node.intents.authorities import Defaults
 from comity.node.views import verifications
 from comity.protocol.identifiers import sha256
 from nodes import RunningNode, running, until

@@ -14,7 +14,8 @@ from comity.node.cli.intent_words import say_explained
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
 from comity.node.intents import explanations
-from comity.node.intents.drafts import Defaults, draft, is_governed
+from comity.node.intents.authorities import Defaults
+from comity.node.intents.drafts import draft, is_governed
 from comity.node.intents.explanations import ORCHESTRATOR, explain_step
 from comity.protocol.identifiers import sha256
 from memory_network import MemoryNetwork

@@ -28,7 +28,7 @@ from comity.node.client import (
     TermForm,
     WithdrawalForm,
 )
-from comity.node.intents.drafts import Defaults
+from comity.node.intents.authorities import Defaults
 from comity.node.intents.held_runs import UNHEARD_S_MAX, HeldRun, held_runs, remember, standing_of
 from comity.node.intents.launches import RefusedRepeats, submit_unit
 from comity.node.intents.run_signing import signable

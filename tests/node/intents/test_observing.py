@@ -17,7 +17,8 @@ from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm
 from comity.node.client.observed import EVERYTHING, Observed
 from comity.node.client.problems import Refused
-from comity.node.intents.drafts import Defaults, is_observed
+from comity.node.intents.authorities import Defaults
+from comity.node.intents.drafts import is_observed
 from comity.node.intents.filing import submit
 from comity.node.intents.held_runs import remember
 from comity.node.intents.launches import RefusedRepeats, standing_of, submit_unit

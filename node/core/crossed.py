@@ -1,0 +1,95 @@
+"""What a node keeps of the steps that cross between its coalitions, and how it passes on that a version is wrong.
+
+Spec: docs/spec/crossing.md section 5.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.machines.aftermath import FAILED, against, is_wrong
+from comity.node.core.intent_state import IntentState, decode_state
+from comity.protocol.contradictions import Slot, slot_of
+from comity.protocol.encoding import encode
+from comity.protocol.execution import Verification
+from comity.protocol.identifiers import sha256
+from comity.protocol.outcome import Cause
+from comity.protocol.verified import AnyRecord
+
+if TYPE_CHECKING:
+    from comity.node.core.core import Core
+
+ELSEWHERE: Final = Cause(code="found_wrong_elsewhere")
+"""The only reason that one coalition is told for what was found in another."""
+
+
+def state_of(core: Core, intent: bytes) -> IntentState:
+    row = core.store.intent(intent)
+    return decode_state(row.state) if row is not None else IntentState()
+
+
+def together(core: Core, intent: bytes) -> list[tuple[Core, bytes]]:
+    """All intents of the step of an intent, each with the core of its coalition, beginning with the first."""
+    if not core.coalitions.are_several:
+        return [(core, intent)]
+    core = core.coalitions.holder(intent, core)
+    ids = map(bytes.fromhex, state_of(core, intent).together_with)
+    return [(core.coalitions.holder(each, core), each) for each in ids] or [(core, intent)]
+
+
+def crossed_by(core: Core, intent: bytes) -> dict[bytes, list[Slot]]:
+    """The versions behind each origin that an intent of this node names."""
+    return {bytes.fromhex(origin): slots for origin, slots in state_of(core, intent).crossed.items()}
+
+
+def crossed_into(core: Core, made: AnyRecord) -> Iterator[tuple[bytes, Slot]]:
+    """The versions of other coalitions that a version of this organization is made from, each with its origin."""
+    is_own = core.coalitions.are_several and made.member == core.identity.member
+    intent = core.holdings.get(made.body.intent) if is_own else None
+    groups = (group for group in intent.body.classes if group.asset == made.body.asset) if intent else ()
+    origins = {crossing.origin for group in groups for crossing in group.crossings}
+    for origin, slots in crossed_by(core, made.body.intent).items() if origins else ():
+        yield from ((origin, slot) for slot in slots if origin in origins)
+
+
+def key_of(slot: Slot) -> bytes:
+    """Stands for a version of another coalition where the store files what was made from it."""
+    return sha256(encode(list(slot)))
+
+
+def wrong_origin(core: Core, made: AnyRecord) -> bytes | None:
+    """The origin of a version that was found wrong in another coalition, and that a version is made from."""
+    now, others = core.clock.now(), core.coalitions.beside(core)
+    return next(
+        (
+            origin
+            for origin, slot in crossed_into(core, made)
+            if any(is_wrong(c.holdings, i, now) for c in others for i in c.holdings.promoted_in(slot))
+        ),
+        None,
+    )
+
+
+def pass_on(core: Core, version: AnyRecord) -> None:
+    """Have the other coalitions look at what was made from a version. If it failed here, say so of its twins."""
+    slot, now = slot_of(version), core.clock.now()
+    if slot is None or not core.coalitions.are_several or not core.holdings.adverse_about({version.id}):
+        return
+    for other in core.coalitions.beside(core):
+        other.unsettled.add_used(key_of(slot), wrong=is_wrong(core.holdings, version.id, now))
+    if not _has_failed(core, version):
+        return
+    for other, twin in core.coalitions.twins(core, version):
+        if not _has_failed(other, twin):
+            body, realm = Verification(salt=NO_SALT, checks=(ELSEWHERE,)), twin.header.realm
+            said = other.identity.author.write(
+                "verification", body, now, subject=(twin.id,), outcome="failed", realm=realm
+            )
+            other.publish([said])
+
+
+def _has_failed(core: Core, version: AnyRecord) -> bool:
+    found = against(core.holdings, version, core.clock.now())
+    return found is not None and FAILED in found.codes

@@ -1,0 +1,79 @@
+"""The records that vouch for the same key in the other coalitions of a home: credentials, and certificates of nodes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from comity.attestation.authority.authoring import Author
+from comity.node.coalition.memberships import taken_part_in
+from comity.node.signing.hand import Hand, credential_body, now
+from comity.node.store.snapshot import records_of_kind
+from comity.protocol.envelope import SignedRecord
+from comity.protocol.errors import ConfigError
+from comity.protocol.records import decode_body
+
+
+def hands_of(hand: Hand) -> list[Hand]:
+    """The home once for each coalition that the organization takes part in."""
+    if not hand.home.has_several:
+        return [hand]
+    return [hand.within(each.file.coalition) for each in taken_part_in(hand.home)]
+
+
+def known_records(hand: Hand, kind: str, member: str) -> list[SignedRecord]:
+    """A member's records of one kind, from the coalition's file and from its store. Those of the store are unverified.
+
+    The node takes the records of the file into its store at its next start.
+    """
+    known = {record.id: record for record in hand.coalition().of_kind(kind) if record.header.member == member}
+    store = hand.home.store_at(hand.config().store)
+    if store.exists():
+        known |= {r.id: r for r in records_of_kind(store, kind, coalition=hand.coalition_id(), member=member)}
+    return list(known.values())
+
+
+def counterparts(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
+    """The records in other coalitions for the same holder, key and realms that have neither ended nor been revoked."""
+    kind, member = record.header.kind, record.header.member
+    found: list[SignedRecord] = []
+    for other in hands_of(hand) if hand.home.has_several else ():
+        if other.coalition_id() != record.header.coalition:
+            revoked = {i for each in known_records(other, "revocation", member) for i in each.header.subject}
+            same = (each for each in known_records(other, kind, member) if _holder(each) == _holder(record))
+            found += [each for each in same if each.id not in revoked and _is_in_time(each)]
+    return sorted(found, key=lambda each: (each.header.at, each.header.number))
+
+
+def _holder(record: SignedRecord) -> tuple[object, ...]:
+    body: Any = decode_body(record)
+    return record.header.name, body.key, getattr(body, "realms", ())[:1]
+
+
+def _is_in_time(record: SignedRecord) -> bool:
+    body: Any = decode_body(record)
+    return bool(now() < body.not_after)
+
+
+def credentials_for_run(hand: Hand, named: str) -> list[SignedRecord]:
+    """A credential for each coalition that may decide on a run: those that are named, and the newest counterparts.
+
+    Args:
+        named: a credential, or several with commas between them.
+    """
+    given = [hand.credential(each) for each in ([named] if Path(named).exists() else named.split(","))]
+    by_coalition = {each.header.coalition: each for each in (*counterparts(hand, given[0]), *given)}
+    return [given[0], *(each for each in by_coalition.values() if each is not given[0])]
+
+
+def holder_under(holder: Author, credential: SignedRecord) -> Author:
+    """The holder of a key, under its credential in another coalition.
+
+    Raises:
+        ConfigError: the credential is for another key.
+    """
+    body = credential_body(credential)
+    if body.key != holder.signer.public:
+        raise ConfigError(f"the credential {credential.id.hex()[:16]} of {body.subject} is for another key")
+    return replace(holder, authority=credential.id, coalition=credential.header.coalition)

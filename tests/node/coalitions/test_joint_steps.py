@@ -1,0 +1,220 @@
+"""A step that several coalitions decide on gets what all of them permit."""
+
+from __future__ import annotations
+
+import base64
+from dataclasses import replace
+
+import pytest
+
+from comity.node.client import ActuationForm, DiscardForm, NodeError, OutputForm, StartForm, TermForm
+from comity.node.client.launch_forms import EndedRunForm, LaunchedStep, LaunchForm, StandingsForm
+from comity.node.intents import joint_decisions
+from comity.protocol.envelope import decode_record
+from comity.protocol.sidecar import decode_sidecar
+from command_line import comity
+from organizations import CONTEXT, DIGEST
+from studies import (
+    APPROVED,
+    DEFERRED,
+    NORTH,
+    NOTHING_PERSONAL,
+    PATIENTS,
+    REFUSED,
+    SMALL_GROUPS,
+    Member,
+    Studies,
+    clinic_and_institute,
+    eventually,
+    officer,
+    on,
+)
+
+NO_DAYS = """
+@id("no-days") @mode("restrict") @reason("days_stay")
+forbid(principal, action == Action::"include", resource is Column)
+when { resource.column_class == "course" && context.input_classes.contains("health") };
+"""
+
+
+def standings(member: Member, coalition: str) -> list[str]:
+    return [each["standing"] for each in member.reader(coalition).intents()]
+
+
+def test_an_internal_step_is_decided_at_home_while_the_partner_is_down(here: Studies) -> None:
+    north, institute = clinic_and_institute(here)
+    institute.stop()
+    answer = north.step("secret_patients")
+    assert (answer.outcome, answer.votes) == ("execute", {NORTH: "execute"})
+    north.work(answer)
+    assert north.step("secret_cleaned", "secret_patients").outcome == "execute"
+    assert north.records("study", "intent") == []
+
+
+def test_a_step_gets_what_both_permit_and_both_records_say_so(here: Studies) -> None:
+    north, institute = clinic_and_institute(here, NO_DAYS + on("released", SMALL_GROUPS), NOTHING_PERSONAL)
+    north.make("secret_patients")
+    form = north.form([OutputForm("released", columns=["age", "sex", "days"])], "secret_patients")
+    explained, answer = north.bridge.explain(form), north.bridge.submit_step(form)
+    (output,) = answer.outputs
+    assert (answer.outcome, output.columns) == ("restrict", ["sex"])
+    assert [each.code for each in output.obligations] == ["min_group_rows"]
+    assert (explained.outcome, explained.outputs) == (answer.outcome, answer.outputs)
+    assert {"days_stay", "personal_column"} <= {cause.code for cause in answer.causes}
+    assert answer.governed_inputs == [f"{NORTH}/secret_patients"]
+    assert north.read("secret_patients", answer.intent).admitted
+    assert not north.read("secret_patients", answer.intent, b"changed").admitted
+    # The narrower permits are those that a later process goes on under.
+    here.restart(north)
+    assert north.bridge.step(answer.intent).outputs == answer.outputs
+    made = north.work(answer)["released"]
+    for coalition in ("home", "study"):
+        version = north.version("released", coalition)
+        assert (version["columns_withheld"], version["generation"]) == (["age", "days"], 1)
+        assert [each["code"] for each in version["governance"]["restrictions"]] == ["min_group_rows"]
+        bundle = here.place / f"{coalition}.bundle"
+        north.comity("lineage", "export", "released", "--out", bundle, "--coalition", coalition)
+        roots = next(each["roots"] for each in north.comity("coalition", "list") if each["name"] == coalition)
+        assert comity("verify", bundle, "--roots", roots, "--json").json["level"] == "re-judged"
+    sidecar = decode_sidecar(base64.b64decode(made.sidecar))
+    study = institute.reader().coalition()["coalition"]
+    assert {decode_record(each).header.coalition.hex() for each in sidecar.records} == {study}
+    here.until_all(north, "study")
+    assert institute.step("pooled", f"{NORTH}/released").outcome == "execute"
+
+
+def test_a_column_that_one_coalition_withholds_is_recorded_in_neither(here: Studies) -> None:
+    north, _ = clinic_and_institute(here, NO_DAYS)
+    north.make("secret_patients")
+    answer = north.step([OutputForm("released", columns=["sex", "days"])], "secret_patients")
+    start = north.bridge.start(StartForm(answer.intent, "released")).start
+    with pytest.raises(NodeError, match="days is outside"):
+        north.bridge.actuate(
+            ActuationForm(answer.intent, start, "released", DIGEST, 1, "text/csv", columns=["sex", "days"])
+        )
+    cause = TermForm("column_not_permitted")
+    north.bridge.discard(DiscardForm(answer.intent, start, "released", DIGEST, 1, "text/csv", [cause]))
+    for coalition in ("home", "study"):
+        made = [each for each in north.records(coalition, "actuation") if b"released" in each.body_bytes]
+        assert [each.header.outcome for each in made] == ["staged"]
+
+
+def test_coalitions_that_permit_no_common_column_refuse(here: Studies) -> None:
+    north, _ = clinic_and_institute(here, NO_DAYS, NOTHING_PERSONAL)
+    north.make("secret_patients")
+    answer = north.step([OutputForm("released", columns=["age", "days"])], "secret_patients")
+    assert answer.outcome == "refuse"
+    assert "extent_empty" in [cause.code for cause in answer.causes]
+    with pytest.raises(NodeError, match="not every coalition"):
+        north.bridge.start(StartForm(answer.intent, "released"))
+
+
+@pytest.mark.parametrize("refusing", ["home", "study"])
+def test_one_refusal_refuses_and_nobody_is_asked_to_approve(here: Studies, refusing: str) -> None:
+    rules = [on("released", REFUSED), on("released", DEFERRED, APPROVED)]
+    north, _ = clinic_and_institute(here, *(rules if refusing == "home" else reversed(rules)))
+    answer = north.step("released")
+    assert (answer.outcome, [cause.code for cause in answer.causes]) == ("refuse", ["not_wanted"])
+    assert standings(north, "study" if refusing == "home" else "home") == ["withdrawn"]
+
+
+def test_a_step_waits_for_the_approvals_of_both_at_the_same_time(here: Studies) -> None:
+    rule = on("released", DEFERRED, APPROVED)
+    north, institute = clinic_and_institute(here, rule, rule)
+    approve_at_home, approve_in_study = officer(north, "home"), officer(institute, "study")
+    form = north.form("released", wait_s=0.0)
+    answer = north.bridge.submit_step(form)
+    eventually(lambda: standings(north, "home") == standings(north, "study") == ["deferred"])
+    approve_in_study(answer.intent)
+    eventually(lambda: standings(north, "study") == ["permitted"])
+    assert north.bridge.submit_step(form).outcome == "defer"
+    with pytest.raises(NodeError, match="not every coalition"):
+        north.bridge.start(StartForm(answer.intent, "released"))
+    approve_at_home(north.reader("home").intents()[0]["intent"])
+    assert north.bridge.step(answer.intent, 10.0).outcome == "execute"
+
+
+BOTH = (
+    OutputForm("secret_patients", columns=list(PATIENTS), reads=[]),
+    OutputForm("released", columns=["age", "sex"], reads=["secret_patients"]),
+    OutputForm("secret_other", reads=["secret_patients"]),
+)
+
+
+def test_partners_decide_only_on_their_part_of_a_step(here: Studies) -> None:
+    north, institute = clinic_and_institute(here, on("secret_patients", SMALL_GROUPS), NOTHING_PERSONAL)
+    answer = north.step(BOTH)
+    assert {each.asset.partition("/")[2]: each.columns for each in answer.outputs} == {
+        "secret_patients": list(PATIENTS),
+        "released": ["sex"],
+        "secret_other": [],
+    }
+    north.work(answer)
+    (seen,) = institute.reader().intents()
+    assert [each["asset"] for each in seen["assets"]] == [f"{NORTH}/released"]
+    state = north.version("released", "study")["governance"]
+    assert [each["code"] for each in state["restrictions"]] == ["min_group_rows"]
+
+
+def test_an_output_is_not_made_whose_parent_another_coalition_refuses(here: Studies) -> None:
+    north, _ = clinic_and_institute(here, "", on("released", REFUSED))
+    children = (
+        OutputForm("secret_child", reads=["released"]),
+        OutputForm("secret_last", reads=["secret_child"]),
+    )
+    answer = north.step([*BOTH, *children])
+    assert [each.asset for each in answer.outputs] == [f"{NORTH}/secret_patients", f"{NORTH}/secret_other"]
+    assert (answer.outcome, answer.left_waiting) == ("restrict", [])
+
+
+def test_internal_outputs_go_on_while_the_partner_is_down(
+    here: Studies, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(joint_decisions, "PATIENCE_S", 1)
+    north, institute = clinic_and_institute(here)
+    institute.stop()
+    assert north.step(BOTH, together=True, wait_s=0.0).outcome in ("defer", "held")
+    answer = north.step(BOTH, wait_s=20.0, code="ab" * 32)
+    assert (answer.outcome, [each.asset for each in answer.left_waiting]) == (
+        "restrict",
+        [f"{NORTH}/released"],
+    )
+    assert set(north.work(answer)) == {"secret_patients", "secret_other"}
+    assert sorted(standings(north, "study")) == ["held", "withdrawn"]
+
+
+def test_a_held_run_waits_for_each_coalition_and_withdraws_in_each(here: Studies) -> None:
+    north, _ = clinic_and_institute(here, on("released", DEFERRED, APPROVED))
+    approve = officer(north, "home")
+
+    def launch(run: str) -> None:
+        step = LaunchedStep("released", [OutputForm("released")])
+        form = LaunchForm("dagster", run, "job", DIGEST, [step], purpose="study", context=CONTEXT, holds=True)
+        north.bridge.launch(form)
+        eventually(
+            lambda: "deferred" in standings(north, "home") and "asking" not in standings(north, "study")
+        )
+
+    def state(run: str) -> str:
+        return north.bridge.standings(StandingsForm([run]))[0].standing
+
+    launch("first")
+    assert state("first") == "waits"
+    assert len(north.bridge.end_run(EndedRunForm("first")).withdrawn) == 1
+    assert standings(north, "home") == ["withdrawn"]
+    launch("second")
+    approve(north.reader("home").waiting()[0]["intent"])
+    eventually(lambda: state("second") == "decided")
+
+
+def test_many_partitions_begin_and_are_recorded_together(here: Studies) -> None:
+    north, _ = clinic_and_institute(here)
+    days = [f"2026-01-{day:02}" for day in range(1, 11)]
+    answer = north.step([OutputForm("released", day) for day in days])
+    first = north.bridge.start(StartForm(answer.intent, "released", days[0], also=days[1:]))
+    one, *also = (
+        ActuationForm(answer.intent, started.start, "released", DIGEST, 1, "text/csv", day)
+        for day, started in zip(days, (first, *first.also), strict=True)
+    )
+    assert len(north.bridge.actuate(replace(one, also=also)).also) == len(also)
+    assert [len(north.records(each, "actuation")) for each in ("home", "study")] == [len(days)] * 2

@@ -1,0 +1,339 @@
+"""Organizations in several coalitions: founded by the commands, and run as whole nodes beside the test's thread.
+
+Each coalition has a network in memory. `Organization` in `organizations` has real processes and libp2p.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import trio
+from structlog.testing import capture_logs
+
+from comity.attestation.authority.signing import SigningKey
+from comity.gossip.transport import Handler
+from comity.node.client import (
+    ActuationForm,
+    InputForm,
+    NodeClient,
+    OutputForm,
+    ReadForm,
+    StartForm,
+    StepAnswer,
+    StepForm,
+)
+from comity.node.home.home import Home
+from comity.node.run import HomeContents, read_home_contents, run_node
+from comity.node.store.snapshot import records_of_kind
+from comity.protocol.identifiers import sha256
+from comity.protocol.kinds import KINDS
+from command_line import comity
+from houses import DEADLINE_S, EarlierClock, LocalTransport, short_folder
+from memory_network import MemoryNetwork
+from organizations import CONTEXT, DIGEST
+
+BASE = """
+@id("base") permit(principal, action == Action::"materialize", resource is Asset);
+@id("columns") permit(principal, action == Action::"include", resource is Column);
+"""
+TAXONOMY = """
+[[classes]]
+name = "data-steward"
+weight = 600000
+
+[[classes]]
+name = "officer"
+weight = 800000
+"""
+_RUNS = itertools.count(1)
+
+
+def policy(assets: Mapping[str, str], purposes: Sequence[str] = ("study",), more: str = "") -> str:
+    """The text of a policy. `assets` maps patterns to a data class, which further lines of the entry may follow."""
+    entries = [(pattern, *said.partition("\n")[::2]) for pattern, said in assets.items()]
+    listed = "".join(f'[[assets]]\npattern = "{p}"\ndata_class = "{c}"\n{rest}\n' for p, c, rest in entries)
+    named = "".join(f'[[purposes]]\nname = "{name}"\n' for name in purposes)
+    return f'rules = "policy.cedar"\n{listed}{named}{more}'
+
+
+def eventually(look: Callable[[], Any]) -> Any:
+    """Look until something true is seen."""
+    ends = time.monotonic() + DEADLINE_S
+    while not (seen := look()):
+        assert time.monotonic() < ends, "it does not come about"
+        threading.Event().wait(0.03)
+    return seen
+
+
+class _Transport(LocalTransport):
+    def __init__(
+        self, networks: Mapping[bytes, MemoryNetwork], coalition: bytes, key: bytes, handler: Handler
+    ) -> None:
+        super().__init__(networks[coalition], key, handler)
+        self._networks = networks
+
+    def for_coalition(self, coalition: bytes, handler: Handler) -> _Transport:
+        return _Transport(self._networks, coalition, self.key, handler)
+
+
+@dataclass
+class Member:
+    """One organization, with the client of its bridge."""
+
+    name: str
+    home: Path
+    stop: Callable[[], None] | None = None
+
+    @property
+    def bridge(self) -> NodeClient:
+        return NodeClient.of_home(self.home)
+
+    def reader(self, coalition: str = "") -> NodeClient:
+        return NodeClient.of_home(self.home, "operator").within(coalition)
+
+    def comity(self, *words: object, status: int = 0) -> Any:
+        return comity(*words, "--home", self.home, "--json", status=status).json
+
+    def says(self, *words: object, status: int = 0) -> str:
+        said = comity(*words, "--home", self.home, status=status)
+        return said.output + said.errors
+
+    def form(self, outputs: str | Sequence[OutputForm], *inputs: str, **changes: Any) -> StepForm:
+        made = [OutputForm(outputs)] if isinstance(outputs, str) else list(outputs)
+        read = [InputForm(*name.split("@")) for name in inputs]
+        form = StepForm(
+            "dagster", f"run-{next(_RUNS)}", made[0].asset, "job", DIGEST, made, read, purpose="study"
+        )
+        return replace(form, **{"context": CONTEXT, "wait_s": 10.0, **changes})
+
+    def step(self, outputs: str | Sequence[OutputForm], *inputs: str, **changes: Any) -> StepAnswer:
+        return self.bridge.submit_step(self.form(outputs, *inputs, **changes))
+
+    def work(self, answer: StepAnswer, content: bytes = b"rows") -> dict[str, Any]:
+        """Begin and record all that is permitted, in the order of the answer. Returns the answers by asset."""
+        assert answer.outcome in ("execute", "restrict"), answer
+        made = {}
+        for each in answer.outputs:
+            started = self.bridge.start(StartForm(answer.intent, each.asset, each.partition))
+            digest, size = sha256(content).hex(), len(content)
+            form = ActuationForm(
+                answer.intent, started.start, each.asset, digest, size, "text/csv", each.partition
+            )
+            made[each.asset.partition("/")[2]] = self.bridge.actuate(replace(form, columns=each.columns))
+        return made
+
+    def make(self, asset: str, *inputs: str, columns: Sequence[str] | None = None, **changes: Any) -> Any:
+        output = OutputForm(asset, columns=None if columns is None else list(columns), reversible=True)
+        return self.work(self.step([output], *inputs, **changes))[asset]
+
+    def read(self, asset: str, intent: str = "", content: bytes = b"rows") -> Any:
+        return self.bridge.read(ReadForm(intent, asset, sha256(content).hex(), len(content)))
+
+    def version(self, asset: str, coalition: str = "") -> Any:
+        """The newest version of an asset, as its lineage shows it."""
+        return self.reader(coalition).lineage(asset)["actuations"][0]
+
+    def records(self, coalition: str, *kinds: str) -> list[Any]:
+        """The records in the store of one coalition."""
+        (row,) = (each for each in self.comity("coalition", "list") if each["name"] == coalition)
+        home = next(each for each in Home(self.home).coalitions() if str(each.coalition) == row["file"])
+        held = bytes.fromhex(row["coalition"])
+        members = row["members"]
+        return [
+            record
+            for kind in kinds or KINDS
+            for member in members
+            for record in records_of_kind(home.store, kind, coalition=held, member=member)
+        ]
+
+
+class Studies:
+    """The organizations of a test, and their coalitions."""
+
+    def __init__(self, place: Path, nursery: trio.Nursery, token: trio.lowlevel.TrioToken) -> None:
+        self.place, self._nursery, self._token = place, nursery, token
+        self._networks: defaultdict[bytes, MemoryNetwork] = defaultdict(lambda: MemoryNetwork(Random(1)))
+
+    def member(self, name: str) -> Member:
+        member = Member(name, self.place / name.partition(".")[0])
+        comity("node", "init", "--member", name, "--listen", "127.0.0.1:0", "--purpose", "study", member.home)
+        return member
+
+    def site(self, name: str, text: str, rules: str = "") -> Path:
+        site = self.place / f"site-{name}-{next(_RUNS)}"
+        site.mkdir()
+        for file, written in (
+            ("taxonomy.toml", TAXONOMY),
+            ("policy.toml", text),
+            ("policy.cedar", BASE + rules),
+        ):
+            (site / file).write_text(written)
+        return site
+
+    def found(self, name: str, members: Sequence[Member], text: str, rules: str = "", *more: str) -> str:
+        """Found a coalition, start the nodes that do not run, and give each a credential. Returns the id."""
+        site = self.site(name, text, rules)
+        cards = [word for each in members for word in ("--card", each.home / "card.toml")]
+        files = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml")
+        members[0].comity("coalition", "new", "--name", name, *cards, *files, "--out", site / "c.toml", *more)
+        return self.join(site / "c.toml", members)
+
+    def join(self, file: Path, members: Sequence[Member]) -> str:
+        for each in members[1:]:
+            each.comity("coalition", "sign", file)
+        for each in members:
+            coalition = each.comity("coalition", "join", file)["coalition"]
+            if each.stop is None:
+                self.start(each)
+            automation = ("--kind", "automation", "--node-key", "--subject", "automation/dagster")
+            each.comity(
+                "credential", "issue", *automation, "--class", "data-steward", "--coalition", coalition
+            )
+        for each in members:
+            self.until_all(each, coalition)
+        return coalition
+
+    def until_all(self, member: Member, coalition: str) -> None:
+        def is_ready() -> bool:
+            said = member.reader(coalition).status()
+            return said["votes"] and said["reachable"] == len(said["members"])
+
+        eventually(is_ready)
+
+    def change(self, coalition: str, members: Sequence[Member], text: str, rules: str = "") -> None:
+        """Bring another policy into force."""
+        site = self.site(coalition, text, rules)
+        file = site / "next.toml"
+        members[0].comity("policy", "publish", site / "policy.toml", "--out", file, "--coalition", coalition)
+        for each in members[1:]:
+            each.comity("coalition", "sign", file)
+        for each in members:
+            each.comity("coalition", "join", file)
+
+    def start(self, member: Member) -> None:
+        stop, ended = trio.Event(), trio.Event()
+
+        def transport(house: HomeContents, handler: Handler) -> _Transport:
+            key = SigningKey.from_seed(house.transport_seed).public.value
+            return _Transport(self._networks, house.file.coalition, key, handler)
+
+        async def run(*, task_status: trio.TaskStatus[Any]) -> None:
+            try:
+                options = {"clock": EarlierClock(), "make_transport": transport, "stop": stop}
+                await run_node(read_home_contents(Home(member.home)), ready=task_status.started, **options)
+            finally:
+                ended.set()
+
+        async def end() -> None:
+            stop.set()
+            await ended.wait()
+            member.stop = None
+
+        trio.from_thread.run(self._nursery.start, run, trio_token=self._token)
+        member.stop = lambda: trio.from_thread.run(end, trio_token=self._token)
+
+    def restart(self, member: Member) -> None:
+        member.stop()
+        self.start(member)
+
+
+@contextmanager
+def studies() -> Generator[Studies]:
+    """Nodes run inside of it. It fails if one of them has logged a defect."""
+    ready, made, failures = threading.Event(), [], []
+
+    async def serve(place: Path) -> None:
+        async with trio.open_nursery() as nursery:
+            made.extend((Studies(place, nursery, trio.lowlevel.current_trio_token()), nursery))
+            made.append(trio.lowlevel.current_trio_token())
+            ready.set()
+            await trio.sleep_forever()
+
+    def run(place: Path) -> None:
+        try:
+            trio.run(serve, place)
+        except BaseException as exc:  # noqa: BLE001  it is raised in the test's thread
+            failures.append(exc)
+
+    with short_folder() as place, capture_logs() as lines:
+        thread = threading.Thread(target=run, args=(place,))
+        thread.start()
+        ready.wait()
+        here, nursery, token = made
+        try:
+            yield here
+        finally:
+            if not failures:
+                token.run_sync_soon(nursery.cancel_scope.cancel)
+            thread.join()
+            defects = [line for line in lines if line["log_level"] in ("error", "exception")]
+            assert not failures, failures
+            assert not defects, defects
+
+
+# A clinic with rules of its own, in a study with an institute
+
+NORTH, SOUTH, INSTITUTE, EAST = (f"{name}.example" for name in ("north", "south", "institute", "east"))
+PATIENTS = ("secret_name", "secret_ward", "age", "sex", "days")
+AT_HOME = policy(
+    {
+        "*/secret_patients": 'health\ncolumns = { secret_name = "personal", secret_ward = "personal", age = "personal",'
+        ' sex = "plain", days = "course" }',
+        "*/**": "internal",
+    },
+    ("care", "study"),
+)
+IN_STUDY = policy({"*/released": "released", "*/pooled": "pooled"})
+NOTHING_PERSONAL = """
+@id("nothing-personal") @mode("restrict") @reason("personal_column")
+forbid(principal, action == Action::"include", resource is Column) when { resource.column_class == "personal" };
+"""
+
+
+def clinic_and_institute(here: Studies, home_rules: str = "", study_rules: str = "") -> tuple[Member, Member]:
+    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    here.found("home", [north], AT_HOME, home_rules)
+    here.found("study", [north, institute], IN_STUDY, study_rules)
+    return north, institute
+
+
+def on(asset: str, annotations: str, unless: str = "false") -> str:
+    """A rule about the assets whose name ends so."""
+    return (
+        f'@id("r{next(_RUNS)}") {annotations} forbid(principal, action == Action::"materialize", resource is Asset)'
+        f' when {{ resource.name like "*/{asset}" }} unless {{ {unless} }};\n'
+    )
+
+
+REFUSED = '@mode("refuse") @reason("not_wanted")'
+DEFERRED = '@mode("defer") @reason("approval_missing") @needs("approval(class=officer)")'
+APPROVED = 'context.approvals.contains("officer")'
+SMALL_GROUPS = '@mode("restrict") @reason("small_group") @obliges("min_group_rows(column=sex, rows=5)")'
+
+
+def officer(member: Member, coalition: str) -> Callable[[str], None]:
+    """Make a person who approves intents of one coalition."""
+    key = member.home.parent / f"officer-{next(_RUNS)}"
+    comity("key", "new", key)
+    issue = (
+        "credential",
+        "issue",
+        "--subject",
+        "operator/officer",
+        "--class",
+        "officer",
+        "--action",
+        "approve",
+    )
+    public = ("--public", f"{key}.pub.json", "--kind", "person", "--asset", "*/**", "--coalition", coalition)
+    credential = member.comity(*issue, *public)["record"]
+    return lambda intent: member.comity("approve", intent, "--key", key, "--credential", credential, "--yes")
