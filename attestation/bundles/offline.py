@@ -71,6 +71,7 @@ class Report:
         kinds: how many records of each kind.
         targets: a description of each target: kind, asset, partition, outcome, and the epoch of its decision.
         members_changed: the epochs after the one that the roots pin, if they changed the members or their keys.
+        crossed_into: assets that are also made from data of another coalition, on their writer's word.
         notes: facts that are not errors, but that a reader may want to ask the coalition about.
     """
 
@@ -85,6 +86,7 @@ class Report:
     cosigned: bool = False
     notes: tuple[str, ...] = ()
     members_changed: tuple[MembersChanged, ...] = ()
+    crossed_into: tuple[str, ...] = ()
 
 
 def _untold(stage: str, done: int, total: int) -> None:
@@ -128,7 +130,15 @@ def verify_bundle(
         targets=tuple(_describe(held[target], held, epochs) for target in bundle.targets),
         notes=tuple(_notes((held[i].body for i in carrying), epochs)),
         members_changed=tuple(_members_changed(epochs.values(), roots.epoch_number)),
+        crossed_into=tuple(sorted(_crossed_into((held[i].body for i in carrying), held))),
     )
+
+
+def _crossed_into(carrying: Iterable[Any], held: Mapping[bytes, AnyRecord]) -> set[str]:
+    made = {(body.intent, body.asset) for body in carrying if isinstance(body, Actuation)}
+    intents = {intent for intent, _ in made}
+    crossed = {(i, group.asset) for i in intents for group in held[i].body.classes if group.crossings}
+    return {asset for _, asset in made & crossed}
 
 
 def _members_changed(epochs: Iterable[EpochState], pinned: int) -> Iterator[MembersChanged]:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from comity.node.client.coalition_choice import chosen
 from comity.node.core.core import Core
+from comity.node.intents.drafts import asset_id
 from comity.node.intents.joint_decisions import governs
 from comity.node.views.lineage import ID_DIGITS_MIN, ids_from, slots_of
 from comity.protocol.identifiers import DIGEST_BYTES
@@ -54,8 +55,13 @@ def cores_knowing(core: Core, subject: str) -> list[Core]:
         return [each for each, generation in newest.items() if generation == highest]
     holding = [each for each in core.coalitions if _holds(each, subject)]
     return holding or [
-        each for each in core.coalitions.present() if not _is_id(subject) and governs(each, name)
+        each for each in core.coalitions.present() if not _is_id(subject) and _covers(each, name)
     ]
+
+
+def _covers(core: Core, name: str) -> bool:
+    """Whether a policy covers an asset that a member makes."""
+    return governs(core, name) and core.holdings.epoch.writer_of(asset_id(core, name)) is not None
 
 
 def _is_id(subject: str) -> bool:

@@ -311,7 +311,7 @@ def revoke(
     before = standing_before(hand, credential)
     record = revoked(hand, credential, reason, under=under, key=key, organization_key=at.organization_key)
     done = hand.deliver(record, out, publish=out is None)
-    elsewhere = _revoke_counterparts(hand, credential, reason, at, signs=out is None and key is None)
+    elsewhere = _revoke_counterparts(hand, credential, reason, at, signs=not (out or key or at.coalition))
     value: dict[str, Any] = {
         "revocation": record.id.hex(),
         "revoked": record.header.subject[0].hex(),
@@ -333,11 +333,7 @@ def revoke(
         where = f"written to {out}" if out is not None else f"published, told {told}"
         console.print(f"  the revocation is record {record.id.hex()}, {where}")
         for each in elsewhere:
-            state = (
-                "revoked, too"
-                if each["revocation"]
-                else "still in force: revoke it with the organization's key"
-            )
+            state = "revoked, too" if each["revocation"] else "still in force: revoke it, too"
             console.print(f"  its counterpart {short(each['record'])} in {each['coalition']} is {state}")
         if before.automation:
             left = ", ".join(short(each) for each in before.others)
@@ -357,13 +353,13 @@ def revoke(
 def _revoke_counterparts(
     hand: Hand, named: str, reason: str, at: Signer, *, signs: bool
 ) -> list[dict[str, str]]:
-    """Revoke what vouches for the same holder and key in other coalitions, unless --coalition names one."""
+    """Revoke what vouches for the same holder and key in other coalitions, or only list it."""
     from dataclasses import replace
 
     from comity.node.signing.counterparts import counterparts
     from comity.node.signing.credentials import revocation_of
 
-    others = counterparts(hand, hand.record(named)) if hand.home.has_several and not at.coalition else []
+    others = counterparts(hand, hand.record(named)) if hand.home.has_several else []
     author = hand.organization(at.organization_key, None) if others and signs else None
     rows: list[dict[str, str]] = []
     for each in others:

@@ -376,6 +376,7 @@ def verify(
         "why_not_rejudged": report.why_not_rejudged,
         "targets": list(report.targets),
         "notes": list(report.notes),
+        "crossed_into": list(report.crossed_into),
         "members_changed": [asdict(each) for each in report.members_changed],
     }
     show(value, as_json, lambda out: _say_report(out, report, pinned, found))
@@ -429,6 +430,10 @@ def _say_report(out: Console, report: Report, pinned: Roots, found: str) -> None
         out.print(f"Target: {' '.join(what.split())} by {target['member']} ({short(target['id'])}){under}")
         if target.get("accused"):
             out.print(f"  It shows that {target['accused']} contradicted itself: {target['rule']}.")
+    for asset in report.crossed_into:
+        out.print(
+            f"{asset} is also made from data outside of this coalition. Only its writer vouches for those."
+        )
     for note in report.notes:
         out.print(f"Note: {note}.")
         out.print(

@@ -38,7 +38,7 @@ def list_coalitions(at: Here) -> None:
             "file": str(each.home.coalition),
             "roots": str(each.home.roots),
         }
-        for each in memberships(hand.home)
+        for each in sorted(memberships(hand.home), key=lambda each: each.belonging.name)
     ]
     show_rows(
         rows,

@@ -168,7 +168,7 @@ def _counterpart(core: Core, credential: bytes) -> bytes:
             "credential_missing",
             f"{wanted.subject} has no credential in force{_in(where)}",
             422,
-            f"give the same subject and key one: comity credential issue{_option(where)} --subject NAME --key FILE",
+            f"give the same subject and key one: comity credential issue{_option(where)} --subject NAME --public FILE",
         )
     return max(same, key=lambda each: (each.header.at, each.header.number, each.id)).id
 

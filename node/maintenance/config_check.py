@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile
@@ -75,9 +75,8 @@ def check_home(home: Home) -> Checked:
     _compare_members(files, config, document)
     # The settings are for all coalitions, so it is enough that one knows a name.
     purposes = [tuple(_purpose_warnings(file, config, document)) for file in files]
-    listed = replace(files[0], members=tuple(entry for file in files for entry in file.members))
     return Checked(
-        config, files[0], (*min(purposes, key=len), *_peer_warnings(listed, document), *worker_warnings)
+        config, files[0], (*min(purposes, key=len), *_peer_warnings(files, document), *worker_warnings)
     )
 
 
@@ -153,9 +152,9 @@ def _purpose_warnings(file: CoalitionFile, config: Config, document: TomlDocumen
     return [str(document.error(("purpose",), each)) for each in known.purpose_warnings([config.purpose])]
 
 
-def _peer_warnings(file: CoalitionFile, document: TomlDocument) -> list[str]:
+def _peer_warnings(files: Sequence[CoalitionFile], document: TomlDocument) -> list[str]:
     """Warn of peers that the coalition file does not list: they are misspelt, or certified after it was written."""
-    listed = [node.node for entry in file.members for node in entry.nodes]
+    listed = [node.node for file in files for entry in file.members for node in entry.nodes]
     return [
         str(document.unknown_value(("peers", peer), "node in coalition.toml is", peer, listed))
         for peer in document.values.get("peers", {})

@@ -23,6 +23,7 @@ from demo_main import (
     phases_governing,
     phases_launch,
     phases_preview,
+    phases_studies,
     phases_work,
     phases_wrong,
 )
@@ -52,6 +53,7 @@ PHASES_AFTER: Final = (
     phases_work.delegate,
     phases_preview.preview,
     phases_faults.export,
+    phases_studies.second_coalition,
     phases_faults.tamper,
     phases_faults.replay,
     phases_absence.lose_board,

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_main.accounts import Account
+from demo_main.organizations import STUDY
 from demo_main.processes import DemoError, Finished, Supervisor
 
 COMMAND_S: Final = 120.0
@@ -52,6 +53,7 @@ class Commands:
                 "LANG": "C.UTF-8",
                 "HOME": str(cwd),
                 "NO_COLOR": "1",
+                "COMITY_COALITION": STUDY,
             },
             cwd,
             timeout_s,

@@ -16,14 +16,13 @@ from comity.node.home.config import read_config, write_config
 from demo_main.nodes import Node
 from demo_main.object_store import ObjectStore
 from demo_main.orchestrators import Orchestrator
-from demo_main.organizations import Organization, Subject
+from demo_main.organizations import OWN, STUDY, Organization, Subject
 from demo_main.preparing import SITE, intrusions
 from demo_main.processes import DemoError
 from demo_main.runs import WORKER, Worker
 from demo_main.stage import Stage
 
 CONFIG: Final = "node.toml"
-COALITION: Final = "survival study"
 PURPOSE: Final = "survival_study"
 STANDING_DAYS: Final = 30
 AT_ONCE: Final = 4
@@ -44,6 +43,7 @@ def found(stage: Stage) -> None:
         stage.store.make_bucket()
         stage.service(stage.cast.north).start()
         _publish(stage, pool)
+        _found_own(stage, pool)
         stage.import_dagster_cpu_s = min(worker.wait_until_ready() for worker in stage.workers.values())
 
 
@@ -145,7 +145,7 @@ def _found_coalition(stage: Stage, pool: ThreadPoolExecutor) -> None:
         file = drafter.place / "coalition.toml"
         stage.comity(
             drafter,
-            *("coalition", "new", "--name", COALITION, "--home", drafter.home, "--out", file),
+            *("coalition", "new", "--name", STUDY, "--home", drafter.home, "--out", file),
             *(part for card in cards for part in ("--card", card)),
             *("--taxonomy", drafter.place / "taxonomy.toml", "--policy", drafter.place / "policy.toml"),
         )
@@ -235,12 +235,57 @@ def _publish(stage: Stage, pool: ThreadPoolExecutor) -> None:
         )
 
 
-def _issue_automation(stage: Stage, organization: Organization) -> None:
+def _found_own(stage: Stage, pool: ThreadPoolExecutor) -> None:
+    """Each clinic founds a coalition of one for its patients. Its steward gets a credential there, too."""
+
+    def found_one(steward: Subject) -> None:
+        clinic = steward.organization
+        found_further(stage, OWN, clinic)
+        public = clinic.place / f"{steward.place.name}.pub.json"
+        stage.comity(
+            clinic,
+            *("credential", "issue", "--subject", steward.path, "--kind", "person", "--public", public),
+            *("--class", "data-steward", "--coalition", OWN, "--home", clinic.home),
+        )
+
+    with stage.story.phase(
+        "own", "Each clinic puts its patients under rules of its own, in a coalition of one"
+    ):
+        list(pool.map(found_one, stage.cast.stewards.values()))
+
+
+def found_further(stage: Stage, name: str, drafter: Organization, *others: Organization) -> None:
+    """Running nodes join one more coalition, with the policy in the site's folder of this name."""
+    folder = drafter.account.folder(drafter.place / name)
+    for file in (*(SITE / name).iterdir(), SITE / "taxonomy.toml"):
+        drafter.account.file(folder / file.name, file.read_bytes())
+    cards = [
+        drafter.account.file(folder / f"card-{each.name}.toml", (each.home / "card.toml").read_bytes())
+        for each in (drafter, *others)
+    ]
+    file = drafter.place / f"{name}.toml"
+    stage.comity(
+        drafter,
+        *("coalition", "new", "--name", name, "--home", drafter.home, "--out", file),
+        *(part for card in cards for part in ("--card", card)),
+        *("--taxonomy", folder / "taxonomy.toml", "--policy", folder / "policy.toml"),
+    )
+    for each in others:
+        file = each.account.file(each.place / file.name, file.read_bytes())
+        stage.comity(each, "coalition", "sign", file, "--home", each.home)
+    for each in (drafter, *others):
+        copy = each.account.file(each.place / file.name, file.read_bytes())
+        stage.comity(each, "coalition", "join", copy, "--home", each.home)
+    _issue_automation(stage, drafter, name)
+
+
+def _issue_automation(stage: Stage, organization: Organization, coalition: str = STUDY) -> None:
     """A credential for runs that nobody asked for. It belongs to the node's own key."""
     stage.comity(
         organization,
         *("credential", "issue", "--subject", "automation/dagster", "--kind", "automation", "--node-key"),
         *("--class", "data-steward", "--purpose", PURPOSE, "--home", organization.home),
+        *("--coalition", coalition),
     )
 
 

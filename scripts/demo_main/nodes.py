@@ -11,7 +11,7 @@ from typing import Any, Final, Literal
 
 from comity.node.client import NodeClient, NodeError
 from comity.node.dev.processes import Child, require_ready
-from demo_main.organizations import Organization
+from demo_main.organizations import STUDY, Organization
 from demo_main.processes import DemoError, Supervisor
 
 MEET_S: Final = 60.0
@@ -87,7 +87,7 @@ class Node:
 
     def client(self, role: Literal["reader", "operator", "bridge"] = "reader") -> NodeClient:
         """A client of its local API."""
-        return NodeClient.of_home(self.organization.home, role)
+        return NodeClient.of_home(self.organization.home, role).within(STUDY)
 
     def wait_until_connected(self, *members: str) -> None:
         """Wait until this node is connected to these members.

@@ -9,6 +9,11 @@ from typing import Final
 
 from demo_main.accounts import Account
 
+STUDY: Final = "survival study"
+"""The coalition of all four. Commands and queries of the demo mean it, unless they name another."""
+OWN: Final = "own"
+"""The coalition of one that each clinic has."""
+
 
 @dataclass(frozen=True, slots=True)
 class Organization:

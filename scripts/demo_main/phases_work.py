@@ -15,7 +15,7 @@ import pandas as pd
 from comity.attestation.authority.signing import key_id
 from comity.node.home.keystore import companion, load_public
 from demo_main.commands import program
-from demo_main.organizations import Organization
+from demo_main.organizations import OWN, Organization
 from demo_main.patients import (
     NORTH,
     SOUTH,
@@ -31,8 +31,8 @@ from demo_main.runs import RUN_S, WORKER, Run, environment_of
 from demo_main.stage import Stage
 
 EQUAL: Final = 1e-9
-RELEASED: Final = ("patients", "released")
-"""What the job `release` makes."""
+RELEASED: Final = ("**",)
+"""The assets that a ticket for the job `release` names. Partners read the ticket, so it names no internal asset."""
 
 
 def release(stage: Stage) -> None:
@@ -69,7 +69,7 @@ def _launched(stage: Stage) -> Run:
     stage.launched = said["run"]
     state = service.wait_for(said["run"], "SUCCESS", outcome="restrict", launch="handed")
     run = service.read(said["run"])
-    permit = stage.decision(stage.cast.north, run.made["patients"]["comity/permit"])
+    permit = stage.decision(stage.cast.north, run.made["released"]["comity/permit"])
     began = run.events.get("PIPELINE_START", 0.0)
     stage.story.say(
         f"Clinic North: its steward launches run {run.id[:8]} over GraphQL. The run waits for the decision, and begins "
@@ -82,7 +82,7 @@ def _launched(stage: Stage) -> Run:
             "decided before it began": state.tags["comity/launch"] == "handed" and permit["t"] <= began,
             "asked for by the steward": stage.requester(stage.cast.north, run) == steward.spiffe,
         },
-        records=_ids("north", run.made["patients"]) | {"ticket": said["ticket"]},
+        records=_ids("north", run.made["released"]) | {"ticket": said["ticket"]},
         runs={"launched": run.id},
     )
     return run
@@ -122,13 +122,26 @@ def require_made(run: Run, *assets: str) -> None:
 def _look_at_patients(stage: Stage, organization: Organization, run: Run, rows: int) -> None:
     """Check the asset that is permitted whole, and stays at home."""
     said = run.made["patients"]
-    permit = stage.decision(organization, said["comity/permit"])
-    content = stage.record(organization, said["comity/record"])["body"]["content"]
+    own = stage.node(organization).client().within(OWN)
+    permit: dict[str, Any] = dict(own.decision(said["comity/permit"]))
+    content = own.record(said["comity/record"])["body"]["content"]
+    name = f"{organization.member}/patients".encode()
+    partners = [each for each in stage.cast.organizations if each is not organization]
+    stores = [file for each in partners for file in each.home.glob("store*")]
+    stage.story.claim(
+        "decided_at_home",
+        {
+            "one vote": [vote["member"] for vote in permit["votes"]] == [organization.member],
+            "partners' stores lack the name": bool(stores)
+            and not any(name in f.read_bytes() for f in stores),
+        },
+        records=_ids(organization.name, said),
+    )
     home = organization.assets / "patients"
     away = stage.cast.exchange / organization.member / "patients"
     stage.story.say(
         f"{organization.title}: patients -> {permit['outcome']}: {content['rows']} rows with all "
-        f"{len(content['columns'])} columns, at home only; votes of {_titles(stage, permit)}"
+        f"{len(content['columns'])} columns, decided by the clinic alone; partners have no record of it"
     )
     stage.story.claim(
         "executed",

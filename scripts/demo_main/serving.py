@@ -13,7 +13,7 @@ from typing import Final
 from comity.node.dev.interrupts import ignore_interrupts
 from comity.protocol.errors import ComityError
 from demo_main.commands import program
-from demo_main.organizations import Organization
+from demo_main.organizations import STUDY, Organization
 from demo_main.runs import environment_of
 from demo_main.stage import Stage
 
@@ -25,6 +25,7 @@ VARIABLES: Final = (
     "DAGSTER_HOME",
     "DAGSTER_DISABLE_TELEMETRY",
     "COMITY_HOME",
+    "COMITY_COALITION",
     "COMITY_EXCHANGE",
     "COMITY_WAIT_S",
 )
@@ -158,7 +159,8 @@ def program_of(stage: Stage, organization: Organization) -> Path:
 
 def program_within(stage: Stage, organization: Organization, *, own_view: bool) -> Path:
     """Write a program that runs a command with the user, the folder and the variables of an organization."""
-    variables = environment_of(organization, stage.cast.exchange, {"COMITY_WAIT_S": WAIT_S})
+    more = {"COMITY_WAIT_S": WAIT_S, "COMITY_COALITION": STUDY}
+    variables = environment_of(organization, stage.cast.exchange, more)
     assigned = (f"{name}={shlex.quote(variables[name])}" for name in VARIABLES)
     change = f"cd {shlex.quote(str(organization.place))} && exec"
     words = ["env", *assigned, "sh", "-c", shlex.quote(f'{change} "$@"'), "sh", '"$@"']

@@ -15,6 +15,7 @@ INDENT: Final = "          "
 CLAIMS: Final = (
     "homes_private",
     "executed",
+    "decided_at_home",
     "restricted",
     "launched_by_daemon",
     "ticket_required",
@@ -30,6 +31,7 @@ CLAIMS: Final = (
     "agent_refused",
     "preview_apart",
     "bundle_verified",
+    "second_coalition",
     "tampered_input_refused",
     "replayed_input_refused",
     "decided_with_one_member_down",

@@ -52,7 +52,8 @@ class Folder:
         self.path = path
         path.mkdir()
         homes = {"HOME": f"{path}", "COMITY_HOME": f"{path}/node", "DAGSTER_HOME": f"{path}/dagster"}
-        self._variables = environment(**homes, NO_COLOR="1", DAGSTER_DISABLE_TELEMETRY="yes")
+        plain = {"NO_COLOR": "1", "DAGSTER_DISABLE_TELEMETRY": "yes"}
+        self._variables = environment(**homes, **plain, COMITY_COALITION="study")
 
     def start(self, command: str, *, speaks: bool = False) -> Child:
         """Start a command that goes on beside this program. Its log is in the folder."""
@@ -113,7 +114,7 @@ def each_runs(commands: dict[Organization, str]) -> None:
 
 
 def found(clinic: Organization, institute: Organization) -> None:
-    """Make a home for each node, and a coalition whose policy both organizations sign."""
+    """Make a home for each node, a coalition whose policy both organizations sign, and one of the clinic alone."""
     init = "comity node init --purpose survival_study"
     ports = free_ports(2)
     each_runs(
@@ -125,8 +126,10 @@ def found(clinic: Organization, institute: Organization) -> None:
     cards = "--card node/card.toml --card ../institute/node/card.toml"
     policy = "--taxonomy ../taxonomy.toml --policy ../policy.toml"
     clinic.run(f"comity coalition new --name study {cards} {policy} --out ../coalition.toml")
-    institute.run("comity coalition sign ../coalition.toml --yes")
+    own = "comity coalition new --name own --card node/card.toml --taxonomy ../taxonomy.toml --policy ../own.toml"
+    each_runs({institute: "comity coalition sign ../coalition.toml --yes", clinic: own})
     each_runs(dict.fromkeys((clinic, institute), "comity coalition join ../coalition.toml"))
+    clinic.run("comity coalition join coalition.toml")
 
 
 def start_nodes(clinic: Organization, institute: Organization) -> None:
@@ -140,19 +143,24 @@ def start_nodes(clinic: Organization, institute: Organization) -> None:
     issue = "comity credential issue --subject"
     automation = "automation/dagster --kind automation --node-key --class data-steward"
     each_runs(dict.fromkeys((clinic, institute), f"{issue} {automation}"))
+    clinic.run(f"{issue} {automation} --coalition own")
     officer = "officer/eve --kind person --public officer.pub.json --class data-protection-officer"
     clinic.run(f"{issue} {officer} --action approve --asset '*/survival' --out officer --publish")
 
 
-def release(clinic: Organization) -> None:
-    """The clinic makes its assets. One column does not leave it."""
+def release(clinic: Organization, institute: Organization) -> None:
+    """The clinic makes its assets. One asset and one column do not leave it."""
     say(
-        "The clinic runs its Dagster project. One line puts all assets under the policy:",
+        "The clinic runs its Dagster project. One line puts all assets under the policies:",
         "defs = govern(defs)",
     )
     clinic.run(f"{MAKE} '*'")
     columns = read_table(clinic.path / "../shared/clinic.example/released.parquet").column_names
     require(columns == ["sex", "days"], f"the institute gets sex and days alone, and not {columns}")
+    alone = clinic.ask("comity why patients --coalition own", "decided: execute")
+    stored = b"".join(file.read_bytes() for file in institute.path.glob("node/store*"))
+    require(b"/released" in stored and b"/patients" not in stored, "the institute has no record of patients")
+    say("The clinic has decided on `patients` alone. The institute's node has no record of it:", alone)
 
 
 def estimate(clinic: Organization, institute: Organization) -> None:
@@ -179,14 +187,14 @@ def estimate(clinic: Organization, institute: Organization) -> None:
 def tell(place: Path) -> None:
     """The story, from two empty folders to the proof."""
     clinic, institute = Organization(place, "clinic"), Organization(place, "institute")
-    for name in ("taxonomy.toml", "policy.toml", "policy.cedar"):
+    for name in ("taxonomy.toml", "policy.toml", "policy.cedar", "own.toml", "own.cedar"):
         shutil.copy(HERE / name, place)
     rules = (place / "policy.cedar").read_text().split("\n\n")
     say("A clinic and an institute found a coalition. Both sign its policy, which has this rule:", rules[2])
     found(clinic, institute)
-    say("Each starts its own node, and the nodes connect.")
+    say("Each starts its own node, and the nodes connect. The clinic also has rules of its own.")
     start_nodes(clinic, institute)
-    release(clinic)
+    release(clinic, institute)
     estimate(clinic, institute)
     stranger = Folder(place / "results")
     institute.run("comity lineage export survival --out ../results/survival.bundle")

@@ -80,7 +80,10 @@ def test_a_fourth_organization_joins_as_the_page_says(served: ServedDemo, place:
 def decided_by_four(newcomer: Terminal, demo: Path) -> None:
     """All four nodes are connected and in the new epoch, and each has voted on the intent of the newcomer."""
     east = NodeClient.of_home(newcomer.folder / "node", "reader")
-    members = [NodeClient.of_home(demo / name / "node", "reader") for name in (DRAFTER, *MEMBERS)]
+    members = [
+        NodeClient.of_home(demo / name / "node", "reader").within("survival study")
+        for name in (DRAFTER, *MEMBERS)
+    ]
     for each in (east, *members):
         until(lambda each=each: each.status()["reachable"] == 4, 60, "all four to be connected")
         said = each.status()
@@ -95,9 +98,5 @@ def decided_by_four(newcomer: Terminal, demo: Path) -> None:
     lineage = east.lineage(ENROLMENT)
     assert {each["asset"] for each in lineage["actuations"]} == {
         ENROLMENT,
-        *(
-            f"clinic-{name}.example/{asset}"
-            for name in ("north", "south")
-            for asset in ("patients", "released")
-        ),
+        *(f"clinic-{name}.example/released" for name in ("north", "south")),
     }

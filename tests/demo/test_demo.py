@@ -20,6 +20,8 @@ from served_demo import ServedDemo
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 TRUE = (
+    "decided_at_home",
+    "second_coalition",
     "launched_by_daemon",
     "ticket_required",
     "second_run_refused",
@@ -70,6 +72,7 @@ def test_two_organizations_run_a_pipeline_and_a_stranger_verifies_it(place: Path
     assert done.returncode == 0, done.stdout + done.stderr
     for said in (
         "defs = govern(defs)",
+        "by one vote where 1 decide: clinic.example execute",
         "because Columns that name a patient stay in the clinic. [names-stay-home] [names_a_patient]",
         "needs an approval by somebody who holds data-protection-officer",
         "Level: re-judged",

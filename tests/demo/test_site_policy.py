@@ -10,14 +10,17 @@ import pytest
 from comity.attestation.machines.requester_events import AskAgain
 from comity.attestation.policy.guard import on_deep_stack
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
+from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord
+from comity.protocol.execution import Item, ItemClass
 from comity.protocol.outcome import indices_of
 from demo_main.phases_governing import changed_policy
-from stories import share
+from stories import crossing, share
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, Organization, World
 
 SITE = Path(__file__).parents[2] / "scripts/demo_main/site"
 STUDY = "survival_study"
+PATIENTS = {"tier": 1, "data_classes": ("health",)}
 STEWARD = "steward/2c90"
 RELEASED = ("time", "status", "sex", "ph.ecog", "age_decade")
 
@@ -25,7 +28,7 @@ RELEASED = ("time", "status", "sex", "ph.ecog", "age_decade")
 @pytest.fixture
 def world() -> World:
     policy, taxonomy = read_policy(SITE / "policy.toml").policy, read_taxonomy(SITE / "taxonomy.toml")
-    world = World(FOUR, policy=policy, taxonomy=taxonomy)
+    world = World(FOUR, policy=policy, taxonomy=taxonomy, edition=Edition.THIRD)
     world.tell(world[NORTH].owner_policy(any_=("live", 0)))
     world.tell(world[SOUTH].owner_policy(any_=("standing", START + YEAR)))
     for name in (NORTH, SOUTH):
@@ -46,7 +49,17 @@ def ask(
     """File an intent for the study, with its evidence, and carry it to where it stands."""
     down, offered = more.pop("down", ()), more.pop("offered", ())
     columns = columns_of(world, "*/released") if asset == "released" else ()
-    intent = member.intent(asset, inputs=inputs, columns=columns, purpose=STUDY, **more)
+    crossings = more.pop("crossings", (crossing(member.name, **PATIENTS),) if asset == "released" else ())
+    name, items = f"{member.name}/{asset}", (Item(generation=1),)
+    group = ItemClass(
+        asset=name,
+        items=items,
+        columns=columns,
+        inputs=tuple(sorted(inputs)),
+        reversible=True,
+        crossings=crossings,
+    )
+    intent = member.intent(groups=(group,), purpose=STUDY, **more)
     return intent, world.decide(intent, (member.evidence(intent), *offered), down=down)
 
 
@@ -66,8 +79,7 @@ def by_steward(clinic: Organization) -> dict[str, Any]:
 def released(world: World) -> tuple[bytes, ...]:
     found = []
     for name in (NORTH, SOUTH):
-        patients = made(world, world[name], "patients")
-        found.append(made(world, world[name], "released", (patients.id,), **by_steward(world[name])).id)
+        found.append(made(world, world[name], "released", **by_steward(world[name])).id)
         share(world, name, INSTITUTE)
     return tuple(found)
 
@@ -107,9 +119,8 @@ def test_the_rules_have_no_problems() -> None:
     assert on_deep_stack(lambda: source.problems(taxonomy)) == ()
 
 
-def test_patients_are_executed_and_released_is_restricted(world: World) -> None:
-    patients = made(world, world[NORTH], "patients")
-    _, pursuit = ask(world, world[NORTH], "released", (patients.id,), **by_steward(world[NORTH]))
+def test_released_is_restricted(world: World) -> None:
+    _, pursuit = ask(world, world[NORTH], "released", **by_steward(world[NORTH]))
     (claim,) = pursuit.permit.body.claims
     columns = columns_of(world, "*/released")
     assert tuple(columns[i] for i in sorted(indices_of(claim.extent.columns))) == RELEASED
@@ -118,16 +129,13 @@ def test_patients_are_executed_and_released_is_restricted(world: World) -> None:
 
 
 def test_nothing_is_released_that_nobody_has_asked_for(world: World) -> None:
-    patients = made(world, world[NORTH], "patients")
-    _, pursuit = ask(world, world[NORTH], "released", (patients.id,))
+    _, pursuit = ask(world, world[NORTH], "released")
     assert pursuit.standing == "refused"
     assert "nobody_asked" in {cause.code for cause in pursuit.causes}
 
 
 def test_health_data_stays_home(world: World) -> None:
-    patients = made(world, world[SOUTH], "patients")
-    share(world, SOUTH, INSTITUTE)
-    _, pursuit = ask(world, world[INSTITUTE], "enrolment", (patients.id,))
+    _, pursuit = ask(world, world[INSTITUTE], "enrolment", crossings=(crossing(SOUTH, **PATIENTS),))
     assert pursuit.standing == "refused"
     assert {cause.code for cause in pursuit.causes} == {"health_data_leaves_home"}
 
@@ -195,7 +203,7 @@ def test_one_member_down_decides_and_a_live_owner_down_defers(world: World) -> N
 
 
 def test_without_a_measured_context_nothing_is_made(world: World) -> None:
-    intent = world[NORTH].intent("patients", purpose=STUDY)
+    intent = world[NORTH].intent("follow_up", purpose=STUDY)
     pursuit = world.decide(intent)
     assert pursuit.standing == "deferred"
     assert [need.code for need in pursuit.needs] == ["tier"]

@@ -25,6 +25,7 @@ from comity.protocol.editions import BOUNDS, Edition
 from command_line import comity
 from houses import environment
 from organizations import CONTEXT, DIGEST, Organization, founded_organizations
+from studies import BASE, policy
 from world import FOUR
 
 pytestmark = pytest.mark.slow
@@ -165,6 +166,48 @@ def test_members_of_the_second_release_upgrade_one_by_one(
         upgrade_the_rules(list(members.values()))
         first = members[FOUR[0]]
         assert first.step("plain/later", "plain/before").outcome == "execute"
+
+
+@pytest.mark.parametrize("released", [SECOND], indirect=True)
+def test_a_node_of_the_second_release_decides_with_a_home_of_several_coalitions(
+    released: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Released.source = released
+    found_under(Edition.SECOND, monkeypatch)
+    with founded_organizations(kind=Released, names=FOUR[:2]) as members:
+        monkeypatch.undo()
+        new, old = members.values()
+        new.kill()
+        new.__class__ = Organization
+        site = new.home.parent / "site"
+        (site / "policy.toml").write_text(policy({"*/inside": "internal"}))
+        (site / "policy.cedar").write_text(BASE)
+        files = (
+            "--taxonomy",
+            site / "taxonomy.toml",
+            "--policy",
+            site / "policy.toml",
+            "--out",
+            site / "own",
+        )
+        new.comity("coalition", "new", "--name", "own", "--card", new.home / "card.toml", *files)
+        new.comity("coalition", "join", site / "own")
+        new.start()
+        assert new.ready()["ready"]
+        issue = ("credential", "issue", "--subject", "automation/steps", "--kind", "automation", "--node-key")
+        for each, name in ((new, "own"), (new, "study"), (old, "study")):
+            each.comity("node", "status", "--until", "all", "--within", "60", "--coalition", name)
+            each.comity(*issue, "--class", "data-steward", "--coalition", name)
+        for each in (new, old):
+            answer = each.step("plain/shared")
+            assert (answer.outcome, len(answer.votes)) == ("execute", 2)
+            each.make(answer)
+        assert new.step("plain/read", f"{old.member}/plain/shared").outcome == "execute"
+        new.make(new.step("inside"))
+        # The old node could not judge a crossing.
+        with pytest.raises(NodeError) as told:
+            new.step("plain/crossed", "inside")
+        assert "comity coalition upgrade" in told.value.hint
 
 
 def test_members_upgrade_one_by_one_while_they_decide(

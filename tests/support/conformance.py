@@ -15,6 +15,7 @@ from comity.attestation.judgement.adverse import ANCESTOR_FAILED
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.voter import AskArrived, SendVote
 from comity.protocol.bundle import Bundle
+from comity.protocol.column_classes import ClassedColumns, column_key
 from comity.protocol.contradictions import proof_of
 from comity.protocol.editions import BOUNDS, Edition
 from comity.protocol.envelope import SignedRecord
@@ -22,8 +23,9 @@ from comity.protocol.execution import ColumnNote, Content, Item, ItemClass
 from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.identifiers import sha256
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, TERMS_MAX
+from comity.protocol.outcome import Obligation
 from next_epochs import successor
-from stories import COLUMNS, permit_of, released, share
+from stories import COLUMNS, crossing, permit_of, released, share
 from world import BOARD, INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, World, policy_body
 
 _DEMANDING = f"""
@@ -95,7 +97,7 @@ def build(edition: Edition) -> Bundle:
         _marks,
         _descendants,
         *(() if edition is Edition.FIRST else (_unbound, _parents, _begun_together)),
-        *((_followed,) if edition >= Edition.THIRD else ()),
+        *((_followed, _crossed) if edition >= Edition.THIRD else ()),
         _epochs,
     )
     for part in parts:
@@ -511,6 +513,27 @@ def _followed(telling: _Telling) -> None:
     ask("released", output("plain/free", "inst", "time", inputs=source))
     telling.world.tell(north.revoke(release.id), only=[BOARD])
     ask("struck", output("plain/free", inputs=source))
+
+
+def _crossed(telling: _Telling) -> None:
+    """Data that only another coalition of the writer has records of."""
+    north = telling.world[NORTH]
+    quasi = (ClassedColumns("quasi_identifier", keys=column_key("inst")),)
+    small = (Obligation(code="min_group_rows", parameters={"column": "inst", "rows": 5}),)
+    crossings = {
+        "plain": crossing(NORTH),
+        "classed": crossing(NORTH, data_classes=("health",), column_classes=quasi, restrictions=small),
+        "named": crossing(asset=f"{NORTH}/classed"),
+        "foreign": crossing(SOUTH, asset=f"{SOUTH}/classed"),
+        "owned": crossing(SOUTH, "outside.example", marked=True),
+        "higher": crossing(NORTH, "outside.example", tier=1, weight=900_000),
+        "preview": crossing(NORTH, realm="preview/pr-1"),
+    }
+    for run, each in crossings.items():
+        group = ItemClass(
+            f"{NORTH}/plain/crossed", (Item(generation=1),), ("inst", "time"), crossings=(each,)
+        )
+        telling.ask(north.intent(groups=(group,), purpose="survival_study", run=run))
 
 
 def _epochs(telling: _Telling) -> None:

@@ -9,6 +9,8 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.roots import Roots
 from comity.protocol.bundle import Bundle
 from comity.protocol.envelope import SignedRecord
+from comity.protocol.execution import Crossing
+from comity.protocol.governance_state import GovernanceState
 from world import FOUR, INSTITUTE, NORTH, SOUTH, START, YEAR, World
 
 COLUMNS = ("inst", "time", "status", "age", "sex", "ph_ecog", "meal_cal", "age_decade")
@@ -73,3 +75,9 @@ class Pooled:
 
     def roots(self) -> Roots:
         return roots_of(self.world)
+
+
+def crossing(*owners: str, asset: str | None = None, marked: bool = False, **state: Any) -> Crossing:
+    """Data of some owners, as they cross from another coalition."""
+    stated = {"tier": 0, "realm": "production", "purpose": "care", "weight": 0, **state}
+    return Crossing(bytes(32), GovernanceState(owners=tuple(sorted(owners)), **stated), asset, marked)

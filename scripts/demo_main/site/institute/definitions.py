@@ -74,7 +74,13 @@ def events_by_ecog(pooled: pd.DataFrame) -> pd.DataFrame:
     return grouped.agg(patients="size", deaths="sum").reset_index()
 
 
-ASSETS = (pooled, survival, enrolment, events_by_ecog)
+@dg.asset
+def summary(survival: pd.DataFrame) -> pd.DataFrame:
+    """The coefficients of the model, for the register of studies."""
+    return survival[survival["statistic"] == "coefficient"].reset_index(drop=True)
+
+
+ASSETS = (pooled, survival, enrolment, events_by_ecog, summary)
 JOBS = {
     asset.key.path[-1]: dg.define_asset_job(f"make_{asset.key.path[-1]}", selection=[asset])
     for asset in ASSETS

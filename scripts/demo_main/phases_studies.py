@@ -1,0 +1,45 @@
+"""The institute takes part in a second coalition, with the same node and the same definitions."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from demo_main.founding import found_further
+from demo_main.phases_work import require_made
+from demo_main.stage import Stage
+
+REGISTER: Final = "register"
+
+
+def second_coalition(stage: Stage) -> None:
+    """A result crosses into a coalition without the clinics. Data that the clinics own do not."""
+    cast, story = stage.cast, stage.story
+    institute, clinics = cast.institute, (cast.north.member, cast.south.member)
+    with story.phase(
+        "register", "The institute founds a second coalition: a register, with the Ethics Board"
+    ):
+        found_further(stage, REGISTER, institute, cast.board)
+        here = ("--home", institute.home, "--coalition", REGISTER)
+        stage.comity(institute, "node", "status", "--until", "all", *here)
+        asked = ("intent", "explain", "--asset", "summary", "--input", "pooled", "--home", institute.home)
+        refused = stage.commands.run(institute.account, institute.place, "comity", *asked, "--json")
+        run = stage.make("make_summary")
+        require_made(run, "summary")
+        out = institute.place / "summary.bundle"
+        stage.comity(institute, "lineage", "export", "summary", "--out", out, *here)
+        made = stage.node(institute).client().within(REGISTER).lineage("summary")["actuations"][0]
+        story.say("summary from pooled -> refuse: the clinics own it, and have not agreed that it crosses")
+        story.say(
+            f"summary from survival -> {run.made['summary']['comity/outcome']}, by both coalitions. The register's "
+            "proof names neither the clinics nor survival"
+        )
+        unknown = (*clinics, f"{institute.member}/survival")
+        story.claim(
+            "second_coalition",
+            {
+                "owners keep their say": "crossing_not_agreed" in refused.output,
+                "nothing else crosses": not any(name.encode() in out.read_bytes() for name in unknown),
+            },
+            records={"actuation": made["actuation"]},
+            runs={"summary": run.id},
+        )

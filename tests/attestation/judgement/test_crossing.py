@@ -1,0 +1,51 @@
+"""How voters judge a crossing: it can only add to what they demand."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from comity.protocol.editions import Edition, excess
+from comity.protocol.execution import Crossing, Item, ItemClass
+from stories import crossing
+from world import NORTH, SOUTH, World
+
+OUTSIDE = "outside.example"
+
+
+def decided(world: World, *crossings: Crossing, down: tuple[str, ...] = ()) -> Any:
+    group = ItemClass(f"{NORTH}/plain/made", (Item(generation=1),), reversible=True, crossings=crossings)
+    return world.decide(world[NORTH].intent(groups=(group,)), down=down)
+
+
+@pytest.fixture
+def world() -> World:
+    return World(edition=Edition.THIRD)
+
+
+def test_nobody_vouches_for_the_asset_of_another_member(world: World) -> None:
+    pursuit = decided(world, crossing(SOUTH, asset=f"{SOUTH}/plain/read"))
+    assert (pursuit.standing, [cause.code for cause in pursuit.causes]) == ("refused", ["not_the_writer"])
+
+
+def test_the_owners_of_a_crossing_own_the_output(world: World) -> None:
+    (claim,) = decided(world, crossing(SOUTH, OUTSIDE)).permit.body.claims
+    assert claim.state.owners == (NORTH, SOUTH, OUTSIDE)
+
+
+def test_an_owner_that_is_a_member_has_to_consent(world: World) -> None:
+    pursuit = decided(world, crossing(SOUTH, OUTSIDE), down=(SOUTH,))
+    assert [(need.code, need.parameters) for need in pursuit.needs] == [("consent", {"member": SOUTH})]
+
+
+@pytest.mark.parametrize(
+    ("state", "cause"), [({"realm": "preview/pr-1"}, "preview_input"), ({"tier": 1}, "trust_slope")]
+)
+def test_the_stated_realm_and_tier_bind(world: World, state: dict[str, Any], cause: str) -> None:
+    assert [each.code for each in decided(world, crossing(NORTH, **state)).causes] == [cause]
+
+
+def test_earlier_editions_have_no_crossings(world: World) -> None:
+    body = decided(world, crossing(NORTH)).intent.body
+    assert [excess(body, edition) is not None for edition in Edition] == [True, True, False]

@@ -1,0 +1,162 @@
+"""Commands in a home with several coalitions: which one they mean, and what they do in all."""
+
+from __future__ import annotations
+
+import base64
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from comity.node.client import NodeError
+from command_line import comity
+from studies import (
+    AT_HOME,
+    NORTH,
+    REFUSED,
+    Member,
+    Studies,
+    clinic_and_institute,
+    eventually,
+    on,
+)
+
+LISTS = (
+    *("waiting", "withheld", "node status", "node doctor", "config check", "intent list", "decision list"),
+    *("credential list", "credential revocations", "coalition list", "transition list"),
+    *("release list", "worker list", "observe report", "why released", "why released.sex"),
+    *("uses secret_patients", "lineage show secret_patients", "verification list secret_patients"),
+    *("intent explain --asset released --input secret_patients", "coalition proposals"),
+)  # fmt: skip
+
+
+def test_people_get_an_answer_without_naming_a_coalition(here: Studies) -> None:
+    north, _ = clinic_and_institute(here)
+    north.make("secret_patients")
+    north.make("released", "secret_patients", columns=["sex"])
+    said = {each: comity(*each.split(), "--home", north.home, status=None) for each in LISTS}
+    assert {each: answer.errors for each, answer in said.items() if answer.status > 1} == {}
+    assert [line for line in said["intent list"].output.splitlines() if "==" in line] == [
+        "== home ==",
+        "== study ==",
+    ]
+
+
+def test_a_command_that_cannot_know_lists_the_coalitions(
+    here: Studies, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    north, _ = clinic_and_institute(here)
+    for words in ("owner-policy publish --consent *=live", "intent list --json", "coalition leave"):
+        said = north.says(*words.split(), status=2)
+        assert "several coalitions could be meant: home, study" in said
+        assert "--coalition NAME" in said
+    assert "It belongs to: home, study" in north.says("intent", "list", "--coalition", "stdy", status=2)
+    monkeypatch.setenv("COMITY_COALITION", "study")
+    assert len(north.comity("node", "status")["members"]) == 2
+
+
+def test_a_coalition_that_was_left_decides_nothing_until_it_is_joined_again(here: Studies) -> None:
+    north, institute = clinic_and_institute(here, "", on("released", REFUSED))
+    north.comity("coalition", "leave", "--at-once", "--coalition", "study")
+    eventually(lambda: north.step("released").outcome == "execute")
+    eventually(lambda: institute.reader().status()["reachable"] == 1)
+    # The only coalition that is left needs no name.
+    assert north.comity("node", "status")["quorum"] == 1
+    assert "only coalition" in north.says("coalition", "leave", "--at-once", status=2)
+    rows = north.comity("coalition", "list")
+    assert [(row["name"], row["part"]) for row in rows] == [("home", "member"), ("study", "left")]
+    north.comity("coalition", "join", rows[1]["file"])
+    here.until_all(north, "study")
+    assert north.step("released").outcome == "refuse"
+
+
+def steward(member: Member, *coalitions: str) -> tuple[Path, list[str]]:
+    """A person's key, with a credential in each of some coalitions."""
+    key = member.home.parent / "steward.pem"
+    comity("key", "new", key)
+    issue = ("credential", "issue", "--subject", "steward/1", "--kind", "person", "--class", "data-steward")
+    public = ("--public", key.with_suffix(".pub.json"))
+    return key, [member.comity(*issue, *public, "--coalition", each)["record"] for each in coalitions]
+
+
+def ticketed(member: Member, key: Path, credential: str, run: str) -> Any:
+    file = key.with_name(f"{run}.ticket")
+    words = ("--key", key, "--credential", credential, "--job", "job", "--asset", "**", "--run", run)
+    member.comity("ticket", *words, "--out", file)
+    ticket = base64.b64encode(file.read_bytes()).decode()
+    return lambda: member.step("released", run=run, ticket=ticket)
+
+
+def test_one_ticket_serves_each_coalition_and_one_revocation_too(here: Studies) -> None:
+    asked = on("released", REFUSED, "context.ticket")
+    north, _ = clinic_and_institute(here, asked, asked)
+    key, (at_home, in_study) = steward(north, "home", "study")
+    assert ticketed(north, key, at_home, "first")().outcome == "execute"
+    later = ticketed(north, key, in_study, "second")
+    assert len(north.comity("credential", "revoke", at_home)["elsewhere"]) == 1
+    x = later()
+    assert x.outcome == "refuse", (x, north.says("credential", "list"), north.says("why", x.intent))
+    for name in ("home", "study"):
+        assert len(north.records(name, "revocation")) >= 1
+
+
+def test_a_person_without_a_credential_in_one_coalition_is_told_so(here: Studies) -> None:
+    north, _ = clinic_and_institute(here)
+    key, (at_home,) = steward(north, "home")
+    with pytest.raises(NodeError, match="study"):
+        ticketed(north, key, at_home, "first")()
+
+
+def test_a_backup_brings_back_every_coalition(here: Studies) -> None:
+    north, _ = clinic_and_institute(here)
+    north.make("secret_patients")
+    north.make("released", "secret_patients")
+    north.comity("node", "backup", here.place / "backup")
+    north.stop()
+    again = Member(NORTH, here.place / "again")
+    key = north.home / "keys/organization.pem"
+    comity("node", "restore", here.place / "backup", again.home, "--organization-key", key)
+    here.start(again)
+    for name in ("home", "study"):
+        here.until_all(again, name)
+    again.make("released", "secret_patients")
+    at_home, in_study = (again.version("released", name)["generation"] for name in ("home", "study"))
+    assert at_home == in_study > 1
+
+
+@pytest.mark.parametrize("words", ["key renew", "key lost node"])
+def test_a_new_certificate_is_made_for_every_coalition(here: Studies, words: str) -> None:
+    north, _ = clinic_and_institute(here)
+    before = [len(north.records(name, "node_certificate")) for name in ("home", "study")]
+    if "lost" in words:
+        north.stop()
+    north.comity(*words.split())
+    if "lost" in words:
+        here.start(north)
+    for name, count in zip(("home", "study"), before, strict=True):
+        eventually(lambda name=name, count=count: len(north.records(name, "node_certificate")) > count)
+    here.until_all(north, "home")
+    assert north.step("secret_patients").outcome == "execute"
+
+
+def test_versions_cross_into_a_successor_in_the_same_home(here: Studies) -> None:
+    north, institute = here.member(NORTH), here.member("institute.example")
+    here.found("study", [north, institute], AT_HOME)
+    north.make("secret_patients")
+    institute.stop()
+    file = here.place / "successor.toml"
+    old = north.home / "coalition.toml"
+    north.comity("coalition", "succeed", old, "--card", north.home / "card.toml", "--out", file)
+    here.join(file, [north])
+    assert sorted(row["part"] for row in north.comity("coalition", "list")) == ["member", "succeeded"]
+    north.make("released", "secret_patients")
+    rows = north.reader().lineage("released")["actuations"]
+    assert [row["asset"].partition("/")[2] for row in rows] == ["released", "secret_patients"]
+
+
+def test_observation_covers_every_coalition(here: Studies) -> None:
+    north, _ = clinic_and_institute(here, "", on("released", REFUSED))
+    north.comity("observe", "start", "*/**")
+    assert north.step("released").outcome == "ungoverned"
+    north.comity("observe", "end", "*/**")
+    assert north.step("released").outcome == "refuse"
