@@ -62,6 +62,7 @@ CALLS: Mapping[str, tuple[int, str]] = {
     "EngineError": (0, FAULTS),
     "VerificationError": (0, VERIFICATION),
     "Refused": (0, NODE),
+    "UndecidedError": (0, NODE),
     "Problem": (0, NODE),
     "TermForm": (0, NODE),
     "_not_admitted": (0, NODE),

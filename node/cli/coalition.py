@@ -157,6 +157,7 @@ def sign(
     from comity.node.coalition.coalition_file import read_coalition, write_coalition
     from comity.node.coalition.founding import require_author, sign_draft, verified
     from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
+    from comity.node.coalition.memberships import require_new_name
     from comity.node.coalition.signed_successors import keep_to_successor
     from comity.node.coalition.view import changes_of, standing_of
     from comity.node.maintenance.kept_proposals import proposal_file
@@ -170,6 +171,7 @@ def sign(
     with naming(file):
         verified(given)
         require_author(given)
+        require_new_name(hand.home, given)
         require_open(hand, given, "sign")
         changes = changes_of(given)
         _require_visible(given)

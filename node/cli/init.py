@@ -62,7 +62,7 @@ def init(
     folder `comity` there. They say which columns look personal, and which assets leave the organization. Rules that
     exist in that folder are used as they are.
 
-    Runs of Dagster get a credential, and systemd a service unit. Partners can join later.
+    Runs of Dagster get a credential, and systemd a service unit. You can add coalitions with partners later.
     """
     from comity.node.coalition.proposed_rules import TAXONOMY_FILE
     from comity.node.maintenance.new_home import NewHome, require_new

@@ -62,7 +62,7 @@ def chosen(coalitions: Sequence[Belonging], named: str = "") -> Belonging:
     if others:
         said = f"several coalitions could be meant: {listed([first, *others])}"
         raise UndecidedError(
-            UNDECIDED, said, 409, f"name one with --coalition NAME, or with {COALITION_VARIABLE}"
+            "coalition_missing", said, 409, f"name one with --coalition NAME, or with {COALITION_VARIABLE}"
         )
     return first
 

@@ -89,3 +89,21 @@ def place_of(home: Home, coalition: bytes) -> Home:
             f"{home.path} has {COALITIONS_MAX} coalitions, and that is the most: use another home"
         )
     return further
+
+
+def require_new_name(home: Home, file: CoalitionFile) -> None:
+    """Check that a coalition that is new to a home cannot be mistaken for one that the home takes part in.
+
+    Raises:
+        ConfigError: another coalition has its name, and it is not the successor of that one.
+    """
+    genesis = file.epochs[0] if file.epochs else file.draft
+    before = epoch_of(genesis).founded_from if genesis is not None else None
+    found = memberships(home)
+    for each in found if all(each.file.coalition != file.coalition for each in found) else ():
+        is_before = any(epoch.id == before for epoch in each.file.epochs)
+        if (each.file.name, each.belonging.part) == (file.name, "member") and not is_before:
+            raise ConfigError(
+                f"this home belongs to another coalition already that is named {file.name!r:.80}: ask for a draft "
+                "with another name, or leave that coalition first"
+            )

@@ -17,6 +17,7 @@ from comity.node.coalition.founding import (
     require_successor,
     verified,
 )
+from comity.node.coalition.memberships import require_new_name
 from comity.node.coalition.organization_keys import card_in
 from comity.node.maintenance.home_coalition import keep_coalition
 from comity.node.messages.escaping import word
@@ -76,6 +77,7 @@ def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> Joined:
     """
     given, before = completed(read_coalition(path)), read_card(hand.home.card)
     hand = hand.within(given.coalition)
+    require_new_name(hand.home, given)
     joined = hand.home.coalition.exists()
     held = hand.coalition() if joined else given
     card = card_in(held, given, before)

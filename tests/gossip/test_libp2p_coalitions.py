@@ -59,7 +59,7 @@ async def test_a_peer_reaches_only_its_own_coalition(nursery: trio.Nursery) -> N
             await trio.sleep(0.02)
     # A stranger cannot tell a coalition of the node from one that does not exist.
     real, unknown = (each.faults()[name_of("hub")] for each in others)
-    assert (real.reason, real.detail) == (unknown.reason, unknown.detail)
+    assert real == unknown
     with pytest.raises(RequestError):
         await others[0].request(name_of("hub"), b"", timeout_s=0.2)
     assert name_of("north") not in second.connected()

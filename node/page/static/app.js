@@ -143,6 +143,11 @@ async function offer() {
   coalition.replaceChildren(...all.map((each) => new Option(words(each), each.coalition, false, each.shown)));
 }
 
+coalition.addEventListener("change", () => {
+  history.replaceState(null, "", "/#/waiting");
+  choose(coalition.value);
+});
+
 function ended() {
   turn += 1;
   nav.hidden = true;
@@ -255,10 +260,6 @@ async function begin() {
     show();
     if (!coalition.hidden) offer().catch(() => {});
   }, REFRESH_MS);
-  coalition.addEventListener("change", () => {
-    history.replaceState(null, "", "/#/waiting");
-    choose(coalition.value);
-  });
   document.getElementById("leave").addEventListener("click", async () => {
     await leave().catch(() => {});
     state = {};

@@ -91,11 +91,10 @@ def test_one_ticket_serves_each_coalition_and_one_revocation_too(here: Studies) 
     asked = on("released", REFUSED, "context.ticket")
     north, _ = clinic_and_institute(here, asked, asked)
     key, (at_home, in_study) = steward(north, "home", "study")
-    assert ticketed(north, key, at_home, "first")().outcome == "execute"
+    north.work(ticketed(north, key, at_home, "first")())
     later = ticketed(north, key, in_study, "second")
     assert len(north.comity("credential", "revoke", at_home)["elsewhere"]) == 1
-    x = later()
-    assert x.outcome == "refuse", (x, north.says("credential", "list"), north.says("why", x.intent))
+    assert later().outcome == "refuse"
     for name in ("home", "study"):
         assert len(north.records(name, "revocation")) >= 1
 

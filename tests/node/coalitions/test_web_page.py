@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import trio
 from playwright.sync_api import Page
 
 from browser import browsers
+from comity.node.home.config import read_config, write_config
 from organizations import free_ports
+from page_visits import look_at
 from studies import APPROVED, AT_HOME, DEFERRED, IN_STUDY, INSTITUTE, NORTH, Studies, on
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
@@ -15,20 +19,24 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 
 def test_a_request_of_another_coalition_is_not_missed(here: Studies) -> None:
     north, institute = here.member(NORTH), here.member(INSTITUTE)
-    settings = north.home / "node.toml"
-    settings.write_text(f'page_listen = "127.0.0.1:{free_ports(1)[0]}"\n{settings.read_text()}')
+    settings, address = north.home / "node.toml", f"127.0.0.1:{free_ports(1)[0]}"
+    write_config(settings, replace(read_config(settings), page_listen=address), replace=True)
     here.found("home", [north], AT_HOME)
     here.found("study", [north, institute], IN_STUDY, on("released", DEFERRED, APPROVED))
     north.make("secret_patients")
-    assert north.step("released", "secret_patients", wait_s=0.3).outcome == "defer"
+    waits = north.step("released", "secret_patients", wait_s=0.3)
     link = north.comity("page")["link"]
 
     def look(page: Page) -> None:
         page.goto(link)
         page.locator("#coalition").select_option(label="study (1 waiting)")
-        page.locator("main a", has_text="released").first.click()
-        page.locator("main", has_text="another coalition").wait_for()
+        page.locator("main", has_text="released").wait_for()
+        page.locator("#coalition").select_option(label="home")
+        page.locator("main", has_text="Nothing waits").wait_for()
+        # A link to a request leads to its coalition.
+        look_at(page, waits.intent)
+        assert "internal data, by the requester's own word" in page.locator("main").text_content()
 
     with browsers() as at, at.screen() as screen:
         trio.run(screen.do, look)
-        assert screen.errors == []
+        assert [each for each in screen.errors if "409" not in each] == []

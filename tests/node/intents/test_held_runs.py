@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -382,4 +383,5 @@ def test_the_oldest_that_waits_is_a_held_run_however_often_it_is_asked_for_anew(
     core = still(World(), NORTH)
     held = HeldRun("run-1", "run-1", "study", "", START - 700, [])
     core.store.save_run(RunRow("run-1", state=msgspec.json.encode(held), updated=START))
-    assert metrics_facts._standing(core).oldest_s == 700
+    service = SimpleNamespace(core=core, connected=frozenset, read_to_end={})
+    assert metrics_facts._standing(service).oldest_s == 700

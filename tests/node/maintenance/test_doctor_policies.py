@@ -20,7 +20,7 @@ from world import NORTH, SOUTH
 
 def test_outdated_assets_are_named_with_what_to_do(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answer = DecisionTrialAnswer(0, outdated=[OutdatedAsset(f"{NORTH}/visits", ["name"], [SOUTH], "dagster")])
-    node = SimpleNamespace(try_decisions=lambda _: answer)
+    node = SimpleNamespace(try_decisions=lambda _: answer, within=lambda _: node)
     monkeypatch.setattr(NodeClient, "of_home", lambda *_: node)
     home = found(place, SOLO)[NORTH]
     told = Examination(home, SystemClock(), {}, file=read_coalition(home.coalition), answers={"status": {}})
