@@ -1,0 +1,76 @@
+"""Measure an internal decision of a member of two coalitions, while the nodes of its partners are dead.
+
+The time is that of a step's whole request to the local API: the node drafts and signs the intent, asks itself, votes,
+stores the permit, and answers. It is compared with a step that no policy covers, by turns.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import statistics
+import time
+
+from benches.figures import figure, lines, machine
+from comity.node.client import InputForm, NodeClient, OutputForm, StepForm
+from organizations import CONTEXT, DIGEST, Organization, founded_organizations
+from studies import BASE, policy
+
+WARMING = 20
+
+
+def found_own(member: Organization) -> None:
+    """Give a member a coalition of one, and a first version there."""
+    site = member.home.parent / "site"
+    (site / "policy.toml").write_text(policy({"*/inside/**": "internal"}))
+    (site / "policy.cedar").write_text(BASE)
+    files = ("--taxonomy", site / "taxonomy.toml", "--policy", site / "policy.toml", "--out", site / "own")
+    member.comity("coalition", "new", "--name", "own", "--card", member.home / "card.toml", *files)
+    member.comity("coalition", "join", site / "own")
+    member.comity("node", "status", "--until", "all", "--coalition", "own")
+    automation = ("--subject", "automation/steps", "--kind", "automation", "--node-key")
+    member.comity("credential", "issue", *automation, "--class", "data-steward", "--coalition", "own")
+    member.make(member.step("inside/patients"))
+
+
+def timed(client: NodeClient, asset: str, inputs: list[InputForm], outcome: str) -> float:
+    """Seconds until a step has its answer."""
+    outputs = [OutputForm(asset, media_type="text/csv")]
+    form = StepForm(
+        "dagster", asset, "step", "job", DIGEST, outputs, inputs, purpose="study", context=CONTEXT, wait_s=10.0
+    )
+    began = time.perf_counter()
+    answer = client.submit_step(form)
+    took = time.perf_counter() - began
+    if answer.outcome != outcome:
+        raise SystemExit(f"{asset}: {answer}")
+    return took
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="scripts/bench home", description=__doc__)
+    parser.add_argument("--json", action="store_true", help="only the JSON line")
+    parser.add_argument("--rounds", type=int, default=200, help="decisions")
+    options = parser.parse_args()
+    load = os.getloadavg()[0]
+    with founded_organizations() as members:
+        own, *partners = members.values()
+        found_own(own)
+        for each in partners:
+            each.kill()
+        client, read = NodeClient.of_home(own.home), [InputForm("inside/patients")]
+        pairs = [
+            (timed(client, f"inside/made-{n}", read, "execute"), timed(client, "free", [], "ungoverned"))
+            for n in range(WARMING + options.rounds)
+        ]
+    decided, free = ([pair[side] for pair in pairs[WARMING:]] for side in (0, 1))
+    figures = [figure("internal_p50", statistics.median(decided), "s", statistics.median(free))]
+    described = machine(load, options.rounds, {"decided": decided, "ungoverned": free})
+    if not options.json:
+        print(lines(figures))
+    print(json.dumps({"bench": "home", "machine": described, "figures": figures}))
+
+
+if __name__ == "__main__":
+    main()
