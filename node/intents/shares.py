@@ -1,4 +1,4 @@
-"""The share of a step that one of several coalitions decides. `deciders` divides a step, and `drafts` writes a share."""
+"""The share of a step that one of several coalitions decides. `border` makes it, and `drafts` writes its intent."""
 
 from __future__ import annotations
 

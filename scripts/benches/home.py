@@ -38,7 +38,16 @@ def timed(client: NodeClient, asset: str, inputs: list[InputForm], outcome: str)
     """Seconds until a step has its answer."""
     outputs = [OutputForm(asset, media_type="text/csv")]
     form = StepForm(
-        "dagster", asset, "step", "job", DIGEST, outputs, inputs, purpose="study", context=CONTEXT, wait_s=10.0
+        "dagster",
+        asset,
+        "step",
+        "job",
+        DIGEST,
+        outputs,
+        inputs,
+        purpose="study",
+        context=CONTEXT,
+        wait_s=10.0,
     )
     began = time.perf_counter()
     answer = client.submit_step(form)

@@ -10,6 +10,7 @@ import trio
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.transport import Handler, Peer, RequestError
 from roads import DEADLINE_S, key_of, name_of, seed_of
+from studies import eventually
 
 pytestmark = pytest.mark.trio
 FIRST, SECOND, UNKNOWN = (bytes([number]) * 32 for number in (1, 2, 3))
@@ -54,9 +55,7 @@ async def test_a_peer_reaches_only_its_own_coalition(nursery: trio.Nursery) -> N
         each.set_peers(dialled)
 
     assert [await asked(each) for each in (north, south, earlier)] == [b"first", b"second", b"second"]
-    with trio.fail_after(DEADLINE_S):
-        while not all(each.faults() for each in others):  # noqa: ASYNC110  no event tells of a fault
-            await trio.sleep(0.02)
+    await trio.to_thread.run_sync(eventually, lambda: all(each.faults() for each in others))
     # A stranger cannot tell a coalition of the node from one that does not exist.
     real, unknown = (each.faults()[name_of("hub")] for each in others)
     assert real == unknown

@@ -523,7 +523,7 @@ def _crossed(telling: _Telling) -> None:
     crossings = {
         "plain": crossing(NORTH),
         "classed": crossing(NORTH, data_classes=("health",), column_classes=quasi, restrictions=small),
-        "named": crossing(asset=f"{NORTH}/classed"),
+        "named": crossing("outside.example", asset=f"{NORTH}/classed"),
         "foreign": crossing(SOUTH, asset=f"{SOUTH}/classed"),
         "owned": crossing(SOUTH, "outside.example", marked=True),
         "higher": crossing(NORTH, "outside.example", tier=1, weight=900_000),
