@@ -14,13 +14,13 @@ from typing import Any, Final
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import (
-    DBT_ID,
     asset_name,
     assets_made,
     inputs_read,
     outputs_made,
     require_few,
 )
+from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, location_of
 from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY
 from comity.dagster_bridge.dagster_facts.stores import NO_STORES, Stores

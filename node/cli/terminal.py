@@ -10,7 +10,7 @@ import inspect
 import sys
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn, ParamSpec, TypeAlias, cast
 
@@ -465,7 +465,7 @@ def _in_each(command: Callable[P, None]) -> Callable[P, None]:
             return
         from comity.node.cli.several import run_in_each
 
-        run_in_each(at, lambda one: function(at=one, **given))
+        run_in_each(at.hand().home, lambda one: function(at=replace(at, coalition=one), **given))
 
     return cast("Callable[P, None]", run)
 

@@ -7,7 +7,7 @@ one thread. A version that several coalitions record has the same slot in each: 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, cast
 
 from comity.node.client.coalition_choice import Belonging, Part
 from comity.protocol.contradictions import Slot, slot_of
@@ -24,7 +24,7 @@ class Coalitions:
         self._cores = [first]
 
     def add(self, core: Core) -> None:
-        core.coalitions = self
+        core.coalitions = cast("Any", self)
         # The event loop may be reading the list.
         self._cores = [*self._cores, core]
 

@@ -156,7 +156,7 @@ class Core:
     @property
     def is_alone(self) -> bool:
         """Whether this organization is the only member of the coalition."""
-        return self.holdings.epoch.members.keys() == {self.identity.member}
+        return list(self.holdings.epoch.members) == [self.identity.member]
 
     def _load(self, record_id: bytes) -> SignedRecord | None:
         found = self.store.get([record_id])

@@ -42,6 +42,7 @@ from comity.protocol.execution import (
     Attestation,
     CodeReference,
     ContextMeasurement,
+    Crossing,
     Intent,
     Item,
     ItemClass,
@@ -276,7 +277,7 @@ def _classes(core: Core, form: StepForm, realm: str) -> tuple[ItemClass, ...]:
     """One class per output asset with equal declarations; its items are the partitions."""
     inputs = _inputs(core, form, realm)
     origins = _origins(core, form, inputs)
-    crossings = form.crossings if isinstance(form, Share) else {}
+    crossings: Mapping[str, tuple[Crossing, ...]] = form.crossings if isinstance(form, Share) else {}
     groups: dict[_Slot, list[Item]] = {}
     for output in form.outputs:
         asset = asset_id(core, output.asset)

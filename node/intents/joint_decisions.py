@@ -85,7 +85,7 @@ def drafted(core: Core, form: StepForm, defaults: Defaults) -> list[Part]:
         Refused: as `shares` and `draft`; `way_not_possible`, `realm_mixed`.
     """
     cores = list(core.coalitions)
-    forms = {} if is_under_observation(core, form) else shares(cores, form, defaults)
+    forms: Mapping[Core, StepForm] = {} if is_under_observation(core, form) else shares(cores, form, defaults)
     way = way_for_all(forms, defaults) if len(forms) > 1 else None
     if way is not None:
         realm = realm_of(way)

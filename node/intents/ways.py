@@ -93,7 +93,7 @@ def way_for_all(shares: Mapping[Core, StepForm], defaults: Defaults) -> Way:
     named = [
         ways_that_serve(c, form, defaults) for c, form in shares.items() if _ways_named(c, form, defaults)
     ]
-    ways = tuple(way for way in named[0] if all(way in each for each in named)) if named else _STAGED
+    ways = tuple[Way, ...](w for w in named[0] if all(w in each for each in named)) if named else _STAGED
     if not ways:
         names = " and ".join(core.name for core in shares)
         raise Refused("way_not_possible", f"the policies of {names} name no common way for the purpose", 409)
@@ -102,7 +102,7 @@ def way_for_all(shares: Mapping[Core, StepForm], defaults: Defaults) -> Way:
         asked = first.holdings.get(row.intent)
         if asked is not None and way_in(asked.header.realm) in ways:
             return way_in(asked.header.realm)
-    outcomes = {way: WayTried(way, "execute") for way in ways}
+    outcomes: dict[Way, WayTried] = {way: WayTried(way, "execute") for way in ways}
     for core, share in shares.items() if len(ways) > 1 else ():
         drafts, lacking = _drafts(core, share, defaults_in(core, defaults), ways)
         for way in ways:

@@ -104,7 +104,7 @@ def _not_shared(asset: str, member: str, sharing: Sequence[Core]) -> TermForm:
 
 def _all(found: Iterable[Lacking]) -> Lacking:
     """What a copy lacks in any coalition."""
-    lists = zip(*map(astuple, found), strict=True)
+    lists: Iterable[tuple[tuple[str, ...], ...]] = zip(*map(astuple, found), strict=True)
     return Lacking(*(tuple(dict.fromkeys(chain(*each))) for each in lists))
 
 

@@ -452,7 +452,7 @@ def _tell(hand: Hand, records: Sequence[SignedRecord]) -> None:
             client.submit_record(record.encoded())
 
 
-def _delegated_below(held: Sequence[SignedRecord], above: Container[bytes]) -> tuple[str, ...]:
+def _delegated_below(held: Sequence[SignedRecord], above: Container[bytes | None]) -> tuple[str, ...]:
     """Return the subjects of credentials that were delegated from a replaced one."""
     below = [record for record in held if record.header.authority in above]
     return tuple(sorted({body.subject for r in below if isinstance(body := decode_body(r), Credential)}))
