@@ -460,7 +460,7 @@ def _in_each(command: Callable[P, None]) -> Callable[P, None]:
 
     @functools.wraps(function)
     def run(at: Here, **given: Any) -> None:
-        if at.as_json or at.hand().home.undecided is None:
+        if at.as_json or at.coalition or at.hand().home.undecided is None:
             function(at=at, **given)
             return
         from comity.node.cli.several import run_in_each

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from comity.node.client.coalition_choice import COALITIONS_MAX, UNDECIDED, Belonging, Part, chosen, present
+from comity.node.client.coalition_choice import COALITIONS_MAX, Belonging, Part, chosen, present
 from comity.node.client.problems import Refused
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.founding import epoch_of
@@ -53,10 +53,10 @@ def taken_part_in(home: Home) -> list[Membership]:
 def meant(home: Home, named: str = "") -> tuple[Home, str]:
     """The home with the coalition that is meant, and the id in hex that tells a node so.
 
-    If several coalitions could be meant, the id is empty, and the home raises an error when a file of one is needed.
+    If several coalitions or none could be meant, the home raises an error only when a file of one is needed. So a
+    command can join the coalition that COMITY_COALITION names.
 
     Raises:
-        Refused: `not_a_member`: the home has no coalition of that name.
         ConfigError: as `memberships`.
     """
     if not named and not home.has_several:
@@ -65,9 +65,7 @@ def meant(home: Home, named: str = "") -> tuple[Home, str]:
     try:
         one = chosen([each.belonging for each in found], named)
     except Refused as exc:
-        if named or exc.code != UNDECIDED:
-            raise
-        return replace(home, undecided=exc), ""
+        return replace(home, undecided=exc), named
     # Without a name the node chooses: it also finds what belongs to a coalition that the organization has left.
     return next(each.home for each in found if each.belonging == one), one.coalition if named else ""
 

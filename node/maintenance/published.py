@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import astuple
-from itertools import chain
 
 import msgspec
 
@@ -105,7 +104,7 @@ def _not_shared(asset: str, member: str, sharing: Sequence[Core]) -> TermForm:
 def _all(found: Iterable[Lacking]) -> Lacking:
     """What a copy lacks in any coalition."""
     lists: Iterable[tuple[tuple[str, ...], ...]] = zip(*map(astuple, found), strict=True)
-    return Lacking(*(tuple(dict.fromkeys(chain(*each))) for each in lists))
+    return Lacking(*(tuple(dict.fromkeys(name for some in each for name in some)) for each in lists))
 
 
 def published(core: Core, home: Home, actuation: bytes, form: PublishedForm) -> GovernanceForm:

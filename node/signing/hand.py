@@ -100,7 +100,8 @@ class Hand:
 
     def holding(self, named: str) -> Hand:
         """The same home, for the coalition of a record that is named by its file or its id."""
-        return self.within(self.record(named).header.coalition) if named and self.home.undecided else self
+        is_open = self.home.undecided is not None and not self.asks
+        return self.within(self.record(named).header.coalition) if named and is_open else self
 
     def config(self) -> Config:
         """Raises: ConfigError: there is no home, or it has no sound settings."""

@@ -69,7 +69,7 @@ def _launched(stage: Stage) -> Run:
     stage.launched = said["run"]
     state = service.wait_for(said["run"], "SUCCESS", outcome="restrict", launch="handed")
     run = service.read(said["run"])
-    permit = stage.decision(stage.cast.north, run.made["released"]["comity/permit"])
+    permit = stage.node(stage.cast.north).client().within(OWN).decision(run.made["patients"]["comity/permit"])
     began = run.events.get("PIPELINE_START", 0.0)
     stage.story.say(
         f"Clinic North: its steward launches run {run.id[:8]} over GraphQL. The run waits for the decision, and begins "

@@ -118,7 +118,8 @@ class Stage:
     def requester(self, organization: Organization, run: Run) -> str:
         """The id of the subject that requested a run's results, from the intents that the run names."""
         named = {said["comity/intent"] for said in run.made.values()}
-        (who,) = {self.record(organization, intent)["body"]["requester"] for intent in named}
+        in_any = self.node(organization).client().within("")
+        (who,) = {in_any.record(intent)["body"]["requester"] for intent in named}
         return str(who)
 
     def record(self, organization: Organization, record: str) -> dict[str, Any]:

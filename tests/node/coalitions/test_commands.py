@@ -12,6 +12,7 @@ from comity.node.client import NodeError
 from command_line import comity
 from studies import (
     AT_HOME,
+    IN_STUDY,
     NORTH,
     REFUSED,
     Member,
@@ -53,6 +54,11 @@ def test_a_command_that_cannot_know_lists_the_coalitions(
     assert "It belongs to: home, study" in north.says("intent", "list", "--coalition", "stdy", status=2)
     monkeypatch.setenv("COMITY_COALITION", "study")
     assert len(north.comity("node", "status")["members"]) == 2
+    # The variable may name a coalition before the home has joined it.
+    monkeypatch.setenv("COMITY_COALITION", "later")
+    assert "no coalition 'later'" in north.says("owner-policy", "publish", "--consent", "*=live", status=2)
+    here.found("later", [north], IN_STUDY)
+    assert len(north.comity("node", "status")["members"]) == 1
 
 
 def test_a_coalition_that_was_left_decides_nothing_until_it_is_joined_again(here: Studies) -> None:
