@@ -298,9 +298,13 @@ class Service:
             nursery.start_soon(self._wake)
             nursery.start_soon(self._watch_peers)
             nursery.start_soon(self._maintain)
-            await self.call(partial(lost_since, self._core))
-            task_status.started()
-            await self._failed.wait()
+            try:
+                await self.call(partial(lost_since, self._core))
+                task_status.started()
+                await self._failed.wait()
+            finally:
+                # The services of other coalitions may run longer, and leave messages for this one.
+                self._nursery = None
             if self._failure is not None:
                 raise self._failure
 
