@@ -9,6 +9,7 @@ imported before the run, so that the time for imports does not count.
 from __future__ import annotations
 
 import argparse
+import gc
 import hashlib
 import importlib
 import json
@@ -97,6 +98,8 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         manager = GovernedFilesIOManager(base=str(options.base), home=str(options.home))
     key = dg.AssetKey(["plain", f"{options.asset}-{options.size}"])
     with dg.DagsterInstance.local_temp(str(options.instance)) as instance:
+        # Otherwise a full collection falls into the runs of one kind only, by what that kind has imported.
+        gc.collect()
         began = time.perf_counter()
         result = dg.materialize(
             parts,

@@ -7,6 +7,7 @@ As a program, this module does one of these runs in its own process, and prints 
 from __future__ import annotations
 
 import argparse
+import gc
 import importlib
 import json
 import logging
@@ -113,6 +114,8 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
             importlib.import_module(module)
     quiet = {"telemetry": {"enabled": False}}
     with dg.DagsterInstance.local_temp(str(options.instance), overrides=quiet) as instance:
+        # Otherwise a full collection falls into the runs of one kind only, by what that kind has imported.
+        gc.collect()
         began = time.perf_counter()
         result = dg.materialize(
             assets, resources={"io_manager": manager, **resources}, instance=instance, tags=tags
