@@ -165,3 +165,33 @@ def test_observation_covers_every_coalition(here: Studies) -> None:
     assert north.step("released").outcome == "ungoverned"
     north.comity("observe", "end", "*/**")
     assert north.step("released").outcome == "refuse"
+
+
+def test_a_stolen_key_is_revoked_in_every_coalition(here: Studies) -> None:
+    north, _ = clinic_and_institute(here)
+    steward(north, "home", "study")
+    north.comity("key", "stolen", "steward/1")
+    for name in ("home", "study"):
+        rows = north.comity("credential", "list", "--coalition", name)
+        assert [row["state"] for row in rows if row["subject"].endswith("steward/1")] == ["revoked"]
+
+
+def test_a_new_key_of_the_organization_is_used_once_each_coalition_lists_it(here: Studies) -> None:
+    north, institute = clinic_and_institute(here)
+    key = here.place / "organization-2.pem"
+    comity("key", "new", key)
+    for name, others in (("home", []), ("study", [institute])):
+        file, old = here.place / f"{name}.toml", north.home / "keys/organization.pub.json"
+        north.comity("coalition", "rekey", "--add", key, "--drop", old, "--out", file, "--coalition", name)
+        for each in others:
+            each.comity("coalition", "sign", file)
+        for each in (north, *others):
+            each.comity("coalition", "join", file)
+        if not others:
+            said = north.says("key", "renew", "--organization-key", key, status=2)
+            assert "the newest epoch of study has another key" in said
+    north.comity("key", "renew", "--organization-key", key, "--again", "all")
+    here.restart(north)
+    for name in ("home", "study"):
+        here.until_all(north, name)
+    assert north.step("released").outcome == "execute"
