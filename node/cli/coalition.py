@@ -103,6 +103,7 @@ def new(
     coalition sign` and passes it on. The members can also sign copies at the same time; `comity coalition merge`
     combines them. When all have signed, everyone joins with the file.
     """
+    from comity.node.cli.consequences import newly_shared
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
     from comity.node.coalition.coalition_file import write_coalition
     from comity.node.coalition.founding import NamedPolicy, draft_genesis, sign_draft
@@ -126,6 +127,7 @@ def new(
     )
     warnings = [
         *card_warnings(cards),
+        *newly_shared(hand, file),
         *name_warnings(policy or (), taxonomy, [each.entry().member() for each in cards]),
         *warnings_of(sources, classes, file.draft),
     ]

@@ -5,10 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.cli.terminal import counted
+from comity.protocol.identifiers import pattern_matches
 
 if TYPE_CHECKING:
     from comity.node.coalition.coalition_file import CoalitionFile
     from comity.node.signing.hand import Hand
+    from comity.protocol.envelope import SignedRecord
     from comity.protocol.governance import Epoch
 
 _STAY: Final = "Its versions stay valid, and bundles that hold them verify."
@@ -20,7 +22,7 @@ def consequences(hand: Hand, file: CoalitionFile) -> list[str]:
     from comity.node.coalition.tolerance import tolerance
 
     if file.draft is None or not file.epochs:
-        return []
+        return newly_shared(hand, file)
     before, after = epoch_of(file.epochs[-1]), epoch_of(file.draft)
     said = [f"After epoch {file.draft.header.number}, {tolerance(len(after.members), after.quorum)}."]
     if before.ballot_keys and not after.ballot_keys:
@@ -42,7 +44,34 @@ def consequences(hand: Hand, file: CoalitionFile) -> list[str]:
             "The newcomers read these rules, and vote on every step that they cover. To keep assets internal, found "
             "a further coalition with them instead: comity coalition new"
         )
-    return said + departures(hand, file)
+    return said + newly_shared(hand, file) + departures(hand, file)
+
+
+def newly_shared(hand: Hand, file: CoalitionFile) -> list[str]:
+    """A sentence about internal assets that partners would decide on under the draft in a file."""
+    from comity.node.client import NodeError
+    from comity.node.client.problems import first_of
+    from comity.node.client.selections import LIMIT_MAX, Selection
+    from comity.node.coalition.memberships import taken_part_in
+    from comity.node.coalition.view import policies_of
+    from comity.protocol.errors import ConfigError
+
+    def covers(epoch: SignedRecord, asset: str) -> bool:
+        return any(
+            pattern_matches(r.pattern, asset) for p in policies_of(file, epoch).values() for r in p.assets
+        )
+
+    if file.draft is None or len(file.members) == 1:
+        return []
+    try:
+        own = [e.file.coalition for e in taken_part_in(hand.home) if len(e.file.members) == 1]
+        asked = [hand.within(e).reader().listed("intents", Selection(limit=LIMIT_MAX)).rows for e in own]
+    except (NodeError, ConfigError):
+        return []
+    assets = sorted({each["asset"] for rows in asked for row in rows for each in row["assets"]})
+    new = [a for a in assets if covers(file.draft, a) and not any(covers(e, a) for e in file.epochs[-1:])]
+    said = "Partners will vote on the steps of these internal assets, and read their names, columns and sizes"
+    return [f"{said}: {first_of(new)}."] if new else []
 
 
 def _renewals(hand: Hand, file: CoalitionFile, before: Epoch, after: Epoch) -> list[str]:

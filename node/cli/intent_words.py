@@ -282,10 +282,11 @@ def _say_class(out: Console, group: Any, said: IntentDetails) -> None:
     for actuation in group["inputs"]:
         _say_input(out, "    ", actuation, said["inputs"])
     for each in group.get("crossings", ()):
-        state = each["state"]
+        source, state = each.get("asset") or "data of another coalition", each["state"]
+        classes = ", ".join(state.get("data_classes", ())) or "none"
         out.print(
-            f"    from {each['asset'] or 'data of another coalition'} ({short(each['origin'])}), by the member's own"
-            f" word: owners {', '.join(state['owners'])}; classes {', '.join(state['data_classes']) or 'none'}"
+            f"    from {source} ({short(each['origin'])}), by the member's own word:"
+            f" owners {', '.join(state['owners'])}; classes {classes}"
         )
     if (
         not group["inputs"]

@@ -365,6 +365,7 @@ def publish(
     prints what changes, and the warnings of `comity policy lint`. If the node runs, the command also names this
     organization's assets that hold columns which the new policies withhold.
     """
+    from comity.node.cli.consequences import newly_shared
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.coalition_file import write_coalition
     from comity.node.coalition.founding import NamedPolicy, sign_draft
@@ -392,6 +393,7 @@ def publish(
     warnings = [
         *name_warnings(files, taxonomy_file, known_members(hand.home.path, card or ())),
         *misspelt_assets(files, _known_assets(at)),
+        *newly_shared(hand, file),
         *warnings_of(sources, classes or taxonomy_of(held, before), file.draft),
     ]
     if keep_to_successor(hand.home, author.member, file.draft, drafted_now=True):

@@ -51,6 +51,7 @@ def start(
     It gives no rights in production, ends by itself, and is held by the key of the node. Runs with the variable
     COMITY_PREVIEW=NAME use it, and so do branch deployments of Dagster+.
     """
+    from comity.node.signing.counterparts import hands_of
     from comity.node.signing.credentials import Wish, issued
     from comity.node.signing.previews import realm_named
 
@@ -65,16 +66,20 @@ def start(
         realms=(realm,),
         hours=hours,
     )
-    record, body = issued(hand, wish, organization_key=at.organization_key)
-    warnings = credential_warnings(hand, body, named=bool(asset))
+    hands = [hand] if at.coalition else hands_of(hand)
+    (record, body), *others = signed = [issued(h, wish, organization_key=at.organization_key) for h in hands]
+    warnings = [said for each in hands for said in credential_warnings(each, body, named=bool(asset))]
     warn(warnings, strict=False)
-    done = hand.deliver(record, None) | {"warnings": warnings}
-    value = {"credential": record.id.hex(), "realm": realm, "not_after": body.not_after} | done
+    done, *_ = [each.deliver(one, None) for each, (one, _) in zip(hands, signed, strict=True)]
+    value = {"credential": record.id.hex(), "realm": realm, "not_after": body.not_after, **done}
+    value["warnings"] = warnings
 
     def say(out: Console) -> None:
         out.print(
             f"{realm} can work until {when(body.not_after)}, under credential {short(record.id.hex())}."
         )
+        if others:
+            out.print(f"  It has a credential in each of {len(hands)} coalitions.")
         out.print(f"  Runs with COMITY_PREVIEW={name} work in it.")
 
     show(value, at.as_json, say)

@@ -105,14 +105,19 @@ def publish_transition(
 
     if (kind == "cross") != is_id(to) or (to and kind != "cross"):
         raise ConfigError(
-            "--type cross needs --to with the id of a coalition, and only that type takes it. Its"
+            "--type cross needs --to with all 64 digits of a coalition's id, and only that type takes it. Its"
             " members see the id with `comity coalition list --json`"
         )
     hand = at.hand()
     author = hand.organization(at.organization_key, hand.coalition_id())
     # The writer of the output may join the coalition later.
     whole = whole_pattern(asset, member=author.member)
-    known = known_names(hand)
+    if kind == "cross" and len(hand.coalition().members) == 1:
+        raise ConfigError(
+            "nobody else is in this coalition: name the one that has your data with --coalition"
+        )
+    # The names of a crossing are those of the other coalition.
+    known = known_names(hand) if kind != "cross" else None
     warnings = known.asset_warnings((whole,)) + known.purpose_warnings((purpose,)) if known else []
     if asset not in (whole, "**"):
         warnings.append(f"{asset} is read as {whole}: to name another member's output, add its writer")

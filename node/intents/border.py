@@ -272,10 +272,11 @@ def _require_agreed(core: Core, asset: str, purpose: str, data: Iterable[_Data])
         if not any(
             lets_cross(each.holdings, owner, core.coalition, asset, purpose, now) for each in core.coalitions
         ):
+            seats = (each.name for each in core.coalitions if owner in each.holdings.epoch.members)
             raise Refused(
                 "crossing_not_agreed",
                 f"{asset} is made from data of {owner}, which has not agreed that they cross into {core.name}",
                 409,
                 f"ask {owner} to run: comity transition publish --type cross --to {core.coalition.hex()}"
-                f" --asset {word(asset)}",
+                f" --asset {word(asset)} --coalition {word(next(seats, 'NAME'))}",
             )

@@ -1,7 +1,7 @@
 """Steps in a node with any number of coalitions: each one that decides gets an intent, and the step gets the meet.
 
-An output is permitted if all of its deciders permit it. The bridge knows the step by the id of the first intent. With
-one coalition these functions only pass the step on to `filing`.
+An output is permitted if all of its deciders permit it. The answer names the first intent, or the one that waits or
+was refused. With one coalition these functions only pass the step on to `filing`.
 
 Spec: docs/spec/crossing.md section 3.
 """
@@ -206,6 +206,7 @@ def answer(core: Core, intent: bytes, *, by_asset: bool = False) -> StepAnswer:
     permits = [pursuit.permit for _, pursuit in pursuits if pursuit.permit is not None and goes_on]
     return replace(
         said[0],
+        intent=said[0].intent if goes_on else _leading(said, outcome)[0].intent,
         outcome=outcome,
         outputs=list(permitted.values()) if goes_on else [],
         permit=permits[0].id.hex() if permits else "",
@@ -294,12 +295,17 @@ def _outcome(
     )
 
 
-def _causes(said: Sequence[StepAnswer], outcome: StepOutcome) -> list[TermForm]:
-    """The causes of the coalitions whose answers have led to an outcome."""
+def _leading(said: Sequence[StepAnswer], outcome: StepOutcome) -> Sequence[StepAnswer]:
+    """The answers that have led to an outcome. Those that the node has only withdrawn come last."""
     leading = [each for each in said if (each.outcome in UNSETTLED) == (outcome in UNSETTLED)]
     if outcome == "refuse":
         leading = [each for each in said if each.outcome == "refuse"] or leading
-    causes = distinct(cause for each in leading for cause in each.causes)
+    return sorted(leading, key=lambda each: filing.WITHDRAWN in each.causes) or said
+
+
+def _causes(said: Sequence[StepAnswer], outcome: StepOutcome) -> list[TermForm]:
+    """The causes of the coalitions whose answers have led to an outcome."""
+    causes = distinct(cause for each in _leading(said, outcome) for cause in each.causes)
     # The node itself withdraws the other intents of a step that is refused, or that goes on without them.
     causes = [cause for cause in causes if cause != filing.WITHDRAWN] or (
         causes if outcome == "refuse" else []

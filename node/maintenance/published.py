@@ -78,14 +78,15 @@ def _sharing(cores: Iterable[Core], member: str) -> list[Core]:
     """Those of the coalitions of a version in which it could be given to a member, or to everybody.
 
     Raises:
-        Refused: `form_invalid`: no coalition of the node has the member.
+        Refused: `form_invalid`: the only coalition of the node does not have the member.
     """
     cores = list(cores)
-    present = cores[0].coalitions.present()
+    every, present = cores[0].coalitions, cores[0].coalitions.present()
     if member == EVERYBODY:
-        is_alone = all(each.is_alone for each in present)
+        # The members of a coalition that the organization has left may still read the location.
+        is_alone = all(each.is_alone for each in every)
         return cores[:1] if is_alone else [each for each in cores if each in present and not each.is_alone]
-    if not any(member in each.holdings.epoch.members for each in present):
+    if not every.are_several and member not in cores[0].holdings.epoch.members:
         raise Refused("form_invalid", f"member: {member!r:.80} is not a member of the coalition", 422)
     return [each for each in cores if each in present and member in each.holdings.epoch.members][:1]
 

@@ -17,6 +17,7 @@ import msgspec
 from comity.node.client import NodeError
 from comity.node.client.forms import WithdrawalForm
 from comity.node.home.workers import list_tokens, revoke
+from comity.node.signing.counterparts import hands_of
 from comity.node.signing.credentials import revoked
 from comity.node.signing.hand import Hand
 from comity.protocol.errors import ConfigError
@@ -152,11 +153,12 @@ def remains(hand: Hand, realm: str, folders: Sequence[Path]) -> Remains:
         ConfigError: a folder does not exist, or the preview's folder is a link to another one.
         NodeError: the node does not answer.
     """
-    reader, member = hand.reader(), hand.config().member
+    readers, member = [each.reader() for each in hands_of(hand)], hand.config().member
     found = [_folder_of(folder, realm) for folder in folders]
     return Remains(
         credentials=tuple(
             row["credential"]
+            for reader in readers
             for row in reader.credentials()
             if (row["member"], row["realms"]) == (member, [realm]) and row["state"] != "revoked"
         ),
@@ -164,6 +166,7 @@ def remains(hand: Hand, realm: str, folders: Sequence[Path]) -> Remains:
         intents=tuple(
             dict.fromkeys(
                 row["intent"]
+                for reader in readers
                 for row in (*reader.waiting(), *reader.intents())
                 if row["intent"]
                 and (row["member"], row["realm"]) == (member, realm)
@@ -190,19 +193,21 @@ def _folder_of(folder: Path, realm: str) -> Path:
 
 
 def end(hand: Hand, left: Remains, organization_key: Path | None) -> None:
-    """Revoke the rights of a preview, withdraw its undecided intents, and delete its data, in this order.
+    """Revoke the rights of a preview in all coalitions, withdraw its undecided intents, and then delete its data.
 
     Raises:
         ConfigError: the organization's key is missing, or a folder cannot be deleted.
         NodeError: the node does not answer.
     """
-    for credential in left.credentials:
-        hand.deliver(revoked(hand, credential, "preview_ended", organization_key=organization_key), None)
+    for each in hands_of(hand):
+        held = {row["credential"] for row in each.reader().credentials()}
+        for credential in filter(held.__contains__, left.credentials):
+            each.deliver(revoked(each, credential, "preview_ended", organization_key=organization_key), None)
     for worker in left.workers:
         revoke(hand.home, worker)
     for intent in left.intents:
         try:
-            hand.operator().withdraw_intent(WithdrawalForm(intent))
+            hand.operator().within("").withdraw_intent(WithdrawalForm(intent))
         except NodeError as exc:
             # It was decided in the meantime, or withdrawn with its run.
             if exc.code not in ("intent_decided", "not_found"):

@@ -8,11 +8,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from comity.node.client.governance_forms import EVERYBODY
 from comity.node.client.problems import first_of, not_found
 from comity.node.core.core import Core
+from comity.node.core.crossed import key_of
 from comity.node.intents.drafts import asset_id, named_here
 from comity.node.intents.observing import seen_in
 from comity.node.store.port import Filed, used_subject
@@ -30,6 +32,7 @@ from comity.node.views.asset_records import (
     records_about,
 )
 from comity.node.views.lineage import target_of
+from comity.protocol.contradictions import slot_of
 from comity.protocol.execution import Actuation
 from comity.protocol.governance import Credential
 from comity.protocol.limits import INT_MAX
@@ -316,7 +319,7 @@ def made_from(core: Core, name: str, period: Period) -> Iterator[AssetsMade | No
             versions |= {row.id for row in page if _version(row, named.asset) is not None}
             yield None
     copied: defaultdict[bytes, set[str]] = defaultdict(set)
-    for page in records_about(core, COPIES):
+    for page in (page for each in core.coalitions for page in _copies(each)):
         for version, member in filter(None, map(copy_of, page)):
             copied[version].add(member)
         yield None
@@ -332,6 +335,12 @@ def made_from(core: Core, name: str, period: Period) -> Iterator[AssetsMade | No
         "made": list(rows.values()),
         "unknown": [*_unrecorded(core, named.asset, period), *_beyond(rows.values())],
     }
+
+
+def _copies(core: Core) -> Iterator[Iterable[Filed]]:
+    """The records of copies in one coalition, in portions. Some portions are empty."""
+    yield from (() for _ in file_records(core))
+    yield from records_about(core, COPIES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -355,25 +364,38 @@ def _descendants(core: Core, known: dict[bytes, str]) -> Iterator[list[_Descenda
     Args:
         known: the assets of the first versions, by their ids.
     """
-    nearest, steps, found = list(known), 0, list[_Descendant]()
+    nearest = [each for version, asset in known.items() for each in _used_as(core, version, asset)]
+    steps, found, seen = 0, list[_Descendant](), set[object](known)
     while nearest:
         steps += 1
-        further: list[bytes] = []
-        for number, version in enumerate(nearest):
-            for page in in_portions(core, used_subject(core.coalition, version)):
-                for row in page:
-                    made, is_new = read(row.body, Made), row.id not in known
-                    if made is None:
-                        continue
-                    found.append(_Descendant(row, made, known[version], steps, is_new))
-                    if is_new:
-                        known[row.id] = made.asset
-                        further.append(row.id)
+        further: list[tuple[Core, bytes, str]] = []
+        for number, (holder, used, source) in enumerate(nearest):
+            for row in chain.from_iterable(in_portions(holder, used_subject(holder.coalition, used))):
+                made = read(row.body, Made)
+                if made is None:
+                    continue
+                # An own version may have a record in several coalitions.
+                is_own = row.member == core.identity.member
+                key = (made.asset, made.partition, made.generation) if is_own else row.id
+                is_new = seen.isdisjoint((key, row.id))
+                found.append(_Descendant(row, made, source, steps, is_new))
+                if is_new:
+                    seen.add(key)
+                    further += _used_as(holder, row.id, made.asset)
             if len(found) >= PORTION or number % PORTION == 0:
                 yield found
                 found = []
         nearest = further
     yield found
+
+
+def _used_as(core: Core, version: bytes, asset: str) -> Iterator[tuple[Core, bytes, str]]:
+    """The ids under which the node's coalitions file what was made from a version, each with the asset."""
+    yield core, version, asset
+    made = core.holdings.get(version) if core.coalitions.are_several else None
+    if made is not None and (slot := slot_of(made)) is not None:
+        yield from ((other, twin.id, asset) for other, twin in core.coalitions.twins(core, made))
+        yield from ((other, key_of(slot), asset) for other in core.coalitions.beside(core))
 
 
 def _add_made(rows: dict[str, MadeFrom], each: _Descendant, copied: Iterable[str]) -> None:

@@ -246,7 +246,7 @@ def _by_id(core: Core, name: str) -> Asked | None:
     """The record whose id begins with the text, if there is an intent behind it."""
     found = named_by_id(core, name)
     if found is None:
-        if is_whole_id(name):
+        if is_whole_id(name) or any(named_by_id(each, name) for each in core.coalitions.beside(core)):
             hint = "a partner may have it, or `comity node prune` has removed it"
             raise Refused("not_found", f"this node holds no record with the id {name}", 404, hint)
         return None

@@ -11,7 +11,9 @@ import pytest
 from comity.node.client import NodeError
 from command_line import comity
 from studies import (
+    APPROVED,
     AT_HOME,
+    DEFERRED,
     IN_STUDY,
     NORTH,
     REFUSED,
@@ -19,6 +21,7 @@ from studies import (
     Studies,
     clinic_and_institute,
     eventually,
+    officer,
     on,
 )
 
@@ -195,3 +198,47 @@ def test_a_new_key_of_the_organization_is_used_once_each_coalition_lists_it(here
     for name in ("home", "study"):
         here.until_all(north, name)
     assert north.step("released").outcome == "execute"
+
+
+def test_people_read_and_approve_the_intent_that_waits(here: Studies) -> None:
+    north, institute = clinic_and_institute(here, on("released", DEFERRED, APPROVED))
+    north.make("secret_patients")
+    answer = north.step("released", "secret_patients", wait_s=0.3)
+    assert [row["intent"] for row in north.reader("home").waiting()] == [answer.intent]
+    assert "== study ==\nNothing is known" in north.says("why", answer.intent[:16])
+    (seen,) = eventually(institute.reader().intents)
+    assert "from data of another coalition" in institute.says("intent", "show", seen["intent"])
+    officer(north, "home")(answer.intent)
+    north.work(north.bridge.step(answer.intent, 10.0))
+
+
+def test_the_assets_that_were_made_from_an_internal_one_include_those_of_partners(here: Studies) -> None:
+    north, institute = clinic_and_institute(here)
+    north.make("secret_patients")
+    north.make("released", "secret_patients")
+    institute.make("pooled", f"{NORTH}/released")
+    # The clinic holds the partner's record once it has read it.
+    north.make("secret_report", "institute.example/pooled")
+    made = north.comity("uses", "secret_patients", "--made")["made"]
+    assert [(row["asset"].partition("/")[2], row["versions"]) for row in made] == [
+        ("released", 1),
+        ("pooled", 1),
+        ("secret_report", 1),
+    ]
+
+
+def test_a_preview_begins_and_ends_in_every_coalition(here: Studies) -> None:
+    north, _ = clinic_and_institute(here)
+    north.comity("preview", "start", "pr-1", "--class", "data-steward")
+    assert north.step("released", credential="preview/pr-1").outcome == "execute"
+    assert len(north.comity("preview", "end", "pr-1", "--coalition", "home")["credentials"]) == 2
+    assert north.comity("preview", "end", "pr-1")["credentials"] == []
+
+
+def test_a_draft_names_the_internal_assets_that_partners_would_decide_on(here: Studies) -> None:
+    north, _ = clinic_and_institute(here)
+    north.make("secret_patients")
+    north.make("released", "secret_patients")
+    site = here.site("wrong", AT_HOME)
+    words = ("policy", "publish", site / "policy.toml", "--out", site / "next", "--coalition", "study")
+    assert any(each.endswith(f"sizes: {NORTH}/secret_patients.") for each in north.comity(*words)["warnings"])

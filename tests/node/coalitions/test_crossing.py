@@ -213,6 +213,15 @@ def test_an_internal_version_is_not_copied_to_partners(here: Studies) -> None:
         assert (said.allowed, said.sidecar, said.causes[0].code) == (False, "", "copy_not_shared")
 
 
+def test_former_partners_get_no_copy(here: Studies) -> None:
+    north, _ = clinic_and_institute(here)
+    north.comity("coalition", "leave", "--at-once", "--coalition", "study")
+    made = north.make("released")
+    for member in (INSTITUTE, "*"):
+        said = north.bridge.releasable(ReleaseForm(made.actuation, member, copying=True))
+        assert (said.allowed, said.causes[0].code) == (False, "copy_not_shared")
+
+
 def test_a_copy_needs_the_release_of_the_rules_at_home_too(here: Studies) -> None:
     north, institute = here.member(NORTH), here.member(INSTITUTE)
     here.found("home", [north], AT_HOME + '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\n')
