@@ -171,7 +171,9 @@ def require_kept(hand: Hand, file: Path) -> None:
     Raises:
         ConfigError: the node has removed the file, because the proposal is over.
     """
-    folders = {each.proposals.resolve() for each in hand.home.coalitions()}
+    from comity.node.home.home import Home
+
+    folders = {each.proposals.resolve() for each in (Home(hand.home.path), *hand.home.coalitions())}
     if file.resolve().parent in folders and not file.exists():
         raise ConfigError(
             f"{file}: this proposal is not open any more: it was chosen or withdrawn, another one was chosen, or it has"

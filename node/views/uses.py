@@ -337,9 +337,9 @@ def made_from(core: Core, name: str, period: Period) -> Iterator[AssetsMade | No
     }
 
 
-def _copies(core: Core) -> Iterator[Iterable[Filed]]:
+def _copies(core: Core) -> Iterator[list[Filed]]:
     """The records of copies in one coalition, in portions. Some portions are empty."""
-    yield from (() for _ in file_records(core))
+    yield from (list[Filed]() for _ in file_records(core))
     yield from records_about(core, COPIES)
 
 
