@@ -137,12 +137,13 @@ class LocalNode:
     def _run(self, action: str) -> None:
         try:
             self.state.mkdir(mode=0o700, parents=True, exist_ok=True)
-            (self.state / _PROJECT_FILE).write_text(str(self.project))
             with _locked(self.state / "start.lock", self.log) as lock:
                 # Another process may have started it meanwhile.
                 if not answers(self.home) or (
                     action == "start" and self.digest_in_force() != self.rules_digest()
                 ):
+                    # Under the lock: the program of another process must not find this file empty.
+                    (self.state / _PROJECT_FILE).write_text(str(self.project))
                     said = self._said_by(action, lock)
                     if "error" in said:
                         raise ConfigError(str(said["error"]))
