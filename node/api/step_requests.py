@@ -106,8 +106,11 @@ async def prepare(service: Service, *forms: StepForm) -> None:
             await service.call(partial(work.admit_sidecar, core, sidecar))
         except DecodeError as exc:
             raise Refused("sidecar_unreadable", str(exc), 422) from exc
-    for each in service.all():
-        await fetch_heads(each, await service.call(partial(_partner_inputs, each.core, forms)))
+    services = service.all()
+    wanted = await service.call(lambda: [_partner_inputs(each.core, forms) for each in services])
+    for each, slots in zip(services, wanted, strict=True):
+        if slots:
+            await fetch_heads(each, slots)
 
 
 async def look_around(service: Service) -> None:

@@ -129,10 +129,10 @@ class Service:
         """Run a function in the worker's thread, and send the messages that it leaves in the outbox."""
 
         def run() -> tuple[T, list[tuple[Service, list[Outgoing]]]]:
-            result, own = function(), self._core.drain()
+            result, own = function(), _drained(self._core)
             # Each core may leave work for those after it.
             others = (each for each in (*self.beside, self) if self.beside and each.core.has_work)
-            return result, [(self, own), *((each, each.core.drain()) for each in others)]
+            return result, [(self, own), *((each, _drained(each.core)) for each in others)]
 
         try:
             result, outgoing = await self._runner.run(run)
@@ -553,3 +553,13 @@ class Service:
             # again.
             with trio.move_on_after(min(delay, CLOCK_READ_EVERY_S)):
                 await self._woken.wait()
+
+
+def _drained(core: Core) -> list[Outgoing]:
+    """The messages of a core. If they have one ask, and it is for this member alone, the core votes on it at once."""
+    messages = core.drain()
+    asks = [each for each in messages if isinstance(each, OutgoingAsk)]
+    if len(asks) != 1 or asks[0].members != (core.identity.member,) or not core.is_alone:
+        return messages
+    core.vote_for_self(asks[0])
+    return [*(each for each in messages if each is not asks[0]), *core.drain()]

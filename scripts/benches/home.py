@@ -1,7 +1,8 @@
 """Measure an internal decision of a member of two coalitions, while the nodes of its partners are dead.
 
-The time is that of a step's whole request to the local API: the node drafts and signs the intent, asks itself, votes,
-stores the permit, and answers. It is compared with a step that no policy covers, by turns.
+The node's log has the time from an ask to its stored permit, in whole milliseconds. The other figure is a step's whole
+request to the local API, in which the node also drafts and signs the intent. It is compared with a step that no policy
+covers, by turns.
 """
 
 from __future__ import annotations
@@ -73,9 +74,14 @@ def main() -> None:
             (timed(client, f"inside/made-{n}", read, "execute"), timed(client, "free", [], "ungoverned"))
             for n in range(WARMING + options.rounds)
         ]
+        logged = [json.loads(line) for line in own.log.read_text().splitlines()]
+    in_node = [line["ms"] / 1_000 for line in logged if line["event"] == "decided"][-options.rounds :]
     decided, free = ([pair[side] for pair in pairs[WARMING:]] for side in (0, 1))
-    figures = [figure("internal_p50", statistics.median(decided), "s", statistics.median(free))]
-    described = machine(load, options.rounds, {"decided": decided, "ungoverned": free})
+    figures = [
+        figure("decision_p50", statistics.median(in_node), "s", None),
+        figure("request_p50", statistics.median(decided), "s", statistics.median(free)),
+    ]
+    described = machine(load, options.rounds, {"decision": in_node, "request": decided, "ungoverned": free})
     if not options.json:
         print(lines(figures))
     print(json.dumps({"bench": "home", "machine": described, "figures": figures}))
