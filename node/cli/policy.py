@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from comity.node.cli.coalition_words import replaced_draft, say_changes, say_next, say_warnings
+from comity.node.cli.consequences import newly_shared
 from comity.node.cli.init import DagsterOption, propose_rules, say_proposals
 from comity.node.cli.observe import say_left_open
 from comity.node.cli.progress import work
@@ -365,7 +366,6 @@ def publish(
     prints what changes, and the warnings of `comity policy lint`. If the node runs, the command also names this
     organization's assets that hold columns which the new policies withhold.
     """
-    from comity.node.cli.consequences import newly_shared
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.coalition_file import write_coalition
     from comity.node.coalition.founding import NamedPolicy, sign_draft
@@ -385,8 +385,7 @@ def publish(
     policies = [NamedPolicy(source.name, source.policy) for source in sources]
     file = draft_successor(held, author, now(), taxonomy=classes, policies=policies)
     changes = changes_of(file)
-    before = held.epochs[-1]
-    number = before.header.number + 1
+    before, number = held.epochs[-1], len(held.epochs)
     if not changes:
         same = f"these are the policies of epoch {number - 1}, which is in force"
         raise ConfigError(f"nothing was drafted, because nothing would change: {same}")

@@ -73,8 +73,12 @@ def place() -> Iterator[Path]:
         yield folder
 
 
-async def test_without_a_browser_the_officer_approves_by_the_command(place: Path) -> None:
+async def test_without_a_browser_the_officer_approves_by_the_command(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The key is made by the command as well, and lies in the officer's own folder."""
+    # The coalition of this test has another name than the demo's.
+    monkeypatch.setattr("demo_main.commands.STUDY", "")
     async with inhabited(found(place, (NORTH, SOUTH))) as houses:
         north, south = houses[NORTH], houses[SOUTH]
         await equip(north)
