@@ -480,7 +480,7 @@ class LeftOpen(TypedDict):
     columns: list[str]
     """The columns; empty if it is about the whole asset."""
     message: str
-    """What is left open, for people."""
+    """A sentence for people that names the gap."""
 
 
 class ObservationReport(TypedDict):

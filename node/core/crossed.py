@@ -1,4 +1,4 @@
-"""What a node keeps of the steps that cross between its coalitions, and how it passes on that a version is wrong.
+"""Remembers the steps that cross between a node's coalitions, and tells each coalition when a version is wrong.
 
 Spec: docs/spec/crossing.md section 5.
 """

@@ -332,7 +332,7 @@ def distinct(terms: Iterable[T]) -> list[T]:
 def met_outputs(
     asked: Sequence[frozenset[Place]], outputs: Sequence[Iterable[PermittedOutput]]
 ) -> dict[Place, PermittedOutput]:
-    """What all coalitions permit together, from the places that each decides on, and the outputs that each permits."""
+    """The outputs that all coalitions permit, from the places that each decides on and the outputs that it permits."""
     given = [{(each.asset, each.partition): each for each in listed} for listed in outputs]
     met: dict[Place, PermittedOutput] = {}
     known: dict[tuple[int, ...], PermittedOutput | None] = {}

@@ -103,7 +103,7 @@ def _not_shared(asset: str, member: str, sharing: Sequence[Core]) -> TermForm:
 
 
 def _all(found: Iterable[Lacking]) -> Lacking:
-    """What a copy lacks in any coalition."""
+    """The reasons against a copy in all coalitions together."""
     lists: Iterable[tuple[tuple[str, ...], ...]] = zip(*map(astuple, found), strict=True)
     return Lacking(*(tuple(dict.fromkeys(name for some in each for name in some)) for each in lists))
 

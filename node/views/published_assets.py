@@ -21,7 +21,7 @@ another."""
 
 
 def all_partner_assets(core: Core) -> list[PartnerAsset]:
-    """The same as `partner_assets`, in all coalitions of the node. Of each slot the newest version counts."""
+    """The same as `partner_assets`, in all coalitions of the node. The newest version of each slot counts."""
     rows = (row for each in core.coalitions.present() for row in partner_assets(each))
     newest = {(row.asset, row.partition): row for row in sorted(rows, key=lambda row: row.generation)}
     return [newest[slot] for slot in sorted(newest)]
