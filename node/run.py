@@ -20,6 +20,7 @@ import trio
 from comity import __version__
 from comity.gossip.gossip import topic_of
 from comity.gossip.transport import Handler
+from comity.node.agents.runners import Runners
 from comity.node.api.socket_server import serve_on_socket
 from comity.node.clock import Clock, SystemClock
 from comity.node.core.core import Core
@@ -30,7 +31,8 @@ from comity.node.core.worker import Worker
 from comity.node.home.home import Home
 from comity.node.notify.watch import Watch
 from comity.node.opening import HomeContents, open_core, read_home_contents, read_membership
-from comity.node.store.port import Store
+from comity.node.store.agent_requests import AgentRequests
+from comity.node.store.port import DAY_S, Store
 from comity.node.telemetry.metrics import Metrics
 from comity.node.telemetry.metrics_facts import Facts
 from comity.node.telemetry.signals import ended_by_signal
@@ -150,6 +152,7 @@ async def _run(
     metrics = Metrics()
     worker = Worker(f"comity {house.config.member}", metrics.call_seconds.observe)
     opened: list[Store] = []
+    requests = AgentRequests(house.home.agent_requests, house.config.agents_days * DAY_S)
 
     def store_at(path: Path) -> Store:
         opened.append(make_store(path))
@@ -157,7 +160,9 @@ async def _run(
 
     try:
         async with trio.open_nursery() as nursery:
-            node = _Node(house, worker, metrics, nursery, partial(open_core, store_at, clock, metrics))
+            node = _Node(
+                house, worker, metrics, nursery, partial(open_core, store_at, clock, metrics), requests
+            )
             await node.begin(make_transport)
             # This comes before `ready`: from then on, somebody may end the node.
             ended = await nursery.start(ended_by_signal) if stop is None else stop
@@ -171,6 +176,7 @@ async def _run(
     finally:
         for store in opened:
             await worker.run(store.close)
+        await worker.run(requests.close)
         worker.close()
         if opened:
             log.info("node_stopped", node=house.config.node)
@@ -199,6 +205,7 @@ class _Node:
     metrics: Metrics
     nursery: trio.Nursery
     open: Callable[[HomeContents], Core]
+    agent_requests: AgentRequests
     _services: dict[Home, Service] = field(default_factory=dict[Home, Service])
     _parts: dict[Service, _Part] = field(default_factory=dict[Service, _Part])
     _desks: dict[bytes, RequestContext] = field(default_factory=dict[bytes, "RequestContext"])
@@ -214,6 +221,8 @@ class _Node:
         """Open every coalition, and start the servers. No step is decided before all policies are known."""
         config = self.house.config
         services = {await self._open(house): house for house in (self.house, *self.house.further)}
+        self.first.core.coalitions.agent_requests = self.agent_requests
+        self.nursery.start_soon(self.runners.run)
         # Only this coalition gossips.
         leading = next(
             (each for each in services if not (each.core.is_alone or services[each].is_past)), self.first
@@ -322,6 +331,10 @@ class _Node:
             known=lambda: sum(part.transport.known for part in self._parts.values()),
         )
 
+    @cached_property
+    def runners(self) -> Runners:
+        return Runners(self.house.home, self.house.config)
+
     def _desk(self, service: Service) -> RequestContext:
         """The values that both servers of the API share, for one coalition."""
         from comity.node.api.context import RequestContext, Surroundings
@@ -338,6 +351,7 @@ class _Node:
             part.upkeep.house.home,
             self._desks,
             self.open_joined,
+            self.runners,
         )
         return RequestContext(service, around)
 

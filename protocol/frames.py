@@ -14,6 +14,7 @@ import msgspec
 
 from comity.protocol.encoding import Form, decode_value, encode
 from comity.protocol.errors import DecodeError
+from comity.protocol.extracts import Statement
 from comity.protocol.identifiers import AssetId, Code, Digest, Natural, Realm, ShortText
 from comity.protocol.limits import (
     ASK_RECORDS_MAX,
@@ -125,6 +126,18 @@ class RecordsFrame(Form, frozen=True, tag="records", tag_field="frame"):
     records: _Records = ()
 
 
+class AskStatementFrame(Form, frozen=True, tag="ask_statement", tag_field="frame"):
+    """Please send the SQL behind this intent of yours, for a person who is asked to approve it."""
+
+    intent: Digest
+
+
+class StatementFrame(Form, frozen=True, tag="statement", tag_field="frame"):
+    """The SQL behind an intent. It counts if its digest is that of the intent's code."""
+
+    statement: Statement
+
+
 class ProblemFrame(Form, frozen=True, tag="problem", tag_field="frame"):
     """The request could not be answered."""
 
@@ -132,8 +145,8 @@ class ProblemFrame(Form, frozen=True, tag="problem", tag_field="frame"):
     detail: Detail = ""
 
 
-Request: TypeAlias = AskFrame | FetchFrame | FeedFrame | HeadFrame | OfferFrame
-Answer: TypeAlias = VoteFrame | DeclineFrame | PageFrame | RecordsFrame | ProblemFrame
+Request: TypeAlias = AskFrame | FetchFrame | FeedFrame | HeadFrame | OfferFrame | AskStatementFrame
+Answer: TypeAlias = VoteFrame | DeclineFrame | PageFrame | RecordsFrame | StatementFrame | ProblemFrame
 Frame: TypeAlias = Request | Answer
 
 
@@ -148,7 +161,7 @@ def decode_request(data: bytes) -> Request:
         DecodeError: the data is malformed, not canonical, over the limit, or not a request.
     """
     frame = _decode(data)
-    if isinstance(frame, AskFrame | FetchFrame | FeedFrame | HeadFrame | OfferFrame):
+    if isinstance(frame, Request):
         return frame
     raise DecodeError("not a request")
 
@@ -160,7 +173,7 @@ def decode_answer(data: bytes) -> Answer:
         DecodeError: the data is malformed, not canonical, over the limit, or not an answer.
     """
     frame = _decode(data)
-    if isinstance(frame, VoteFrame | DeclineFrame | PageFrame | RecordsFrame | ProblemFrame):
+    if isinstance(frame, Answer):
         return frame
     raise DecodeError("not an answer")
 

@@ -244,6 +244,8 @@ class Credential(Form, frozen=True):
     A chain leads from the taxonomy to the subject; each link narrows in every field. The first link is signed
     by an organization's key, each further one by the key of the link above it, which the header's `authority`
     names. `delegations` is how many further links may follow. `previous` names the credential that this one continues.
+    `requests_max` and `rows_max` limit the queries of each day and the rows of each answer; 0 is no limit. Only the
+    holder's own node counts them, by the lowest number in the chain.
     """
 
     salt: Salt
@@ -261,6 +263,8 @@ class Credential(Form, frozen=True):
     purposes: Annotated[tuple[Code, ...], msgspec.Meta(max_length=64)] = ()
     delegations: Annotated[int, msgspec.Meta(ge=0, le=CHAIN_MAX)] = 0
     previous: Digest | None = None
+    requests_max: Natural = 0
+    rows_max: Natural = 0
     critical: tuple[ShortText, ...] = ()
 
 

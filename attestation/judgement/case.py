@@ -16,6 +16,7 @@ from comity.attestation.policy.rules import CompiledRules
 from comity.protocol.editions import Edition
 from comity.protocol.encoding import Form
 from comity.protocol.execution import Ask, ClassJudgement, Intent
+from comity.protocol.extracts import source_of
 from comity.protocol.governance import AssetRule, Policy, Taxonomy
 from comity.protocol.identifiers import Code, Digest, Natural, pattern_matches
 from comity.protocol.outcome import Need, Outcome
@@ -27,14 +28,17 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class CompiledPolicy:
-    """A policy that the epoch names, compiled."""
+    """A policy that the epoch names, compiled, and the edition by which it is read."""
 
     digest: bytes
     policy: Policy
     rules: CompiledRules
+    edition: Edition
 
     def rule_for(self, asset: str) -> AssetRule | None:
-        """The first rule of the classification whose pattern matches."""
+        """The first rule of the classification whose pattern matches. An extract has the rule of its source."""
+        if self.edition >= Edition.THIRD:
+            asset = source_of(asset) or asset
         return next((rule for rule in self.policy.assets if pattern_matches(rule.pattern, asset)), None)
 
     def columns_of(self, purpose: str) -> frozenset[str]:

@@ -49,6 +49,7 @@ from comity.attestation.judgement.policy_facts import BundleRequest, bundle_outc
 from comity.attestation.judgement.reporting_rights import Speakers
 from comity.attestation.judgement.tally import restrictions_overflow
 from comity.attestation.judgement.weighting import Support, weigh
+from comity.protocol.editions import Edition
 from comity.protocol.encoding import encode
 from comity.protocol.execution import (
     Actuation,
@@ -58,6 +59,7 @@ from comity.protocol.execution import (
     Observation,
     Transition,
 )
+from comity.protocol.extracts import source_of
 from comity.protocol.governance import Credential, OwnerPolicy, ReferenceValues
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.limits import (
@@ -278,6 +280,12 @@ def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Par
     findings.extend(missing)
     parents = [made[i] for i in group.parents if i < index]
     findings.extend(_parent_findings(group, index, parents))
+    if governance.edition >= Edition.THIRD:
+        # An extract has the class of the asset in its name, whatever it is made from. So nothing is made from it.
+        read_assets = {*(each.actuation.body.asset for each in inputs), *(each.asset for each in parents)}
+        findings.extend(
+            refuse("lineage_wrong", asset=name) for name in sorted(read_assets) if source_of(name)
+        )
     sources: tuple[Source, ...] = (*inputs, *parents, *crossed(case, group))
     read: tuple[Source, ...] = (*inputs, *as_stated(case, group))
     findings.add(realm_problem(intent.header.realm, read))

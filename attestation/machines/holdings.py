@@ -262,19 +262,19 @@ class Holdings:
         if not isinstance(taxonomy, Taxonomy):
             return None
         bundles: list[CompiledPolicy] = []
+        engine, edition = judged_by or engine_for(body.engines, self.engines)
         for digest in body.policies:
             policy = self._body_of("policy", digest)
             if not isinstance(policy, Policy):
                 return None
             try:
-                bundles.append(CompiledPolicy(digest, policy, compile_rules(policy.rules)))
+                bundles.append(CompiledPolicy(digest, policy, compile_rules(policy.rules), edition))
             except DecodeError:
                 # The policy arrived before the epoch that names it, so its rules were not compiled then. It binds
                 # nobody.
                 return None
         # A voter knows its own epoch and the earlier ones. Anyone who judges again later must not use later epochs.
         before = {state.id: state for state in self._epochs[: epoch.number + 1]}
-        engine, edition = judged_by or engine_for(body.engines, self.engines)
         return Governance(epoch, MappingProxyType(before), taxonomy, tuple(bundles), engine, edition)
 
     def with_body(self, kind: str, digest: bytes) -> AnyRecord | None:

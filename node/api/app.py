@@ -18,6 +18,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from comity import __version__
+from comity.node.api import agent_routes as api_agents
 from comity.node.api import bridge_routes as api_bridge
 from comity.node.api import governance_routes as api_governance
 from comity.node.api import launch_routes as api_launches
@@ -41,6 +42,8 @@ def create_app(desk: RequestContext) -> ApiAccess:
     operations = [
         *api_bridge.routes.listed,
         *api_launches.routes.listed,
+        *api_agents.routes.listed,
+        *api_agents.reader_routes.listed,
         *api_reader.routes.listed,
         *api_governance.trials.listed,
         *api_operator.routes.listed,
@@ -60,8 +63,8 @@ def create_app(desk: RequestContext) -> ApiAccess:
 
 
 def create_worker_app(desk: RequestContext) -> WorkersAccess:
-    """The application for workers: the operations of the bridge, and not even a list of the others."""
-    app = application([*api_bridge.routes.listed, *api_launches.routes.listed])
+    """The application for workers: the operations of the bridge and of agents, and no list of the others."""
+    app = application([*api_bridge.routes.listed, *api_launches.routes.listed, *api_agents.routes.listed])
     app.state.desk = desk
     around = desk.surroundings
     return WorkersAccess(app, around.home, desk.core.clock, around.facts)

@@ -15,6 +15,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from comity.node.agents.runners import Runners
 from comity.node.api.coalition_meant import core_knowing, core_named
 from comity.node.api.openapi import answer_named
 from comity.node.api.operations import Made, Operations
@@ -40,7 +41,7 @@ RecordId: TypeAlias = Annotated[
     str, msgspec.Meta(extra_json_schema={"pattern": f"^[0-9A-Fa-f]{{{2 * DIGEST_BYTES}}}$"})
 ]
 """The pattern is only for the OpenAPI document. `id_of` checks ids, because its message says more."""
-Visitor: TypeAlias = Literal["bridge", "reader", "operator"]
+Visitor: TypeAlias = Literal["agent", "bridge", "reader", "operator"]
 PageRole: TypeAlias = Literal["operator", "reader"]
 
 CODE_S: Final = 120.0
@@ -50,6 +51,7 @@ FETCH_S: Final = 20.0
 REPEATS_S_MAX: Final = 86_400.0
 """The bridge repeats a request for an hour at most."""
 ADMITTED: Final[Mapping[Visitor, tuple[str, ...]]] = {
+    "agent": ("agent", "bridge"),
     "bridge": ("bridge",),
     "reader": ("reader", "operator"),
     "operator": ("operator",),
@@ -73,6 +75,7 @@ class Surroundings:
         home: the node's home, for notes that its doctor reads.
         desks: the context of each coalition of the node, by its id.
         open_joined: opens coalitions that the home has joined while the node runs.
+        runners: run the queries of agents.
     """
 
     config: Config
@@ -85,6 +88,7 @@ class Surroundings:
     home: Home
     desks: Mapping[bytes, RequestContext]
     open_joined: Callable[[], Awaitable[None]]
+    runners: Runners
 
 
 @dataclass(frozen=True, slots=True)

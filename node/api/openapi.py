@@ -21,6 +21,7 @@ import msgspec
 from comity.node.api.operations import Operation, Parameters
 
 ROLES_SAID: Final[Mapping[str, str]] = {
+    "agent": "For `comity mcp`, with the token of `comity worker issue --agent`, or that in `tokens/bridge`.",
     "bridge": "For a code location, with the token in `tokens/bridge` of the node's home.",
     "reader": "For people who look, with the token in `tokens/reader` or `tokens/operator`. Nothing changes.",
     "operator": "For people who hand in signed records, or let the node sign, with the token in `tokens/operator`.",
@@ -38,6 +39,7 @@ _TYPES: Final = tuple(
         "governance_answers",
         "reason_answers",
         "version_answers",
+        "agent_forms",
     )
 )
 """The modules with the types of requests and answers."""

@@ -27,6 +27,7 @@ from comity.node.api.context import (
 from comity.node.api.metrics_routes import PATH
 from comity.node.api.openapi import answer_named, content_of, list_named
 from comity.node.coalition import proposing
+from comity.node.core.statements import statement_shown
 from comity.node.views import lineage as ancestry
 from comity.node.views import lists, verifications
 from comity.node.views import node_state as views
@@ -92,7 +93,8 @@ async def intents(at: In, chosen: Chosen) -> Response:
     summary="One intent, with votes, causes and needs",
 )
 async def intent(at: In, intent: RecordId) -> Response:
-    return await at.answer(partial(views.intent, at.core, await at.held(id_of(intent))))
+    shown = await at.service.call(partial(views.intent, at.core, await at.held(id_of(intent))))
+    return json_answer(shown | await statement_shown(at.service, id_of(intent)))
 
 
 @routes.get("/decisions", responses=page_named("DecisionSummary"), summary="The newest permits and refusals")

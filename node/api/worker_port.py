@@ -1,6 +1,6 @@
 """The port for workers: programs on other hosts, or of other users, that reach the node over TLS with an own token.
 
-It serves the routes of the bridge, and no others. The node reads a worker's token again at each call.
+It serves the routes of the bridge and of agents, and no others. The node reads a worker's token again at each call.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class WorkersAccess(ApiAccess):
                 f"the token of the worker {token.name} ended on {date_of(token.ends)}",
                 f"end it with `comity worker revoke {token.name}`, and issue a new one with `comity worker issue`",
             )
-        return Caller("bridge", token)
+        return Caller("bridge" if token.assets else "agent", token)
 
 
 class WorkerPort:

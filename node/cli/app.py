@@ -12,6 +12,7 @@ import typer
 
 from comity import __version__
 from comity.node.cli import adopt as cli_adopt
+from comity.node.cli import agent as cli_agent
 from comity.node.cli import approve as cli_approve
 from comity.node.cli import coalition as cli_coalition
 from comity.node.cli import credential as cli_credential
@@ -76,6 +77,8 @@ for group in (
     cli_coalition.app,
     cli_credential.app,
     cli_credential.keys,
+    cli_agent.app,
+    cli_agent.top,
     cli_policy.app,
     cli_policy.taxonomy,
     cli_preview.app,

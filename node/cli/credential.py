@@ -98,6 +98,18 @@ WaitOption = Annotated[
         metavar="SECONDS",
     ),
 ]
+ReadsOption = Annotated[
+    list[str] | None,
+    option(
+        "PATTERN",
+        "Assets that an agent may query through `comity mcp`. It then makes only those of --asset. May be repeated.",
+    ),
+]
+RequestsOption = Annotated[
+    int,
+    number(0, 1_000_000_000, "The most queries of a day through `comity mcp`, with those of its delegates."),
+]
+RowsOption = Annotated[int, number(0, 10_000, "The most rows of one answer through `comity mcp`.")]
 PreviousOption = Annotated[
     str, option("CREDENTIAL", "The credential of the same subject that the new one continues.")
 ]
@@ -144,7 +156,7 @@ def key_new(
     "comity credential issue --subject operator/7f3a --kind person --public op.pub.json"
     " --class analyst --class analyst/agent --action materialize --asset '**' --delegations 1",
     "comity credential issue --subject agent/a1 --kind agent --public agent.pub.json --class analyst/agent"
-    " --asset 'drafts/**' --days 30 --under CREDENTIAL --key op.pem",
+    " --read patients --asset 'drafts/**' --days 30 --under CREDENTIAL --key op.pem",
 )
 def issue(
     at: Signer,
@@ -157,6 +169,9 @@ def issue(
     ] = False,
     action: ActionsOption = None,
     asset: AssetsOption = None,
+    read: ReadsOption = None,
+    requests_per_day: RequestsOption = 0,
+    rows_per_answer: RowsOption = 0,
     purpose: PurposesOption = None,
     realm: RealmsOption = None,
     days: DaysOption = 90,
@@ -192,9 +207,14 @@ def issue(
         days=days,
         delegations=delegations,
         previous=previous,
+        reads=tuple(read or ()),
+        requests_max=requests_per_day,
+        rows_max=rows_per_answer,
     )
     record, body = issued(hand, wish, under=under, key=key, organization_key=at.organization_key)
-    warnings = credential_warnings(hand, body, named=bool(asset)) + wider_than_before(hand, previous, body)
+    warnings = credential_warnings(hand, body, named=bool(asset or read)) + wider_than_before(
+        hand, previous, body
+    )
     warn(warnings, strict=strict)
     done = hand.deliver(record, out, publish=out is None or publish) | {"warnings": warnings}
     value = {"credential": record.id.hex(), "subject": body.subject, "not_after": body.not_after} | done
@@ -209,12 +229,13 @@ def credential_warnings(hand: Hand, body: Credential, *, named: bool) -> list[st
         named: whether the user named the assets. By default they are all assets of the organization.
     """
     from comity.node.signing.known_names import known_names
+    from comity.protocol.extracts import source_of
 
     known = known_names(hand)
     warnings: list[str] = []
     if known is not None:
         warnings += known.class_warnings(body.classes) + known.purpose_warnings(body.purposes)
-        warnings += known.asset_warnings(body.assets)
+        warnings += known.asset_warnings(source_of(each) or each for each in body.assets)
     if "approve" in body.actions and not named:
         warnings.append(
             f"it approves only intents for {', '.join(body.assets)}: to approve partners' intents, name their assets "
@@ -224,8 +245,11 @@ def credential_warnings(hand: Hand, body: Credential, *, named: bool) -> list[st
 
 
 def _say_issued(console: Console, record: SignedRecord, body: Credential, done: dict[str, Any]) -> None:
+    from comity.protocol.extracts import source_of
+
+    named = [f"extracts of {source_of(each)}" if source_of(each) else each for each in body.assets]
     console.print(f"Credential {record.id.hex()}")
-    console.print(f"  {body.subject} may {', '.join(body.actions)} {', '.join(body.assets)}")
+    console.print(f"  {body.subject} may {', '.join(body.actions)} {', '.join(named)}")
     purposes = f", for {', '.join(body.purposes)} only" if body.purposes else ", for any purpose"
     console.print(
         f"  as {', '.join(body.classes)}{purposes}, in {', '.join(body.realms)}, until {when(body.not_after)}"

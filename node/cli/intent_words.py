@@ -232,6 +232,7 @@ def say_intent(out: Console, said: IntentDetails) -> None:
     )
     say_ways(out, said)
     _say_code(out, said["body"])
+    _say_statement(out, said)
     for group in said["body"]["classes"]:
         _say_class(out, group, said)
     for member, vote in said.get("votes", {}).items():
@@ -255,6 +256,29 @@ def _say_code(out: Console, body: Any) -> None:
         f"  under the credential {body['credential']}; open until {when(body['expires'])}, at most"
         f" {body['attempts_max']} attempts"
     )
+
+
+def _say_statement(out: Console, said: IntentDetails) -> None:
+    """Print the SQL of an agent, if it has the digest of the intent's code."""
+    from comity.protocol.extracts import ORCHESTRATOR, Statement, source_of
+
+    if said["body"]["run"]["orchestrator"] != ORCHESTRATOR:
+        return
+    given = said.get("statement")
+    if (
+        given is None
+        or Statement(bytes.fromhex(given["salt"]), given["text"]).digest().hex()
+        != said["body"]["code"]["digest"]
+    ):
+        out.print("  the code is SQL that the requester's node does not give")
+    else:
+        out.print(
+            "  the code is this SQL:",
+            *(f"    | {line}" for line in given["text"].expandtabs(4).split("\n")),
+            sep="\n",
+        )
+    if any(source_of(group["asset"]) for group in said["body"]["classes"]):
+        out.print("  a permit also serves the agent's further queries on these versions of the tables")
 
 
 def _say_class(out: Console, group: Any, said: IntentDetails) -> None:

@@ -12,6 +12,7 @@ from comity.node.cli.terminal import (
     JsonOption,
     argument,
     command,
+    flag,
     new_app,
     number,
     option,
@@ -33,14 +34,18 @@ NameArgument = Annotated[str, argument("NAME", "The name of the worker, such as 
     "issue",
     "comity worker issue etl-1 --asset 'reports/**' --asset released --out worker.env",
     "comity worker issue trial --asset '**' --realm preview/trial --days 7",
+    "comity worker issue a1 --agent --out agent.env",
 )
 def issue(
     at: Here,
     name: NameArgument,
     asset: Annotated[
-        list[str],
+        list[str] | None,
         option("PATTERN", "Assets that it may make: released, 'reports/**' for all below, '**' for all."),
-    ],
+    ] = None,
+    agent: Annotated[
+        bool, flag("--agent", "The token is for `comity mcp` alone. The agent's key says what it may do.")
+    ] = False,
     realm: Annotated[
         str, option("REALM", "The realm in which it works: production, or preview/NAME.")
     ] = "production",
@@ -64,6 +69,10 @@ def issue(
     from comity.protocol.errors import ConfigError
     from comity.protocol.spelling import whole_pattern
 
+    if bool(asset) == agent:
+        raise ConfigError(
+            "give --asset PATTERN for a worker that runs steps, or else --agent for `comity mcp`"
+        )
     hand = at.hand()
     home = hand.home
     config = read_config(home.config)
@@ -75,7 +84,7 @@ def issue(
     if out is not None and out.exists():
         raise ConfigError(f"{out}: this file exists already: remove it, or name another one")
     whole = partial(whole_pattern, member=config.member, domains=hand.domains(), of_everybody=True)
-    assets = tuple(dict.fromkeys(map(whole, asset)))
+    assets = tuple(dict.fromkeys(map(whole, asset or ())))
     known = known_names(hand)
     warnings = known.asset_warnings(assets) if known is not None else []
     warn(warnings, strict=False)
@@ -89,8 +98,9 @@ def issue(
         "COMITY_CA": ca,
     }
 
+    bounds = f"{', '.join(assets)} in {realm}" if assets else "comity mcp"
     lines = [
-        f"# Worker {name} of {config.member}: {', '.join(assets)} in {realm}, until {when(ends)}.",
+        f"# Worker {name} of {config.member}: {bounds}, until {when(ends)}.",
         *(f"{variable}={value}" for variable, value in made.items()),
     ]
     value = {"name": name, "assets": list(assets), "realm": realm, "ends": ends, "variables": made}
@@ -153,7 +163,7 @@ def list_workers(at: Here) -> None:
         ("worker", "may make", "realm", "until"),
         lambda row: (
             row["name"],
-            ", ".join(row["assets"]),
+            ", ".join(row["assets"]) or "nothing: it is for comity mcp",
             row["realm"],
             when(row["ends"]) if row["in_force"] else f"ended {when(row['ends'])}",
         ),

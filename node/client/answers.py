@@ -287,6 +287,15 @@ class PursuedIntent(TypedDict, total=False):
     """The id of the newest ask. Only for an own intent."""
 
 
+class AgentStatement(TypedDict):
+    """The SQL behind an intent. docs/spec/lineage.md section 7 has its digest."""
+
+    salt: str
+    """In hex."""
+    text: str
+    """As the agent wrote it."""
+
+
 class IntentDetails(IntentSummary, KnownOfIntent, PursuedIntent):
     """One intent with everything that this node knows of it."""
 
@@ -296,6 +305,8 @@ class IntentDetails(IntentSummary, KnownOfIntent, PursuedIntent):
     """Whether the intent is permitted, but no work may begin any more."""
     body: Any
     """The intent as it was signed, decoded."""
+    statement: NotRequired[AgentStatement]
+    """The SQL of an agent, if the intent has its digest and the requester's node gives it."""
     inputs: dict[str, IntentInput]
     """By the id of its actuation: each input."""
     data_classes: dict[str, list[str]]

@@ -234,6 +234,10 @@ class CredentialTerms(TypedDict):
     """The purposes for which the credential counts; empty for all."""
     delegations: int
     """How many further credentials may follow in the chain."""
+    requests_max: int
+    """The most queries of a day through `comity mcp`; 0 without a limit."""
+    rows_max: int
+    """The most rows of one answer there; 0 without a limit."""
     previous: NotRequired[str]
     """The id of the credential that this one continues."""
 

@@ -14,12 +14,14 @@ from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX, Brought, are_dear
 from comity.node.core.core import Core
 from comity.node.core.heads import standing
 from comity.node.core.lost_records import lost_records
+from comity.node.core.statements import statement_for_peer
 from comity.node.store.head_names import filed_as
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError
 from comity.protocol.frames import (
     Answer,
     AskFrame,
+    AskStatementFrame,
     FeedFrame,
     FetchFrame,
     HeadFrame,
@@ -29,6 +31,7 @@ from comity.protocol.frames import (
     ProblemFrame,
     RecordsFrame,
     Request,
+    StatementFrame,
     VoteFrame,
     decode_request,
     encode_frame,
@@ -92,6 +95,9 @@ def _answer(core: Core, request: Request, peer: str, *, admitted: bool) -> Answe
             return RecordsFrame(records=_within_frame(core, head))
         case OfferFrame():
             return Brought(request.records, encode_frame(RecordsFrame()))
+        case AskStatementFrame():
+            statement = statement_for_peer(core, request.intent)
+            return StatementFrame(statement) if statement is not None else ProblemFrame(code="not_found")
 
 
 def _vote(core: Core, request: AskFrame, peer: str, *, admitted: bool) -> Answer | Brought:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, cast
 
 from comity.node.client.coalition_choice import Belonging, Part
+from comity.node.store.agent_requests import AgentRequests
 from comity.protocol.contradictions import Slot, slot_of
 from comity.protocol.verified import AnyRecord
 
@@ -22,6 +23,7 @@ class Coalitions:
 
     def __init__(self, first: Core) -> None:
         self._cores = [first]
+        self.agent_requests: AgentRequests | None = None
 
     def add(self, core: Core) -> None:
         core.coalitions = cast("Any", self)

@@ -207,6 +207,13 @@ class Service:
                 return True
         return False
 
+    async def answer_of(self, member: str, payload: bytes) -> bytes:
+        """The answer of the first node of a member that gives one; empty if none does."""
+        for name in self._names_of(member):
+            if (data := await self._ask_peer(name, payload, PULL_TIMEOUT_S)) is not None:
+                return data
+        return b""
+
     async def _take_from(self, nodes: Iterable[PeerName], payload: bytes) -> PeerName | None:
         """Admit the records of the first node that answers. Returns the name of that node; None if no node answers."""
         for name in nodes:

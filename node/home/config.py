@@ -86,6 +86,13 @@ def _host_names(value: Any) -> tuple[str, ...]:
     return tuple(map(host_name, listed))
 
 
+def _paths(value: Any) -> tuple[str, ...]:
+    listed = msgspec.convert(value, tuple[str, ...])
+    if len(listed) > NAMES_MAX:
+        raise ValueError(f"{len(listed)} paths")
+    return tuple(str(_path(each)) for each in listed)
+
+
 def _listen(value: Any) -> str:
     address = listen_address(msgspec.convert(value, str))
     if address.startswith("/dns"):
@@ -127,8 +134,8 @@ _PeerAddresses: TypeAlias = Annotated[
 class Config:
     """The settings of one node, in the order of the file. The text in each annotation is the comment in the file.
 
-    The file has the settings whose names begin with `wait_`, `page_`, `notify_` or `workers_` in tables of these names.
-    An empty text turns something off.
+    The file has the settings whose names begin with `wait_`, `page_`, `notify_`, `workers_` or `agents_` in tables
+    of these names. An empty text turns something off.
 
     Raises:
         ConfigError: a value is not what it has to be.
@@ -259,6 +266,41 @@ class Config:
         "The certificate that workers trust: of the authority that signed that one.",
         _Example("/etc/comity/ca.pem"),
     ] = ""
+    agents_data: Annotated[
+        tuple[str, ...],
+        Written(f"a list of at most {NAMES_MAX} paths, each {_PATH_FORM}", _paths),
+        "The data that agents may ask for: folders, DuckDB files, and Python files with Dagster definitions.",
+        _Example(("/srv/data", "/srv/project/definitions.py")),
+    ] = ()
+    agents_results: Annotated[
+        _PathText, "The folder for the tables that agents make.", _Example("/srv/drafts")
+    ] = ""
+    agents_python: Annotated[
+        _PathText,
+        "The Python that reads the data, if the packages of the project are not in that of the node.",
+        _Example("/srv/project/.venv/bin/python"),
+    ] = ""
+    agents_seconds: Annotated[
+        int,
+        msgspec.Meta(ge=1, le=3_600),
+        Written("whole seconds from 1 to 3600"),
+        "How many seconds one query may take.",
+        _Example(30),
+    ] = 30
+    agents_memory_mb: Annotated[
+        int,
+        msgspec.Meta(ge=64, le=1_048_576),
+        Written("whole megabytes from 64 to 1048576"),
+        "How many megabytes of memory one query may take.",
+        _Example(1_024),
+    ] = 1_024
+    agents_days: Annotated[
+        int,
+        msgspec.Meta(ge=8, le=WITHHELD_DAYS_MAX),
+        Written(f"whole days from 8 to {WITHHELD_DAYS_MAX}"),
+        "How many days the requests of agents are kept, with their SQL.",
+        _Example(400),
+    ] = 400
     peers: Mapping[_Peer, _PeerAddresses] = field(default_factory=lambda: MappingProxyType({}))
 
     def __post_init__(self) -> None:
@@ -281,7 +323,7 @@ class Config:
         return home / self.store
 
 
-_TABLES: Final = ("notify", "page", "wait", "workers")
+_TABLES: Final = ("agents", "notify", "page", "wait", "workers")
 _HEADING: Final = """\
 # Settings of a Comity node. The node ignores text after a #. Remove the # to set a key.
 # Check the file after a change with `comity config check`.
@@ -376,7 +418,7 @@ def format_config(config: Config) -> str:
             table = above[0]
             is_set = any(getattr(config, name) for name in fields_of(Config) if _key(name)[0] == table)
             # An earlier release does not read a file with a table that it does not know.
-            lines.append(f"[{table}]" if is_set or table != "workers" else f"# [{table}]")
+            lines.append(f"[{table}]" if is_set or table not in ("agents", "workers") else f"# [{table}]")
         lines += [f"# {note}" for note in notes if isinstance(note, str)]
         example = next((note.value for note in notes if isinstance(note, _Example)), None)
         shown = example is not None and value == each.default

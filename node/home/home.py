@@ -194,6 +194,16 @@ class Home:
         return self.workers / "server.cert"
 
     @property
+    def agent_requests(self) -> Path:
+        """Everything that agents have asked."""
+        return self.path / "agents.sqlite3"
+
+    @property
+    def extracts(self) -> Path:
+        """The extracts that agents are querying."""
+        return self.path / "extracts"
+
+    @property
     def logs(self) -> Path:
         return self.path / "logs"
 

@@ -33,14 +33,14 @@ class WorkerToken(msgspec.Struct, frozen=True):
 
     Attributes:
         sha256: the digest of the token, in hex. The token itself is stored nowhere.
-        assets: patterns of whole asset ids that the worker may make.
+        assets: patterns of whole asset ids that the worker may make. A token without any is for `comity mcp` alone.
         realm: the realm in which it works.
         issued, ends: in seconds since 1970.
     """
 
     name: str
     sha256: str
-    assets: Annotated[tuple[AssetPattern, ...], msgspec.Meta(min_length=1, max_length=PATTERNS_MAX)]
+    assets: Annotated[tuple[AssetPattern, ...], msgspec.Meta(max_length=PATTERNS_MAX)]
     realm: Realm
     issued: int
     ends: int

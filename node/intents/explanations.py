@@ -45,6 +45,7 @@ from comity.node.intents.filing import claimed_outputs
 from comity.node.intents.ways import Chosen, draft_least_harmful, outcome_of, reason_of
 from comity.node.messages.sentences import cause_sentence, need_sentence
 from comity.node.messages.terms import need_form
+from comity.protocol import extracts
 from comity.protocol.editions import Edition
 from comity.protocol.execution import Actuation, Claim, Content, ItemClass, Metering
 from comity.protocol.governance_state import GovernanceState
@@ -166,7 +167,9 @@ def supposed_case(
         case = replace(
             case, intent=replace(case.intent, body=msgspec.structs.replace(case.intent.body, classes=classes))
         )
-    return replace(case, granted=Grants(tier=tier, inputs=inputs)), chosen
+    # An agent signs a ticket with each call. The ticket of a call that only explains is not kept.
+    granted = Grants(tier=tier, ticket=form.orchestrator == extracts.ORCHESTRATOR, inputs=inputs)
+    return replace(case, granted=granted), chosen
 
 
 def not_made(core: Core, form: StepForm) -> dict[str, list[str]]:

@@ -86,7 +86,7 @@ def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
 
 def ask_if_lapsed(core: Core, intent: bytes) -> None:
     """Ask again for an intent whose permit can no longer be used, and for those of its run whose permits ran out."""
-    if _wants_asking(core, intent):
+    if wants_asking(core, intent):
         for lapsed in (intent, *_lapsed_beside(core, intent)):
             core.ask_again(lapsed)
 
@@ -244,7 +244,7 @@ def begun_by_others(about: Iterable[AnyRecord], permit: bytes, runs: Collection[
     return any(start.permit == permit and start.run.run not in runs for start in starts)
 
 
-def _wants_asking(core: Core, intent: bytes) -> bool:
+def wants_asking(core: Core, intent: bytes) -> bool:
     """Whether a permit has to be asked for again, because it ran out or can no longer be used."""
     pursuit = core.requester.pursuit(intent)
     if pursuit is None or pursuit.standing != "permitted" or pursuit.permit is None:
@@ -269,7 +269,7 @@ def _lapsed_beside(core: Core, intent: bytes) -> list[bytes]:
         for each in others
         if each.intent != intent
         and each.status == "permitted"
-        and _wants_asking(core, each.intent)
+        and wants_asking(core, each.intent)
         and not _is_begun(core, each.intent)
     )
     return list(islice(lapsed, ASKED_TOGETHER_MAX - 1))
@@ -419,7 +419,7 @@ def permitted_outputs(intent: Intent, permit: Permit) -> list[PermittedOutput]:
     return claimed_outputs(intent, permit.claims)
 
 
-def _for_bridge(obligation: Obligation) -> TermForm:
+def obligation_for_bridge(obligation: Obligation) -> TermForm:
     """An obligation in the form that the bridge gets: a column has the name that it has in the table."""
     form, column = obligation_form(obligation), obligation.parameters.get("column")
     return (
@@ -449,7 +449,7 @@ def claimed_outputs(intent: Intent, claims: Iterable[Claim]) -> list[PermittedOu
                 mode="execute" if claim.mode is Mode.EXECUTE else "restrict",
                 columns=columns,
                 all_columns=claim.extent.columns == full.columns and not keys,
-                obligations=[_for_bridge(obligation) for obligation in obligations],
+                obligations=[obligation_for_bridge(obligation) for obligation in obligations],
                 withheld_keys=keys.hex(),
             )
             for index in sorted(indices_of(claim.extent.items))

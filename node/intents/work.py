@@ -57,6 +57,7 @@ from comity.protocol.execution import (
     Start,
     Verification,
 )
+from comity.protocol.extracts import source_of
 from comity.protocol.relied import lineage_of
 from comity.protocol.sidecar import Sidecar, decode_sidecar
 from comity.protocol.spelling import column_spelled
@@ -338,6 +339,8 @@ def _recordable(core: Core, form: ActuationForm, *, repeats: bool) -> list[_Vers
     asset, _, permit, intent = _begun(core, form)
     if way_in(intent.header.realm) == "dry_run":
         raise Refused("not_permitted", "a dry run is verified and taken away: it promotes nothing")
+    if source_of(asset) and core.holdings.edition >= Edition.THIRD:
+        raise Refused("not_permitted", f"{asset} is the name of an extract, which never becomes a version")
     under = core.holdings.under(permit.id)
     filled = promoted_partitions(under, permit.id, asset)
     promoted = (r for r in under if r.header.outcome == "promoted" and _is_own(core, r)) if repeats else ()

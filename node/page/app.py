@@ -22,6 +22,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from comity.node.agents import delegations
 from comity.node.api.app import application
 from comity.node.api.coalition_meant import cores_knowing
 from comity.node.api.context import PageRole, brought, id_of, in_turns, json_answer
@@ -31,6 +32,7 @@ from comity.node.client.coalition_choice import COALITION
 from comity.node.client.problems import Refused
 from comity.node.core.presence import Seen
 from comity.node.core.service import Service
+from comity.node.core.statements import statement_shown
 from comity.node.intents.entitlements import approvals_by, held_by
 from comity.node.intents.submissions import submit_record
 from comity.node.notify.watch import Watch
@@ -265,7 +267,14 @@ def _shown(page: Shown) -> Operations:
         await require_here(intent)
         await service.bring(lambda: () if core.store.holds([wanted]) else (wanted,), FETCH_S)
         shown = await service.call(partial(page_views.intent, core, wanted, key))
-        return json_answer(shown | {"role": _session(request).role})
+        return json_answer(shown | await statement_shown(service, wanted) | {"role": _session(request).role})
+
+    @router.get("/agents")
+    async def agents(name: Name = "", before: Name = "") -> Response:
+        shown = (
+            partial(delegations.details, core, name, before) if name else partial(delegations.agents, core)
+        )
+        return json_answer(await service.call(shown))
 
     return router
 

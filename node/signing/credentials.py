@@ -7,8 +7,9 @@ signs it; every other credential is signed by the organization.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -30,8 +31,9 @@ from comity.node.signing.hand import (
 )
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
+from comity.protocol.extracts import extract_of
 from comity.protocol.governance import Credential, PublicKey, Revocation
-from comity.protocol.identifiers import Code
+from comity.protocol.identifiers import Code, pattern_within
 from comity.protocol.spelling import whole_pattern
 
 if TYPE_CHECKING:
@@ -71,6 +73,9 @@ class Wish:
     previous: str = ""
     hours: int = 0
     """If it is not 0, the credential is valid for so many hours instead of `days`."""
+    reads: tuple[str, ...] = ()
+    requests_max: int = 0
+    rows_max: int = 0
 
 
 def sequence_number() -> int:
@@ -102,7 +107,14 @@ def issued(
     else:
         author = hand.organization(organization_key, hand.coalition_id())
     domains = hand.domains()
-    assets = [whole_pattern(each, member=author.member, domains=domains) for each in wish.assets or ("**",)]
+    whole = partial(whole_pattern, member=author.member, domains=domains)
+    makes = [whole(each) for each in wish.assets or (() if wish.reads else ("**",))]
+    assets = patterns_of(
+        author.member,
+        [whole(each, of_everybody=True) for each in wish.reads],
+        makes,
+        domains or [author.member],
+    )
     body = _body(author.member, wish, assets, _subject_key(hand, wish), above)
     previous = _previous(hand, wish)
     if previous is not None:
@@ -114,6 +126,25 @@ def issued(
             raise ConfigError(f"the credential would allow more than the delegator may: {bound}. {said}")
     record = author.write("credential", body, now(), name=body.subject, number=sequence_number())
     return record, body
+
+
+def patterns_of(member: str, reads: Sequence[str], makes: Sequence[str], domains: Iterable[str]) -> list[str]:
+    """The patterns of a credential that reads some assets and makes others.
+
+    Raises:
+        ConfigError: the assets that it makes include all extracts, so `reads` would bound nothing.
+    """
+    for pattern in makes if reads and "*/**" not in reads else ():
+        if pattern_within(extract_of(member, "*/**"), pattern):
+            raise ConfigError(
+                f"the assets {pattern} include reading everything, so --read would bound nothing: name what may be"
+                " made, such as --asset 'drafts/**'"
+            )
+    # A pattern has its wildcard for members only at its beginning.
+    named = [
+        f"{d}{each[1:]}" if each[0] == "*" and each != "*/**" else each for each in reads for d in domains
+    ]
+    return sorted({*makes, *(extract_of(member, each) for each in named)})
 
 
 def _body(
@@ -139,6 +170,8 @@ def _body(
         "not_after": not_after,
         "purposes": sorted(set(wish.purposes)),
         "delegations": wish.delegations,
+        "requests_max": wish.requests_max,
+        "rows_max": wish.rows_max,
     }
     try:
         return msgspec.convert(raw, Credential, strict=True, builtin_types=(bytes,))
@@ -176,12 +209,16 @@ def wider_than_before(hand: Hand, previous: str, body: Credential) -> list[str]:
     before = credential_body(hand.credential(previous))
     # `widened` compares a credential with that of a delegator, which always has one link more.
     above = replace(before, delegations=before.delegations + 1)
-    return [
-        "it allows more than the credential before. To keep the limit, add"
-        f" {' '.join(f'{option} {value}' for value in getattr(before, field))}"
+    lost = [
+        " ".join(f"{option} {value}" for value in getattr(before, field))
         for field, option in _OPTIONS.items()
         if widened(replace(before, **{field: getattr(body, field)}), above)
     ]
+    for field, option in (("requests_max", "--requests-per-day"), ("rows_max", "--rows-per-answer")):
+        lost += [f"{option} {getattr(before, field)}"] * bool(
+            getattr(before, field) and not getattr(body, field)
+        )
+    return [f"it allows more than the credential before. To keep the limit, add {each}" for each in lost]
 
 
 def _bound_of(above: Credential, wanted: Credential, bound: str) -> str:

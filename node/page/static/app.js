@@ -1,5 +1,6 @@
 // The page: which view is shown, by the fragment of the address, and that it stays true while it is looked at.
 
+import { agents } from "./agents.js";
 import { intent } from "./approve.js";
 import { el, replace } from "./dom.js";
 import { key as keyView } from "./key.js";
@@ -67,6 +68,7 @@ async function load({ view, rest }) {
   };
   if (view === "waiting") return waiting(key);
   if (view === "decided") return decided();
+  if (view === "agents") return agents(rest);
   if (view === "connected") return people();
   if (view === "why") return why(rest, state, (name) => { location.hash = `#/why/${encodeURIComponent(name)}`; });
   if (view === "lineage") return lineage(rest);

@@ -1,5 +1,6 @@
 // One intent for whoever may approve it: shown from the bytes that were signed, and approved by the person's own key.
 
+import { statement } from "./agents.js";
 import { el, facts, folded, grouped, id, list, localInput, quoted, time } from "./dom.js";
 import { approval, declining, fromBase64, hex, openIntent, toBase64, withdrawal } from "./records.js";
 import { made, roles, row, sentence, subject } from "./sentence.js";
@@ -40,6 +41,7 @@ export async function intent(intentId, key, state, again) {
     content: [
       el("h1", { id: "title", tabindex: "-1", class: "sentence" }, sentence({ ...request(shown, said), open }, roles(said.needs, said.approvals), may.length > 0)),
       may.length && !said.stopped ? null : stands(said),
+      await statement(shown, said),
       open ? [rules(said), reasons(shown, said)] : because(said),
       named,
       answer && el("section", { class: "card yours", "aria-label": "Your answer" }, answer),

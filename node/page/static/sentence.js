@@ -6,6 +6,9 @@ const KINDS = new Map([["agent", "The agent "], ["person", "The person "]]);
 const NAMED_MAX = 3;
 const PREVIEW = "preview/";
 
+/** The asset that an extract is of; empty for any other asset. */
+export const sourceOf = (asset) => /^[^/]+\/_extracts\/(.+)$/s.exec(asset)?.[1] ?? "";
+
 /** Things in a row: "a, b and c"; of more than `most` the first, and how many more there are. */
 export function row(items, most = Infinity) {
   const rest = items.length - most;
@@ -26,10 +29,11 @@ export function subject(id, kind = "") {
  */
 export function made(assets, member, realm = "production") {
   const named = [...grouped(assets, (each) => each.asset)].map(([asset, groups]) => {
-    const name = asset.startsWith(`${member}/`) ? asset.slice(member.length + 1) : asset;
+    const whole = sourceOf(asset) || asset;
+    const name = whole.startsWith(`${member}/`) ? whole.slice(member.length + 1) : whole;
     const items = groups.reduce((sum, each) => sum + each.items, 0);
     const part = groups[0].partitions[0];
-    return [quoted(name), items > 1 ? ` (${items} parts)` : part ? [" (part ", quoted(part), ")"] : ""];
+    return [sourceOf(asset) ? "an extract of " : "", quoted(name), items > 1 ? ` (${items} parts)` : part ? [" (part ", quoted(part), ")"] : ""];
   });
   return [row(named, NAMED_MAX), realm.startsWith(PREVIEW) ? [" as a preview (", quoted(realm.slice(PREVIEW.length)), ")"] : ""];
 }
@@ -73,7 +77,8 @@ function reason(wanted, you) {
 export function sentence(asked, wanted = [], you = false) {
   const { requester, member, purpose, realm, open } = asked;
   const home = requester.startsWith(`spiffe://${member}/`);
-  const readers = realm === `${PREVIEW}dry_run` ? "the result is checked and then deleted" : "it is not recorded who will be able to read the result";
+  const kept = realm === `${PREVIEW}dry_run` ? "the result is checked and then deleted" : "it is not recorded who will be able to read the result";
+  const readers = asked.assets.every((each) => sourceOf(each.asset)) ? "the requester can then query it" : kept;
   return [
     requester ? [subject(requester, asked.requester_kind), home ? "" : `, for ${member},`] : member,
     open ? " wants to make " : " wanted to make ",

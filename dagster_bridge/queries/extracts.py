@@ -1,0 +1,206 @@
+"""Make an extract: read the verified versions, remove what the permit withholds, and record that it was served."""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Final
+
+from comity.dagster_bridge.node_access.patient_client import PatientClient
+from comity.dagster_bridge.node_access.permitted_work import BegunOutput, begin_work, listed
+from comity.dagster_bridge.queries.sources import Source, Wanted
+from comity.dagster_bridge.storage.declared import NOTHING
+from comity.dagster_bridge.storage.files import AssetFolder, read_own
+from comity.dagster_bridge.storage.files_input import FileInput
+from comity.dagster_bridge.storage.files_storage import FilesStorage
+from comity.dagster_bridge.storage.input_asset import decoded_sidecar, finish_recorded
+from comity.dagster_bridge.storage.port import Measured, Slot
+from comity.dagster_bridge.storage.unpromoted import is_kept_apart, kept_in
+from comity.dagster_bridge.tables.arrow import arrow_table, pa, pq, unwritable
+from comity.dagster_bridge.tables.batches import Batches
+from comity.dagster_bridge.tables.formats import MEDIA_TYPES, UnwritableError
+from comity.dagster_bridge.tables.parquet_batches import ParquetTable, reader_of, write_parquet
+from comity.dagster_bridge.tables.restriction import restricted
+from comity.node.client import PermittedOutput, ReadAnswer, ReadForm, TermForm
+from comity.node.client.runner_forms import Done, Opened, Permitted
+from comity.protocol.errors import ComityError
+from comity.protocol.extracts import source_of
+from comity.protocol.spelling import assets_as_written
+
+VERSIONS: Final = 2
+"""Earlier versions that are kept of a table that an agent makes."""
+
+
+class UnreadError(ComityError):
+    """No place has a version that the node admits. `private` says more, for people."""
+
+    def __init__(self, asset: str, private: str) -> None:
+        super().__init__(f"the data of {asset} were not found, or are not those that were recorded")
+        self.private = private
+
+
+@dataclass(slots=True)
+class Extract:
+    """The files of an extract by asset, and the reads that the node has admitted for it."""
+
+    folder: Path
+    files: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    reads: list[ReadForm] = field(default_factory=list[ReadForm])
+
+
+def fill(
+    extract: Extract,
+    client: PatientClient,
+    permit: Permitted,
+    tables: Sequence[Opened],
+    sources: Sequence[Source],
+) -> None:
+    """Write the files of an extract. No byte of them is withheld.
+
+    Raises:
+        ComityError: the work may not begin, a version cannot be read, or it cannot be held to the permit.
+    """
+    answer, begun = begin_work(client, permit.form, permit.answer, permit.answer.outputs, reads=True)
+    outputs = {source_of(asset): output for (asset, _), output in begun.items()}
+    for table in tables:
+        output, files = outputs[table.asset], extract.files.setdefault(table.asset, [])
+        values = (
+            _read(extract, client, answer.intent, kept_in(answer), table, each, sources)
+            for each in table.partitions
+        )
+        if output.permitted.obligations and len(table.partitions) > 1:
+            # Groups of rows reach across partitions.
+            values = iter([_joined(values)])
+        for value in values:
+            files.append(str(extract.folder / f"{len(extract.files)}-{len(files)}.parquet"))
+            kept = _restricted(value, output.permitted, table.met)
+            with Path(files[-1]).open("xb") as file:
+                write_parquet(kept if isinstance(kept, Batches) else Batches(kept.schema, iter([kept])), file)
+    for asset, files in extract.files.items():
+        outputs[asset].discard(_measured(files), TermForm("extract_served"), passed=True)
+
+
+def _read(
+    extract: Extract,
+    client: PatientClient,
+    intent: str,
+    way: str,
+    table: Opened,
+    partition: str,
+    sources: Sequence[Source],
+) -> object:
+    asked: list[ReadForm] = []
+    problems: list[str] = []
+
+    def check(digest: str, size: int) -> ReadAnswer:
+        asked.append(ReadForm(intent, table.asset, digest, size, partition))
+        answer = client.read(asked[-1])
+        problems.extend([] if answer.admitted else [listed(answer.causes)])
+        return replace(answer, admitted=answer.admitted and answer.bound)
+
+    for source in sources:
+        try:
+            value = source.read(Wanted(table, partition, way, check))
+        except (Exception, SystemExit) as exc:  # noqa: BLE001  # the project's own code may raise anything
+            problems.append(f"{type(exc).__name__}: {exc}")
+            continue
+        if value is not None:
+            extract.reads.append(asked[-1])
+            return value
+    said = "; ".join(dict.fromkeys(problems)) or "no path of `data` under [agents] in node.toml has it"
+    raise UnreadError(assets_as_written(table.asset), said)
+
+
+def _joined(values: Iterator[object]) -> object:
+    tables = [each.whole() if isinstance(each, ParquetTable) else arrow_table(each) for each in values]
+    try:
+        return pa.concat_tables(tables, promote_options="permissive")
+    except pa.ArrowException:
+        raise unwritable(
+            "column_not_writable", "a column has different types in different partitions"
+        ) from None
+
+
+def _restricted(value: Any, permitted: PermittedOutput, met: Sequence[TermForm]) -> Any:
+    """The permitted part of a table. An obligation is done if the version was made under it, and lacks its column."""
+    value = reader_of(value) if isinstance(value, ParquetTable) else value
+    if not isinstance(value, pa.RecordBatchReader):
+        value = arrow_table(value)
+        # Many databases return names in capitals.
+        recorded = {name.casefold(): name for name in permitted.columns if name not in value.column_names}
+        if renamed := {
+            name: recorded[name.casefold()] for name in value.column_names if name.casefold() in recorded
+        }:
+            value = value.rename_columns([renamed.get(name, name) for name in value.column_names])
+    done = [
+        (each.code, each.parameters)
+        for each in met
+        if each.parameters.get("column") not in value.schema.names
+    ]
+    left = [each for each in permitted.obligations if (each.code, each.parameters) not in done]
+    return restricted(value, replace(permitted, obligations=left)).table
+
+
+def _measured(files: Sequence[str]) -> Measured:
+    digest, size, rows = hashlib.sha256(), 0, 0
+    for name in files:
+        with Path(name).open("rb") as file:
+            hashlib.file_digest(file, lambda: digest)
+            size += file.tell()
+        rows += pq.read_metadata(name).num_rows
+    return Measured(digest.hexdigest(), size, MEDIA_TYPES["parquet"], rows)
+
+
+def begin_version(extract: Extract, client: PatientClient, permit: Permitted) -> BegunOutput:
+    """Begin the work on a version that is made from an extract.
+
+    Raises:
+        ComityError: the permit rests on other versions than the extract, or the work may not begin.
+    """
+    wanted = {each.asset for each in permit.form.inputs}
+    for read in (each for each in extract.reads if each.asset in wanted):
+        answer = client.read(replace(read, intent=permit.answer.intent))
+        if not answer.admitted:
+            raise UnreadError(assets_as_written(read.asset), listed(answer.causes))
+    (output,) = begin_work(client, permit.form, permit.answer, permit.answer.outputs, reads=True)[1].values()
+    return output
+
+
+def settle(client: PatientClient, results: Path, name: str, realm: str) -> None:
+    """Put a recorded version in place, if an earlier runner ended before it did so."""
+    place = AssetFolder(results, shared=False, versions=VERSIONS)
+    place = place.apart(realm) if is_kept_apart(realm or "staged") else place
+    finish_recorded(client, FileInput(name, place, name.split("/"), ("parquet",)), "", realm)
+
+
+def keep(output: BegunOutput, result: Path, results: Path, began: float) -> Done:
+    """Hold the result of a query to its permit, have it recorded, and put it in place as Comity's IO manager does.
+
+    Raises:
+        ComityError: it is beyond the permit, the node refuses the record, or the disk refuses.
+    """
+    way, place = kept_in(output.answer), AssetFolder(results, shared=False, versions=VERSIONS)
+    storage = FilesStorage(place.apart(way) if is_kept_apart(way) else place, "parquet")
+    slot = Slot(tuple(assets_as_written(output.permitted.asset).split("/")[1:]))
+    file: Any = read_own(result)
+    kept = restricted(reader_of(ParquetTable(getattr(file, "opened", None) or file.data)), output.permitted)
+    if output.start.put_back:
+        storage.put_back(slot, output.start.put_back)
+    staged = storage.stage(slot, storage.prepare(kept.table))
+    try:
+        found: Measured | UnwritableError
+        try:
+            found = storage.verify(staged, output.permitted, NOTHING)
+        except UnwritableError as exc:
+            found = exc
+        said = output.record(storage, staged, found, int((time.monotonic() - began) * 1_000), kept.withheld)
+        storage.promote(slot, staged, decoded_sidecar(said.sidecar))
+    finally:
+        storage.leave(staged)
+    measured: Any = found
+    return Done(
+        version=said.actuation, rows_made=measured.rows, columns=[(name, "") for name in measured.columns]
+    )

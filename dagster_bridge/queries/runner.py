@@ -1,0 +1,154 @@
+"""The runner of one agent's queries. Its node starts it, and gives it jobs on the standard input.
+
+    python -m comity.dagster_bridge.queries.runner SETTINGS
+
+It has the credentials of the stores, and leaves all SQL to its sandbox. It ends with its input, or when it is idle.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import shutil
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from comity.dagster_bridge.node_access.measurement import measure_code, measure_context
+from comity.dagster_bridge.node_access.patient_client import PatientClient
+from comity.dagster_bridge.node_access.permitted_work import NotBegunError
+from comity.dagster_bridge.queries import extracts
+from comity.dagster_bridge.queries.extracts import Extract, UnreadError
+from comity.dagster_bridge.queries.sources import sources_at
+from comity.dagster_bridge.tables.formats import UnwritableError
+from comity.node.client import NodeClient, NodeError
+from comity.node.client.runner_forms import Done, Job, Parse, Program, ProgramEndedError, Run, RunnerSettings
+from comity.protocol.errors import ComityError
+from comity.protocol.spelling import assets_as_written
+
+IDLE_S: Final = 600.0
+"""After this time without a job the runner deletes its extracts and ends: as long as a permit lasts."""
+EXTRACTS_MAX: Final = 8
+"""Extracts that are kept on disk: those that were used last."""
+START_S: Final = 10.0
+"""The time that the sandbox gets to start, on a busy machine."""
+_PATHS: Final = ("LD_LIBRARY_PATH", "PYTHONPATH")
+"""The only variables of the sandbox. Some installations need them to start."""
+
+
+class Runner:
+    """The extracts of one agent, and its sandbox."""
+
+    def __init__(self, settings: RunnerSettings, folder: Path) -> None:
+        self._settings, self._folder = settings, folder
+        self._client = PatientClient(NodeClient.of_home(settings.home), 0.0)
+        self._sources = sources_at([*filter(None, [settings.results]), *settings.data])
+        self._context = measure_context(measure_code(Path(__file__).parent))
+        self._extracts: dict[bytes, Extract] = {}
+        limits = (str(settings.memory_mb), str(settings.seconds))
+        command = [sys.executable, "-P", "-m", f"{__package__}.sandbox", str(folder), *limits]
+        self.sandbox = Program(command, {name: os.environ[name] for name in _PATHS if name in os.environ})
+
+    def do(self, job: Job) -> Done:
+        """Do a job. An error is an answer."""
+        try:
+            if isinstance(job, Parse):
+                return msgspec.structs.replace(self._ask(START_S, sql=job.sql), context=self._context)
+            return self._run(job)
+        except UnreadError as exc:
+            return Done("data_unreadable", str(exc), private=exc.private)
+        except UnwritableError as exc:
+            return Done(exc.cause.code, exc.cause.in_words())
+        except (NotBegunError, NodeError) as exc:
+            error = exc.error if isinstance(exc, NotBegunError) else exc
+            return Done(error.code, error.message)
+        except (ComityError, OSError) as exc:
+            return Done("runner_failed", "the extract or the result cannot be written", private=str(exc))
+
+    def _ask(self, more_s: float = 0.0, **job: Any) -> Done:
+        seconds = self._settings.seconds
+        try:
+            done = self.sandbox.ask(job, seconds + more_s)
+        except ProgramEndedError as exc:
+            self._tidy()
+            if exc.late:
+                return Done("query_timeout", f"the query was ended after {seconds} s")
+            if "views" not in job:
+                return Done("runner_failed", "the sandbox has ended before it ran a query", private=str(exc))
+            return Done(
+                "query_memory", "the query ended its process, probably for lack of memory", private=str(exc)
+            )
+        if done.worn:
+            self.sandbox.close()
+        # Only the runner says that a version was made.
+        return msgspec.structs.replace(done, private="", version="", rows_made=0)
+
+    def _tidy(self) -> None:
+        """Delete what the sandbox has written."""
+        for each in (self._folder / "work").iterdir():
+            shutil.rmtree(each, ignore_errors=True) if each.is_dir() else each.unlink()
+
+    def _run(self, job: Run) -> Done:
+        extract = self._extract(job)
+        views = [(parts, extract.files[asset]) for parts, asset in job.names]
+        if job.make is None:
+            return self._ask(sql=job.sql, views=views, rows=job.rows)
+        results, answer = Path(self._settings.results), job.make.answer
+        name = assets_as_written(answer.outputs[0].asset.partition("/")[2])
+        extracts.settle(self._client, results, name, answer.apart)
+        output, began = extracts.begin_version(extract, self._client, job.make), time.monotonic()
+        try:
+            done = self._ask(sql=job.sql, views=views, keep=True)
+            # Nothing changes the file while it is read.
+            self.sandbox.close()
+            return (
+                done
+                if done.code
+                else extracts.keep(output, self._folder / "work" / "result.parquet", results, began)
+            )
+        finally:
+            self._tidy()
+
+    def _extract(self, job: Run) -> Extract:
+        """The extract under a permit. A later permit for the same intent may allow less."""
+        key = msgspec.json.encode([job.extract.answer.intent, job.extract.answer.outputs])
+        extract = self._extracts.pop(key, None)
+        if extract is None:
+            extract = Extract(Path(tempfile.mkdtemp(dir=self._folder / "tables")))
+            try:
+                if job.tables:
+                    extracts.fill(extract, self._client, job.extract, job.tables, self._sources)
+            except BaseException:
+                shutil.rmtree(extract.folder, ignore_errors=True)
+                raise
+        self._extracts[key] = extract
+        for old in list(self._extracts)[:-EXTRACTS_MAX]:
+            shutil.rmtree(self._extracts.pop(old).folder, ignore_errors=True)
+        return extract
+
+
+def main(settings: RunnerSettings) -> None:
+    # The project gets neither the jobs nor the pipe for the answers.
+    jobs, answers = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
+    os.dup2(2, 1)
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    folder = Path(settings.folder)
+    shutil.rmtree(folder, ignore_errors=True)
+    for each in (folder.parent, folder, folder / "tables", folder / "work"):
+        each.mkdir(0o700, exist_ok=True)
+    runner = Runner(settings, folder)
+    try:
+        while select.select([jobs], [], [], IDLE_S)[0] and (line := jobs.readline()):
+            answers.write(msgspec.json.encode(runner.do(msgspec.json.decode(line, type=Job))) + b"\n")
+            answers.flush()
+    finally:
+        runner.sandbox.close()
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+if __name__ == "__main__":
+    main(msgspec.json.decode(sys.argv[1], type=RunnerSettings))

@@ -1,0 +1,187 @@
+"""Find a version in the places that `[agents] data` names, and read it once the node has admitted its content.
+
+Nothing is written there. A name only says where to look: the digest decides whether data are the version.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Protocol, TypeAlias
+
+from comity.dagster_bridge.storage.duckdb_connection import opened
+from comity.dagster_bridge.storage.duckdb_storage import DuckDBStorage
+from comity.dagster_bridge.storage.duckdb_versions import quoted, rows_of
+from comity.dagster_bridge.storage.exchange import name_of
+from comity.dagster_bridge.storage.files import (
+    SIDECAR_BYTES_MAX,
+    SIDECAR_ENDING,
+    AssetFolder,
+    FileError,
+    read_file,
+    read_own,
+)
+from comity.dagster_bridge.storage.generations import made_in
+from comity.dagster_bridge.storage.large_files import LargeFile, ReadFile
+from comity.dagster_bridge.storage.loaded_content import value_content
+from comity.dagster_bridge.storage.port import Slot
+from comity.dagster_bridge.storage.unpromoted import is_kept_apart
+from comity.dagster_bridge.tables.arrow import ReadBounds, Table, pa, parse_table, pc, written_table
+from comity.dagster_bridge.tables.formats import FORMATS, UnhashableError
+from comity.dagster_bridge.tables.kept_types import typed
+from comity.dagster_bridge.tables.parquet_batches import ParquetTable
+from comity.node.client import ReadAnswer
+from comity.node.client.runner_forms import Opened
+from comity.protocol.errors import ConfigError
+from comity.protocol.spelling import assets_as_written
+
+PARTNER_BYTES_MAX: Final = 2 * 1_024**3
+"""One partition of a partner's table in memory: a few compressed bytes may stand for any number of values."""
+_PARQUET: Final = b"PAR1"
+
+Check: TypeAlias = Callable[[str, int], ReadAnswer]
+"""Asks the node about the digest and the size of some content."""
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """One partition of a table. `way` names the place of results that are kept apart, as `kept_in` does."""
+
+    table: Opened
+    partition: str
+    way: str
+    check: Check
+
+    @property
+    def path(self) -> tuple[str, ...]:
+        return tuple(assets_as_written(self.table.path).split("/"))
+
+
+class Source(Protocol):
+    """A place with data."""
+
+    def read(self, wanted: Wanted) -> object | None:
+        """The table that the node admits; None if this place has none."""
+        ...
+
+
+def sources_at(paths: Sequence[str]) -> list[Source]:
+    """The places with these paths. Projects come last, because they take seconds to load."""
+    found: list[Source] = []
+    for path in sorted(map(Path, paths), key=lambda each: each.suffix == ".py"):
+        if path.suffix == ".py":
+            found.append(_Project(path))
+        else:
+            found.append(_Database(path) if path.is_file() else _Folder(path))
+    return found
+
+
+class _Project:
+    """The definitions of a Dagster project. Dagster is imported when they are first needed."""
+
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        self._loaded: Source | None = None
+
+    def read(self, wanted: Wanted) -> object | None:
+        from comity.dagster_bridge.queries.project_source import ProjectSource
+
+        self._loaded = self._loaded or ProjectSource(self._file)
+        return self._loaded.read(wanted)
+
+
+class _Folder:
+    """Files with their records beside them: of Comity's IO manager, of `comity exec`, and copies of partners."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._files: dict[tuple[str, str], list[Path]] = {}
+
+    def read(self, wanted: Wanted) -> object | None:
+        for path in self._places(wanted):
+            file = read_own(path) if wanted.table.is_own and path.suffix != ".csv" else read_file(path)
+            if file is not None and (answer := wanted.check(file.digest, file.size)).admitted:
+                return table_in(
+                    file, None if wanted.table.is_own else ReadBounds(PARTNER_BYTES_MAX, answer.rows)
+                )
+        return None
+
+    def _places(self, wanted: Wanted) -> Iterator[Path]:
+        """The usual places of a version, and then the files whose records name it."""
+        own, writer = AssetFolder(self._root, shared=False), wanted.table.asset.partition("/")[0]
+        for form in FORMATS.values():
+            with contextlib.suppress(ConfigError):
+                if is_kept_apart(wanted.way):
+                    yield own.apart(wanted.way).path(wanted.path, wanted.partition, form)
+                yield own.path(wanted.path, wanted.partition, form)
+                yield self._root / name_of([writer, *wanted.path], wanted.partition, form)
+        slot = wanted.table.asset, wanted.partition
+        known = self._files.get(slot, [])
+        yield from known
+        self._search()
+        yield from (path for path in self._files.get(slot, []) if path not in known)
+
+    def _search(self) -> None:
+        self._files = {}
+        for folder, folders, names in os.walk(self._root):
+            folders[:] = [name for name in folders if name == ".apart" or not name.startswith(".")]
+            for path in (Path(folder, name) for name in names if name.endswith(SIDECAR_ENDING)):
+                with contextlib.suppress(FileError):
+                    beside = read_file(path, SIDECAR_BYTES_MAX)
+                    if beside is not None and (made := made_in(beside.data)) is not None:
+                        file = path.with_name(path.name.removesuffix(SIDECAR_ENDING))
+                        self._files.setdefault((made[1].asset, made[1].partition), []).append(file)
+
+
+def table_in(file: ReadFile | LargeFile, bounds: ReadBounds | None = None) -> object:
+    """The table in a file of Parquet or CSV that the node has admitted."""
+    if isinstance(file, LargeFile) and file.path.suffix != ".csv":
+        return ParquetTable(file.opened)
+    if file.data.startswith(_PARQUET):
+        return parse_table(file.data, "parquet", as_arrow=True, bounds=bounds)
+    texts = written_table(file.data, "csv")
+    return pa.table([_as_numbers(column) for column in texts.columns], names=texts.column_names)
+
+
+def _as_numbers(texts: Any) -> Any:
+    """A column of CSV as numbers, if each cell is written as one. `007` and a number of 20 digits stay text."""
+    for kind, form in (
+        (pa.int64(), r"0|-?[1-9]\d{0,17}"),
+        (pa.float64(), r"-?(0|[1-9]\d{0,14})(\.\d+(e[-+]\d+)?)?"),
+    ):
+        if pc.all(pc.match_substring_regex(texts, f"^({form})$")).as_py():
+            return texts.cast(kind)
+    return texts
+
+
+class _Database:
+    """A file of DuckDB: that of Comity's IO manager, or one with a table or view that is named like the asset."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def read(self, wanted: Wanted) -> object | None:
+        own = DuckDBStorage(self._path)
+        for storage in (own.apart(wanted.way), own) if is_kept_apart(wanted.way) else (own,):
+            kept = storage.current(Slot(wanted.path, wanted.partition))
+            if kept is not None and wanted.check(kept.digest.digest, kept.digest.size).admitted:
+                return kept.table if kept.version.is_large else typed(kept.table, kept.types)
+        return next(filter(partial(_is_admitted, wanted), self._named(wanted.path[-1])), None)
+
+    def _named(self, name: str) -> list[Table]:
+        asked = "SELECT table_schema, table_name FROM information_schema.tables WHERE lower(table_name) = lower(?)"
+        with opened(self._path, writes=False) as connection:
+            names = connection.execute(asked, [name]).fetchall()
+            return [rows_of(connection, ".".join(map(quoted, each))) for each in names]
+
+
+def _is_admitted(wanted: Wanted, table: Table) -> bool:
+    try:
+        content = value_content(table)
+    except UnhashableError:
+        return False
+    return wanted.check(content.digest, content.size).admitted

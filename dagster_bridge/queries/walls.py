@@ -1,0 +1,123 @@
+"""Confine this process: limits on every system, and on Linux also Landlock for files and seccomp for system calls.
+
+Nothing here can be undone by the process. docs/threats.md says what each part holds.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import platform
+import resource
+import signal
+import struct
+import sys
+from pathlib import Path
+from typing import Any, Final
+
+FILE_BYTES_MAX: Final = 4 * 1_024**3
+"""The size of one file that the process writes: the largest file that a reader of versions takes."""
+_DESCRIPTORS_MAX: Final = 1_024
+
+_SYSTEM_CALLS: Final = """
+read 0 63  write 1 64  close 3 57  stat 4 -  fstat 5 80  lstat 6 -  lseek 8 62  mmap 9 222  mprotect 10 226
+munmap 11 215  brk 12 214  rt_sigaction 13 134  rt_sigprocmask 14 135  rt_sigreturn 15 139  pread64 17 67
+pwrite64 18 68  readv 19 65  writev 20 66  access 21 -  sched_yield 24 124  mremap 25 216  madvise 28 233
+dup2 33 -  dup3 292 24  readlink 89 -  readlinkat 267 78
+nanosleep 35 101  getpid 39 172  exit 60 93  uname 63 160  fsync 74 82  fdatasync 75 83  ftruncate 77 46  getcwd 79 17
+rename 82 -  mkdir 83 -  rmdir 84 -  unlink 87 -  gettimeofday 96 169  getrusage 98 165  sysinfo 99 179  getuid 102 174
+geteuid 107 175  sigaltstack 131 132  gettid 186 178  futex 202 98  sched_getaffinity 204 123  getdents64 217 61
+restart_syscall 219 128  clock_gettime 228 113  clock_nanosleep 230 115  exit_group 231 94  openat 257 56
+mkdirat 258 34  newfstatat 262 79  unlinkat 263 35  renameat 264 38  faccessat 269 48  set_robust_list 273 99
+fallocate 285 47  getcpu 309 168  renameat2 316 276  getrandom 318 278  statx 332 291  rseq 334 293
+"""
+"""The calls that DuckDB and Python need, each with its numbers on x86-64 and arm64. None of them reaches a socket or
+another process."""
+_MACHINES: Final = {"x86_64": (1, 0xC000003E, 56, 72), "aarch64": (2, 0xC00000B7, 220, 25)}
+"""By machine: its column above, its name in seccomp, and the numbers of `clone` and `fcntl`."""
+
+_PDEATHSIG, _SECCOMP, _NO_NEW_PRIVS = 1, 22, 38
+_CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
+_ABOUT_MACHINE: Final = ("/proc/self/cgroup", "/sys/fs/cgroup")
+"""DuckDB does not start unless it can read how many cores and how much memory it has."""
+_READ_FILE: Final = 1 << 2
+_READ: Final = _READ_FILE | 1 << 3
+_WRITE: Final = 1 << 1 | 1 << 4 | 1 << 5 | 1 << 7 | 1 << 8 | 1 << 14
+"""Rights of Landlock: write, remove folders and files, make folders and regular files, truncate."""
+_RIGHTS: Final = {1: 13, 2: 14, 3: 15, 4: 15}
+"""By version of Landlock: how many rights on files it has. Later versions have 16."""
+
+
+def confine(readable: Path, writable: Path, memory_bytes: int, cpu_s: int) -> list[str]:
+    """Confine this process to two folders, and return the names of the walls that stand. Call it before any thread."""
+    limits = {
+        resource.RLIMIT_DATA: memory_bytes,
+        resource.RLIMIT_CPU: cpu_s,
+        resource.RLIMIT_FSIZE: FILE_BYTES_MAX,
+        resource.RLIMIT_NOFILE: _DESCRIPTORS_MAX,
+        resource.RLIMIT_CORE: 0,
+    }
+    for kind, most in limits.items():
+        # The limit may be lower already, and macOS has none for memory.
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(kind, (most, most))
+    if sys.platform != "linux" or platform.machine() not in _MACHINES:
+        return ["limits"]
+    libc: Any = ctypes.CDLL(None)
+    _call(libc.prctl, _PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    _call(libc.prctl, _NO_NEW_PRIVS, 1, 0, 0, 0)
+    # Both walls hold for this thread and those that it starts.
+    is_alone = len(list(Path("/proc/self/task").iterdir())) == 1
+    stand = {
+        "landlock": is_alone and _landlock(libc, readable, writable),
+        "seccomp": is_alone and _seccomp(libc),
+    }
+    return ["limits", *(name for name, stands in stand.items() if stands)]
+
+
+def _call(function: Any, *values: int | bytes) -> int:
+    return int(function(*(each if isinstance(each, bytes) else ctypes.c_long(each) for each in values)))
+
+
+def _landlock(libc: Any, readable: Path, writable: Path) -> bool:
+    version = _call(libc.syscall, _CREATE_RULESET, 0, 0, 1)
+    if version < 1:
+        return False
+    handled = (1 << _RIGHTS.get(version, 16)) - 1
+    rules = _call(libc.syscall, _CREATE_RULESET, struct.pack("=Q", handled), 8, 0)
+    failed = rules < 0
+    about = [
+        (path, _READ if path.is_dir() else _READ_FILE) for path in map(Path, _ABOUT_MACHINE) if path.exists()
+    ]
+    for path, rights in ((readable, _READ), (writable, _READ | _WRITE), *about):
+        folder = os.open(path, os.O_PATH)
+        failed |= (
+            _call(libc.syscall, _ADD_RULE, rules, 1, struct.pack("=Qi", rights & handled, folder), 0) != 0
+        )
+        os.close(folder)
+    failed = failed or _call(libc.syscall, _RESTRICT_SELF, rules, 0) != 0
+    with contextlib.suppress(OSError):
+        os.close(rules)
+    return not failed
+
+
+def _seccomp(libc: Any) -> bool:
+    column, machine, clone, fcntl = _MACHINES[platform.machine()]
+    numbers = [int(each) for each in _SYSTEM_CALLS.split()[column::3] if each != "-"]
+    load, if_equal, if_bits, answer = 0x20, 0x15, 0x45, 0x06
+    allow, absent, kill = (
+        (answer, 0, 0, 0x7FFF0000),
+        (answer, 0, 0, 0x00050000 | 38),
+        (answer, 0, 0, 0x80000000),
+    )
+    number, architecture, first, second = ((load, 0, 0, at) for at in (0, 4, 16, 24))
+    program = [architecture, (if_equal, 1, 0, machine), kill, number]
+    for each in numbers:
+        program += [(if_equal, 0, 1, each), allow]
+    # Only threads: CLONE_THREAD. The C library falls back to this call, because `clone3` is absent.
+    program += [(if_equal, 0, 4, clone), first, (if_bits, 0, 1, 0x10000), allow, absent]
+    # Only the commands 0 to 7 of `fcntl`, for flags and locks. Later ones can have signals sent to other processes.
+    program += [(if_equal, 0, 3, fcntl), second, (if_bits, 1, 0, 0xFFFFFFF8), allow, absent]
+    code = ctypes.create_string_buffer(b"".join(struct.pack("=HBBI", *each) for each in program))
+    return _call(libc.prctl, _SECCOMP, 2, struct.pack("HP", len(program), ctypes.addressof(code)), 0, 0) == 0

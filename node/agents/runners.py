@@ -1,0 +1,112 @@
+"""The runners of a node: one process for each delegation that is at work. They are started when they are needed."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import structlog
+import trio
+
+from comity.node.client.connections import HOME_VARIABLE, WORKER_VARIABLES
+from comity.node.client.problems import Refused
+from comity.node.client.runner_forms import Done, Job, Program, ProgramEndedError, RunnerSettings
+from comity.node.home.config import Config
+from comity.node.home.home import Home
+
+RUNNERS_MAX: Final = 8
+"""Agents that work at one time. Each takes some 200 MB, and a query the memory of the settings."""
+JOB_S: Final = 3_600.0
+"""The time for one job beside its query. The extract of a large table takes minutes."""
+PROGRAM: Final = "comity.dagster_bridge.queries.runner"
+
+log = structlog.get_logger("comity.node.agents")
+
+
+@dataclass(slots=True)
+class _Runner:
+    program: Program
+    folder: Path
+    turn: trio.Lock = field(default_factory=trio.Lock)
+    walls: list[str] = field(default_factory=list[str])
+
+    def close(self) -> None:
+        self.program.close()
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+
+class Runners:
+    """The runners by the id of a credential, the one that was used last at the end.
+
+    Attributes:
+        going: the requests that are at work or waiting now.
+    """
+
+    def __init__(self, home: Home, config: Config) -> None:
+        self._home, self._config = home.path.absolute(), config
+        self._folder = home.extracts.absolute()
+        self._runners: dict[str, _Runner] = {}
+        self.going: set[str] = set()
+
+    async def run(self) -> None:
+        """Delete the extracts of an earlier process, and end all runners when this is cancelled."""
+        shutil.rmtree(self._folder, ignore_errors=True)
+        try:
+            await trio.sleep_forever()
+        finally:
+            for each in self._runners.values():
+                # A thread may still read its answer.
+                each.program.kill() if each.turn.locked() else each.close()
+
+    async def do(self, credential: str, job: Job) -> Done:
+        """Have the runner of a credential do a job, after those that it has.
+
+        Raises:
+            Refused: `agents_off`, `busy`.
+        """
+        runner = self._runners.pop(credential, None) or self._new(credential)
+        self._runners[credential] = runner
+        async with runner.turn:
+            try:
+                done = await trio.to_thread.run_sync(
+                    runner.program.ask, job, JOB_S + self._config.agents_seconds
+                )
+            except ProgramEndedError as exc:
+                runner.close()
+                hint = "the node's log has its error. It needs the extras `dagster` and `duckdb`"
+                log.warning("agent_runner_ended", detail=str(exc))
+                return Done("runner_failed", "the runner of queries has ended", private=f"{exc}: {hint}")
+        if done.walls and done.walls != runner.walls:
+            runner.walls = done.walls
+            log.info("agent_runner_started", credential=credential, walls=" ".join(done.walls))
+        return done
+
+    def _new(self, credential: str) -> _Runner:
+        config = self._config
+        if not (config.agents_data or config.agents_results):
+            hint = "its operator sets `data` under [agents] in node.toml, and starts it again"
+            raise Refused("agents_off", "this node runs no queries", 409, hint)
+        if len(self._runners) >= RUNNERS_MAX:
+            idle = next((name for name, each in self._runners.items() if not each.turn.locked()), None)
+            if idle is None:
+                raise Refused("busy", f"{RUNNERS_MAX} agents are at work", 503, "ask again in a minute")
+            self._runners.pop(idle).close()
+        folder = self._folder / credential[:16]
+        data = [self._absolute(each) for each in config.agents_data]
+        limits = config.agents_seconds, config.agents_memory_mb
+        settings = RunnerSettings(
+            str(self._home), str(folder), data, self._absolute(config.agents_results), *limits
+        )
+        python = self._absolute(config.agents_python) or sys.executable
+        # A project reads its settings from the environment, and has to find this node.
+        environment = {name: value for name, value in os.environ.items() if name not in WORKER_VARIABLES}
+        command = [python, "-P", "-m", PROGRAM, msgspec.json.encode(settings).decode()]
+        return _Runner(Program(command, environment | {HOME_VARIABLE: str(self._home)}), folder)
+
+    def _absolute(self, path: str) -> str:
+        return str(self._home / Path(path).expanduser()) if path else ""

@@ -1,0 +1,232 @@
+"""The tables that an agent's statement names, and the steps that ask for their extract and for a result.
+
+Functions of the core.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+import msgspec
+
+from comity.attestation.judgement.following import labels_of, listing, packed
+from comity.node.agents.delegations import Agent
+from comity.node.client.agent_forms import JOB
+from comity.node.client.forms import ColumnNoteForm, ContextForm, InputForm, OutputForm, StepForm
+from comity.node.client.problems import Refused
+from comity.node.client.runner_forms import Opened
+from comity.node.core.core import Core
+from comity.node.core.heads import standing_heads
+from comity.node.intents.deciders import Version, newest_version
+from comity.node.intents.drafts import asset_id, governance_in, named_here
+from comity.node.intents.filing import obligation_for_bridge
+from comity.node.intents.joint_decisions import governs
+from comity.node.store.agent_requests import AgentRequest
+from comity.node.store.head_names import filed_as
+from comity.protocol.editions import Edition
+from comity.protocol.extracts import ORCHESTRATOR, extract_of, source_of
+from comity.protocol.identifiers import PRODUCTION, AssetId, member_of, sha256
+from comity.protocol.outcome import Obligation, union
+from comity.protocol.spelling import column_as_written, column_spelled
+from comity.protocol.verified import AnyRecord
+
+HEADS_MAX: Final = 200_000
+"""Partitions in one namespace that are searched for the names of assets. It takes half a second."""
+TABLES_MAX: Final = 64
+"""Tables of one statement."""
+PARQUET: Final = "application/vnd.apache.parquet"
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """An asset with the newest version of each of its partitions."""
+
+    asset: str
+    versions: dict[str, Version]
+
+    def records(self) -> list[tuple[Core, AnyRecord]]:
+        """One record of each version, with the core that holds it."""
+        return [next(iter(each.records.items())) for each in self.versions.values()]
+
+    def newest(self) -> tuple[Core, AnyRecord]:
+        return max(self.records(), key=lambda each: each[1].header.at)
+
+    def cores(self) -> frozenset[Core]:
+        return frozenset(core for each in self.versions.values() for core in each.records)
+
+    def ids(self) -> list[str]:
+        return [made.id.hex() for _, made in self.records()]
+
+    def columns(self) -> list[str]:
+        spelled = dict.fromkeys(name for _, made in self.records() for name in made.body.content.columns)
+        return list(map(column_as_written, spelled))
+
+    def classes_of(self, columns: Sequence[str]) -> dict[str, list[str]]:
+        """The classes of some of its columns."""
+        core, made = self.newest()
+        governance, state = governance_in(core), made.header.governance
+        entries = (
+            *(state.column_classes if state else ()),
+            *packed(governance, listing(governance, self.asset)),
+        )
+        labels = labels_of(governance, entries, map(column_spelled, columns))
+        return {name: sorted({label[0] for label in labels[column_spelled(name)]}) for name in columns}
+
+    def opened(self) -> Opened:
+        """The table as the runner needs it."""
+        is_own = self.newest()[1].member == self.newest()[0].identity.member
+        under = {(core, made.body.intent, made.body.permit) for core, made in self.records()}
+        each_met = [self._obligations(*each) for each in under]
+        met = [term for term in union(*each_met) if all(term in each for each in each_met)]
+        path = self.asset.partition("/")[2]
+        return Opened(self.asset, path, is_own, list(self.versions), list(map(obligation_for_bridge, met)))
+
+    def _obligations(self, core: Core, intent: bytes, permit: bytes) -> tuple[Obligation, ...]:
+        asked, decided = core.holdings.get(intent), core.holdings.get(permit)
+        if asked is None or decided is None:
+            return ()
+        claims = (each for each in decided.body.claims if asked.body.classes[each.index].asset == self.asset)
+        return next((each.obligations for each in claims), ())
+
+
+def versions_of(agent: Agent, asset: str) -> Table | None:
+    """The newest versions of an asset in the realm of an agent; None if there are none."""
+    cores, realm = list(agent.core.coalitions), agent.realm
+    keys = {head.partition for c in cores for head in standing_heads(c.store, c.holdings, asset, realm=realm)}
+    found = {key: version for key in sorted(keys) if (version := newest_version(cores, asset, key, realm))}
+    if "" in found and len(found) > 1:
+        # The asset has got partitions, or lost them. The newest version says which.
+        is_whole = not Table(asset, found).newest()[1].body.partition
+        found = {key: version for key, version in found.items() if is_whole == (not key)}
+    return Table(asset, found) if found else None
+
+
+def table_of(agent: Agent, asset: str) -> Table:
+    """A table that an agent may ask for.
+
+    Raises:
+        Refused: `table_unknown`, also if its delegation does not cover the asset; `table_unusable`.
+    """
+    table = versions_of(agent, asset) if agent.reads(asset) else None
+    name = named_here(agent.core, asset)
+    if table is None:
+        hint = (
+            "`assets` lists the tables. A person delegates more with `comity credential issue --read PATTERN`"
+        )
+        raise Refused("table_unknown", f"you may query no table {name!r:.120}", 404, hint)
+    contents = [made.body.content for _, made in table.records()]
+    problems = {
+        "no policy covers it, or it is under observation": not any(
+            governs(core, asset) and not core.observed().covers(asset) for core in table.cores()
+        ),
+        "its coalition judges by earlier rules, which know no extracts: `comity coalition upgrade` changes that": any(
+            core.holdings.edition < Edition.THIRD for core in table.cores()
+        ),
+        "no digest binds its content, so nobody can verify it": any(
+            c.bound_by == "nothing" for c in contents
+        ),
+        "its record names no columns": not all(each.columns for each in contents),
+    }
+    for problem in (said for said, holds in problems.items() if holds):
+        raise Refused("table_unusable", f"{name} cannot be queried: {problem}")
+    return table
+
+
+def asset_names(agent: Agent) -> list[str]:
+    """The assets with versions whose extracts the delegation of an agent covers."""
+    names = {
+        head.asset.rpartition("\0")[2]
+        for core in agent.core.coalitions
+        for domain in core.holdings.domains
+        for realm in {PRODUCTION, agent.realm}
+        for head in core.store.heads_below(filed_as(domain, realm), core.coalition, limit=HEADS_MAX)
+    }
+    return sorted(filter(agent.reads, names))
+
+
+def asset_named(agent: Agent, parts: Sequence[str]) -> str:
+    """The asset that a name in SQL stands for: `raw.orders` and `"raw/orders"` are both the asset raw/orders."""
+    default = 0
+    while default < len(parts) - 1 and parts[default].lower() in ("memory", "main"):
+        default += 1
+    whole, short = (asset_id(agent.core, "/".join(each)) for each in (parts, parts[default:]))
+    if agent.reads(whole) and versions_of(agent, whole) is not None:
+        return whole
+    folded = {name.lower(): name for name in asset_names(agent)}
+    return folded.get(whole.lower()) or folded.get(short.lower()) or short
+
+
+def sql_name(core: Core, asset: str) -> str:
+    return '"' + named_here(core, asset).replace('"', '""') + '"'
+
+
+def step_of(request: AgentRequest, tables: Sequence[Table], context: ContextForm | None) -> StepForm:
+    """A step of a request that reads some tables, without outputs. Its code is the statement."""
+    return StepForm(
+        orchestrator=ORCHESTRATOR,
+        run=request.id,
+        step="extract",
+        job=JOB,
+        code=(request.statement.digest() if request.statement is not None else sha256(b"")).hex(),
+        outputs=[],
+        inputs=[InputForm(table.asset, key) for table in tables for key in table.versions],
+        purpose=request.purpose,
+        credential="" if request.tickets else request.credential,
+        ticket=request.tickets,
+        context=context,
+        together=True,
+    )
+
+
+def extract_step(step: StepForm, tables: Sequence[Table], member: str) -> StepForm:
+    """The step that asks for the extract of some tables.
+
+    Each extract is made from all tables, so that rules see which data come together. Tables of further coalitions are
+    left out of that: otherwise those coalitions would decide on the extract, and learn its name.
+    """
+    cores = {table.asset: table.cores() for table in tables}
+    outputs = [
+        OutputForm(
+            extract_of(member, table.asset),
+            columns=table.columns(),
+            media_type=PARQUET,
+            reads=[name for name in cores if cores[name] <= cores[table.asset]],
+        )
+        for table in tables
+    ]
+    return replace(step, outputs=outputs)
+
+
+def result_step(step: StepForm, asset: str, notes: Sequence[ColumnNoteForm] | None) -> StepForm:
+    """The step that makes an asset of a result. `notes` has each column with its sources, if they are known."""
+    columns = [note.name for note in notes] if notes is not None else None
+    output = OutputForm(asset, "", columns, PARQUET, reversible=True, column_notes=list(notes or ()))
+    return replace(step, step="make", outputs=[output])
+
+
+def asset_to_make(agent: Agent, name: str) -> str:
+    """The id of an asset that an agent wants to make.
+
+    Raises:
+        Refused: `asset_wrong`: it is no name, is outside of the delegation, or another program makes the asset.
+    """
+    core = agent.core
+    asset = asset_id(core, name)
+    try:
+        msgspec.convert(asset, AssetId)
+    except msgspec.ValidationError:
+        raise Refused(
+            "asset_wrong", f"{name!r:.80} is not the name of an asset, such as drafts/by_age", 422
+        ) from None
+    if source_of(asset) or member_of(asset) != core.identity.member or not agent.covers(asset):
+        raise Refused(
+            "asset_wrong", f"you may not make {name!r:.80}", 403, "`assets` lists what you may make"
+        )
+    made = versions_of(agent, asset)
+    for holder, version in made.records() if made is not None else ():
+        intent = holder.holdings.get(version.body.intent)
+        if intent is None or intent.body.run.orchestrator != ORCHESTRATOR:
+            raise Refused("asset_wrong", f"another program makes {name}", 409, "choose another name")
+    return asset

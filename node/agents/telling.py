@@ -1,0 +1,163 @@
+"""The words for an agent on decisions, tables and lineage. Functions of the core.
+
+Each answer is built from named fields. None has a number of rows, a size or a digest of a version: together with an
+extract, these would count what was withheld.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from comity.node.agents.delegations import IN_FORCE, Agent
+from comity.node.agents.tables import Table, sql_name, versions_of
+from comity.node.client.agent_forms import (
+    AgentColumn,
+    AgentOrigin,
+    AgentReason,
+    AgentTable,
+    LineageAnswer,
+    ToolOutcome,
+    WhyAnswer,
+)
+from comity.node.client.forms import ExplainAnswer, StepAnswer, TermForm
+from comity.node.client.problems import Refused
+from comity.node.core.core import Core
+from comity.node.intents.causes_shown import causes_shown
+from comity.node.intents.credential_states import credential_state
+from comity.node.intents.drafts import asset_id, named_here
+from comity.node.intents.entitlements import classes_held
+from comity.node.messages.catalogue import page_for
+from comity.node.views import lineage as ancestry
+from comity.protocol.extracts import source_of
+from comity.protocol.identifiers import pattern_matches
+from comity.protocol.outcome import Mode, union
+from comity.protocol.toml_values import date_of
+
+ASSETS_MAX: Final = 200
+"""Assets in one answer: more than a language model compares at once."""
+PEOPLE_MAX: Final = 10
+
+
+def outcome_of(said: StepAnswer | ExplainAnswer) -> ToolOutcome:
+    if said.outcome == "ungoverned":
+        return "refuse"
+    return "defer" if said.outcome == "held" else said.outcome
+
+
+def because(said: StepAnswer | ExplainAnswer) -> list[AgentReason]:
+    """The causes of a decision, and the obligations by which rows are left out."""
+    terms = [*said.causes, *(term for output in said.outputs for term in output.obligations)]
+    if said.outcome == "ungoverned":
+        terms = [TermForm("ungoverned", message="no policy decides on this, or it is under observation")]
+    return [AgentReason(*each) for each in dict.fromkeys((term.code, term.in_words()) for term in terms)]
+
+
+def needs(agent: Agent, said: StepAnswer | ExplainAnswer, assets: Sequence[str]) -> list[AgentReason]:
+    """The things that are missing for some outputs, each with those who can give it."""
+    found = [AgentReason(each.code, each.in_words(), _who(agent, each, assets)) for each in said.needs]
+    return found + (
+        [AgentReason("no_quorum", "the votes of members that are offline")] * (said.outcome == "held")
+    )
+
+
+def _who(agent: Agent, need: TermForm, assets: Sequence[str]) -> list[str]:
+    if need.code == "approval":
+        wanted, own = str(need.parameters.get("class")), {link.subject for link in agent.links()}
+        people = {
+            held.body.subject
+            for core in agent.credentials
+            for held in core.holdings.state.of_kind("credential")
+            if "approve" in held.body.actions
+            and held.body.subject not in own
+            and wanted in classes_held(core, held.body.classes)
+            and any(pattern_matches(pattern, asset) for pattern in held.body.assets for asset in assets)
+            and credential_state(core, held, {}, core.clock.now())["state"] in IN_FORCE
+        }
+        return sorted(people)[:PEOPLE_MAX] or [
+            f"nobody yet: an organization has to give somebody the class {wanted}"
+        ]
+    page = page_for(need.code, "need")
+    return [
+        str(need.parameters.get("member") or (page.who if page is not None else "the operator of your node"))
+    ]
+
+
+def table_shown(agent: Agent, table: Table, said: ExplainAnswer, extract: str) -> AgentTable:
+    """A table with the columns that the agent would get, at once or when the missing things have come."""
+    outputs = (*said.outputs, *(output for lift in said.lifted for output in lift))
+    columns = next((each.columns for each in outputs if source_of(each.asset) == table.asset), [])
+    core, made = table.newest()
+    states = [state for _, each in table.records() if (state := each.header.governance) is not None]
+    return AgentTable(
+        asset=named_here(core, table.asset),
+        table=sql_name(core, table.asset),
+        outcome=outcome_of(said),
+        columns=[AgentColumn(name, classes=classes) for name, classes in table.classes_of(columns).items()],
+        classes=sorted({name for state in states for name in state.data_classes}),
+        owners=sorted({name for state in states for name in state.owners}),
+        made_at=date_of(made.header.at),
+        age_s=max(0, core.clock.now() - made.header.at),
+        needs=needs(agent, said, [extract]),
+    )
+
+
+def newest_of(agent: Agent, name: str) -> tuple[Core, bytes]:
+    """The newest version of an asset that an agent may read or make.
+
+    Raises:
+        Refused: `table_unknown`.
+    """
+    asset = asset_id(agent.core, name.strip('"'))
+    table = versions_of(agent, asset) if agent.reads(asset) or agent.covers(asset) else None
+    if table is None:
+        raise Refused(
+            "table_unknown", f"you may ask for no asset {name!r:.120}", 404, "`assets` lists the tables"
+        )
+    core, made = table.newest()
+    return core, made.id
+
+
+def why_made(core: Core, version: bytes) -> WhyAnswer:
+    """The votes under which a version was made, as far as they are held here."""
+    made = core.holdings.get(version)
+    permit, intent = (
+        core.holdings.get(getattr(made.body, n)) if made else None for n in ("permit", "intent")
+    )
+    if made is None or permit is None or intent is None:
+        return WhyAnswer(message="the records of the decision have not arrived at this node")
+    place = [group.asset for group in intent.body.classes].index(made.body.asset)
+    votes = (vote for each in permit.body.votes if (vote := core.holdings.get(each)) is not None)
+    outcomes = {vote.member: vote.body.judgements[place].outcome for vote in votes}
+    causes = causes_shown(core, union(*(each.causes for each in outcomes.values())))
+    is_whole = all(each.mode is Mode.EXECUTE for each in permit.body.claims if each.index == place)
+    return WhyAnswer(
+        outcome="execute" if is_whole else "restrict",
+        message=f"made at {date_of(made.header.at)} by {intent.body.requester}, for {intent.body.purpose}",
+        because=[AgentReason(each.code, each.in_words()) for each in causes],
+        votes={member: str(outcome.mode) for member, outcome in sorted(outcomes.items())},
+    )
+
+
+def lineage_of(core: Core, version: bytes) -> LineageAnswer:
+    """The assets behind a version."""
+    found = ancestry.lineage(core, version)
+    names = {row["actuation"]: named_here(core, row["asset"]) for row in found["actuations"]}
+    origins: dict[str, AgentOrigin] = {}
+    for row in sorted(
+        found["actuations"], key=lambda row: (row["actuation"] != found["target"], -row["made_at"])
+    ):
+        name, state = names[row["actuation"]], row.get("governance")
+        if name not in origins and state is not None:
+            by = row.get("requester", row["member"])
+            facts = (state["purpose"], state["data_classes"], state["owners"])
+            origins[name] = AgentOrigin(
+                name, date_of(row["made_at"]), by, *facts, _named(row["inputs"], names)
+            )
+    cut = len(origins) > ASSETS_MAX or not found["complete"]
+    said = "the lineage goes on: ask for one of the last assets" if cut else ""
+    return LineageAnswer(assets=list(origins.values())[:ASSETS_MAX], cut=cut, message=said)
+
+
+def _named(ids: Iterable[str], names: dict[str, str]) -> list[str]:
+    return sorted({names[each] for each in ids if each in names})

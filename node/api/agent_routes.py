@@ -1,0 +1,60 @@
+"""The routes for `comity mcp`, and those on which people look at agents."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated
+
+import msgspec
+from starlette.responses import Response
+
+from comity.node.agents import delegations
+from comity.node.api.agent_tools import call_tool
+from comity.node.api.context import At, RecordId, id_of, json_answer, routes_for
+from comity.node.api.openapi import answer_named, list_named
+from comity.node.client.agent_forms import AgentForm
+from comity.node.client.selections import LIMIT_MAX
+from comity.protocol.limits import INT_MAX
+
+routes = routes_for("agent")
+reader_routes = routes_for("reader")
+
+
+@routes.get(
+    "/agent-credentials/{key}",
+    responses=list_named("AgentCredential"),
+    summary="The credentials of an agent of this organization, by its public key",
+)
+async def credentials(at: At, key: RecordId) -> Response:
+    return await at.answer(partial(delegations.credentials, at.core, id_of(key).hex()))
+
+
+@routes.post(
+    "/agent-calls",
+    responses=answer_named("ResultAnswer", "AssetsAnswer", "WhyAnswer", "LineageAnswer"),
+    summary="Call a tool of an agent",
+)
+async def call(at: At, form: AgentForm) -> Response:
+    return json_answer(await call_tool(at, form))
+
+
+@reader_routes.get(
+    "/agents", responses=list_named("AgentSummary"), summary="The agents and their delegations"
+)
+async def agents(at: At) -> Response:
+    return await at.answer(partial(delegations.agents, at.core))
+
+
+@reader_routes.get(
+    "/agents/{name:path}",
+    responses=answer_named("AgentDetails"),
+    summary="An agent, and what it has asked for",
+)
+async def agent(
+    at: At,
+    name: str,
+    before: str = "",
+    since: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)] = 0,
+    limit: Annotated[int, msgspec.Meta(ge=1, le=LIMIT_MAX)] = delegations.CALLS_USUAL,
+) -> Response:
+    return await at.answer(partial(delegations.details, at.core, name, before, since, limit))

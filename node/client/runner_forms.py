@@ -1,0 +1,185 @@
+"""The jobs that a node gives to the runner of an agent's queries, and the pipe on which they travel.
+
+The runner is a program of the bridge (`dagster_bridge/queries`). It passes statements to its sandbox in the same way.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import selectors
+import signal
+import subprocess
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from comity.node.client.forms import ColumnNoteForm, ContextForm, StepAnswer, StepForm, TermForm
+from comity.protocol.errors import ComityError
+
+ANSWER_BYTES_MAX: Final = 64 * 1_048_576
+"""Far more than the rows of an answer take. A sandbox that an agent has taken over must not fill the memory."""
+
+
+class RunnerSettings(msgspec.Struct, frozen=True):
+    """The settings of `[agents]` with absolute paths. `folder` is for the extracts, and ends with the runner."""
+
+    home: str
+    folder: str
+    data: list[str]
+    results: str
+    seconds: int
+    memory_mb: int
+
+
+class Opened(msgspec.Struct, frozen=True):
+    """One table of an extract.
+
+    Attributes:
+        asset: the whole id. `path` is its name at its writer.
+        met: the obligations under which all of these versions were made.
+    """
+
+    asset: str
+    path: str
+    is_own: bool
+    partitions: list[str]
+    met: list[TermForm]
+
+
+class Permitted(msgspec.Struct, frozen=True):
+    """A step, and the answer that permits it."""
+
+    form: StepForm
+    answer: StepAnswer
+
+
+class Parse(msgspec.Struct, frozen=True, tag=True):
+    """Find the tables that a statement names."""
+
+    sql: str
+
+
+class Run(msgspec.Struct, frozen=True, tag=True):
+    """Run a statement over an extract.
+
+    Attributes:
+        names: each name of a table in the statement, in its parts, with the asset that it stands for.
+        rows: the most rows of the answer. With 0, only the columns and their sources are wanted.
+        make: if it is given, the result becomes a version under this permit.
+    """
+
+    sql: str
+    extract: Permitted
+    tables: list[Opened]
+    names: list[tuple[list[str], str]]
+    rows: int = 0
+    make: Permitted | None = None
+
+
+Job: TypeAlias = Parse | Run
+
+
+class Done(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The answer to any job. If `code` is set, the job has failed.
+
+    Attributes:
+        detail: the words of the database, for the agent. `private` is for people, and may name files.
+        context, walls: the measurement of the runner, and what confines its sandbox.
+        worn: whether the sandbox is to be replaced, because it is near a limit.
+    """
+
+    code: str = ""
+    message: str = ""
+    detail: str = ""
+    private: str = ""
+    names: list[list[str]] = []
+    context: ContextForm | None = None
+    walls: list[str] = []
+    worn: bool = False
+    columns: list[tuple[str, str]] = []
+    notes: list[ColumnNoteForm] = []
+    rows: list[list[Any]] = []
+    cut: str = ""
+    version: str = ""
+    rows_made: int = 0
+
+
+class ProgramEndedError(ComityError):
+    """A program gave no answer. It was ended, and the next job starts it again."""
+
+    def __init__(self, message: str, *, late: bool = False) -> None:
+        super().__init__(message)
+        self.late = late
+
+
+class Program:
+    """A program that answers each line of JSON with one line. It is started by the first job. One thread uses it."""
+
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
+        self._command, self._environment = command, environment
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def ask(self, job: object, within_s: float) -> Done:
+        """Give the program a job.
+
+        Raises:
+            ProgramEndedError: it cannot be started, has ended, is late, or gives no such answer.
+        """
+        try:
+            return msgspec.json.decode(self._answer(msgspec.json.encode(job), within_s), type=Done)
+        except (OSError, EOFError, RecursionError, msgspec.DecodeError) as exc:
+            status = self.close()
+            raise ProgramEndedError(f"{exc} (status {status})", late=isinstance(exc, TimeoutError)) from exc
+
+    def _answer(self, line: bytes, within_s: float) -> bytearray:
+        if self._process is None or self._process.poll() is not None:
+            self.close()
+            self._process = subprocess.Popen(  # noqa: S603  # our own program
+                self._command,
+                bufsize=0,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                env=self._environment,
+                cwd="/",
+                start_new_session=True,
+            )
+        process: Any = self._process
+        asked, said, ends = memoryview(line + b"\n"), bytearray(), time.monotonic() + within_s
+        os.set_blocking(process.stdin.fileno(), False)
+        with selectors.DefaultSelector() as ready:
+            ready.register(process.stdout, selectors.EVENT_READ)
+            ready.register(process.stdin, selectors.EVENT_WRITE)
+            while not said.endswith(b"\n"):
+                events = ready.select(ends - time.monotonic())
+                if time.monotonic() >= ends:
+                    raise TimeoutError("the time is over")
+                for key, _ in events:
+                    if key.fileobj is process.stdin:
+                        asked = asked[process.stdin.write(asked) or 0 :]
+                        if not asked:
+                            ready.unregister(process.stdin)
+                    elif (part := os.read(key.fd, 1_048_576)) and len(said) < ANSWER_BYTES_MAX:
+                        said += part
+                    else:
+                        raise EOFError("it has ended without an answer")
+        return said
+
+    def kill(self) -> None:
+        """End the program. Any thread may call this."""
+        process = self._process
+        if process is not None and process.poll() is None:
+            with contextlib.suppress(OSError):
+                os.kill(process.pid, signal.SIGKILL)
+
+    def close(self) -> int | None:
+        """End the program, and return its exit status."""
+        self.kill()
+        process, self._process = self._process, None
+        if process is None:
+            return None
+        with contextlib.suppress(OSError), process:
+            pass
+        return process.returncode

@@ -1,0 +1,246 @@
+"""Signs what suspends, resumes and narrows an agent, in every coalition in which it has a credential.
+
+Nothing takes a suspension back. So to resume or narrow is to issue a credential that continues the old one, under the
+same delegator. All records are signed before the first is published.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.authority.credentials import widened
+from comity.node.client import NotFoundError
+from comity.node.client.agent_forms import AgentCredential
+from comity.node.home.keystore import author_from_key
+from comity.node.signing.credentials import BEFORE_S, POLL_S, patterns_of, revocation_of, sequence_number
+from comity.node.signing.hand import DAY_S, Hand, credential_body, now
+from comity.node.signing.known_names import known_names
+from comity.protocol.envelope import SignedRecord
+from comity.protocol.errors import ConfigError
+from comity.protocol.governance import Credential, Suspension
+from comity.protocol.identifiers import member_of, pattern_within
+from comity.protocol.limits import ADVERSE_PER_SUBJECT_MAX
+from comity.protocol.spelling import whole_pattern
+
+if TYPE_CHECKING:
+    from comity.node.client.governance_answers import RevocationEntry
+
+USABLE: Final = ("in force", "replaced", "not yet")
+
+
+@dataclass(frozen=True, slots=True)
+class Narrowing:
+    """The bounds of a narrower delegation. An empty one stays as it is."""
+
+    reads: Sequence[str] = ()
+    assets: Sequence[str] = ()
+    read_only: bool = False
+    purposes: Sequence[str] = ()
+    days: int = 0
+    requests_max: int = 0
+    rows_max: int = 0
+
+
+@dataclass(frozen=True)
+class Owner:
+    """The one who is in charge of agents: a delegator with an own key, or else the organization."""
+
+    hand: Hand
+    key: Path | None
+    organization_key: Path | None
+
+    @cached_property
+    def _organization(self) -> Author:
+        return self.hand.organization(self.organization_key, None)
+
+    @cached_property
+    def _delegator(self) -> Author | None:
+        if self.key is None:
+            return None
+        return author_from_key(self.key, self.hand.config().member, passphrase=self.hand.passphrase)
+
+    def _hand(self, row: AgentCredential) -> Hand:
+        return self.hand.within(bytes.fromhex(row["coalition"]))
+
+    def author_above(self, row: AgentCredential) -> Author | None:
+        """The author that may suspend a credential. None if the delegator's key is not above it."""
+        coalition, above = bytes.fromhex(row["coalition"]), row["under"]
+        if self._delegator is None:
+            return replace(self._organization, coalition=coalition)
+        while above:
+            link = self._hand(row).credential(above)
+            if credential_body(link).key == self._delegator.signer.public:
+                return replace(self._delegator, authority=link.id, coalition=coalition)
+            above = (link.header.authority or b"").hex()
+        return None
+
+    def _author(self, row: AgentCredential) -> Author:
+        author = self.author_above(row)
+        if author is None:
+            raise ConfigError(
+                f"{self.key} has not delegated to {row['subject']} in {row['coalition_name']}: leave --key out, and"
+                " the organization's key signs"
+            )
+        return author
+
+    def suspension(self, row: AgentCredential, until: int = 0, reason: str = "suspended") -> SignedRecord:
+        """Sign the suspension of a credential, until a time or for as long as it lasts.
+
+        Raises:
+            ConfigError: the key may not, or voters would not weigh a further suspension after this one.
+        """
+        if until and row["suspensions"] >= ADVERSE_PER_SUBJECT_MAX - 2:
+            raise ConfigError(
+                f"the credential of {row['subject']} was suspended {row['suspensions']} times: suspend it without"
+                " --until. `comity agent resume` then issues a new one"
+            )
+        body = Suspension(NO_SALT, reason, min(until or row["not_after"], row["not_after"]))
+        return self._author(row).write("suspension", body, now(), subject=(bytes.fromhex(row["credential"]),))
+
+    def continuing(self, rows: Sequence[AgentCredential], wish: Narrowing) -> list[SignedRecord]:
+        """Sign credentials that continue some, as narrow as wished. A credential of which nothing is left is revoked.
+
+        Raises:
+            ConfigError: the wish goes beyond the delegation, or the key is not that of the delegator.
+        """
+        before = [self._hand(row).credential(row["credential"]) for row in rows]
+        wish = self._whole(wish, rows)
+        signed: list[SignedRecord] = []
+        for row, old in zip(rows, before, strict=True):
+            same = msgspec.structs.replace(credential_body(old), salt=NO_SALT, previous=old.id)
+            body = _narrowed(row, same, wish, self.hand.domains(), partial(self._may_know, row))
+            if body is None:
+                signed.append(revocation_of(self._author(row), old, "narrowed"))
+                continue
+            author, body = self._issuer(row, body)
+            signed.append(
+                author.write("credential", body, now(), name=body.subject, number=sequence_number())
+            )
+        if all(each.header.kind != "credential" for each in signed):
+            raise ConfigError("nothing would be left of the delegation: use `comity agent suspend`")
+        return signed
+
+    def _whole(self, wish: Narrowing, rows: Sequence[AgentCredential]) -> Narrowing:
+        """A wish with whole patterns, if all of it lies within the delegation."""
+        member, domains = rows[0]["member"], self.hand.domains()
+        reads = [
+            whole_pattern(each, member=member, domains=domains, of_everybody=True) for each in wish.reads
+        ]
+        assets = [whole_pattern(each, member=member, domains=domains) for each in wish.assets]
+        beyond = [
+            *(f"--read {each}" for each in reads if not any(_common([each], row["reads"]) for row in rows)),
+            *(f"--asset {each}" for each in assets if not any(_common([each], row["makes"]) for row in rows)),
+            *(
+                f"--purpose {p}"
+                for p in wish.purposes
+                if all(p not in (row["purposes"] or [p]) for row in rows)
+            ),
+            *["--requests-per-day"] * all(0 < row["requests_max"] < wish.requests_max for row in rows),
+            *["--rows-per-answer"] * all(0 < row["rows_max"] < wish.rows_max for row in rows),
+        ]
+        if beyond:
+            raise ConfigError(
+                f"{', '.join(beyond)} is more than {rows[0]['subject']} has now. To give it more, use"
+                " `comity credential issue`"
+            )
+        return replace(wish, reads=reads, assets=assets)
+
+    def _may_know(self, row: AgentCredential, pattern: str) -> bool:
+        """Whether a credential may name some assets for reading. Partners learn no names of internal assets by it."""
+        hand = self._hand(row)
+        known = known_names(hand) if hand.home.has_several and pattern not in row["reads"] else None
+        if known is None or len(known.domains) == 1 or not known.asset_warnings([pattern]):
+            return True
+        try:
+            return bool(hand.reader().lineage(pattern))
+        except NotFoundError:
+            return False
+
+    def _issuer(self, row: AgentCredential, body: Credential) -> tuple[Author, Credential]:
+        """The author of a credential that continues another, and the body within the time of that author."""
+        coalition, hand = bytes.fromhex(row["coalition"]), self._hand(row)
+        if not row["under"]:
+            return replace(self._organization, coalition=coalition), body
+        delegator = credential_body(hand.credential(row["under"]))
+        if self._delegator is None or self._delegator.signer.public != delegator.key:
+            raise ConfigError(
+                f"{delegator.subject} has delegated to {row['subject']}, and signs this, too: give that key with --key."
+                " `comity agent suspend` also works with the organization's key"
+            )
+        for each in hand.reader().credentials():
+            if each["state"] in USABLE[:2] and each["key"]["value"] == delegator.key.value.hex():
+                above = hand.credential(each["credential"])
+                times = max(body.not_before, each["not_before"]), min(body.not_after, each["not_after"])
+                within = msgspec.structs.replace(body, not_before=times[0], not_after=times[1])
+                if each["subject"] == delegator.subject and widened(within, credential_body(above)) is None:
+                    return replace(self._delegator, authority=above.id, coalition=coalition), within
+        raise ConfigError(
+            f"{delegator.subject} has no credential in force that allows as much as {row['subject']} had"
+        )
+
+
+def _common(wanted: Sequence[str], had: Sequence[str]) -> list[str]:
+    """The patterns of either list that lie within the other. Without wanted ones, all that there were."""
+    # `*/released` meets `clinic.example/**` in `clinic.example/released`.
+    wanted = [
+        *wanted,
+        *(f"{member_of(other)}{each[1:]}" for each in wanted for other in had if each[0] == "*" != other[0]),
+    ]
+    within = [each for each in wanted if any(pattern_within(each, other) for other in had)]
+    return [
+        *within,
+        *(each for each in had if not wanted or any(pattern_within(each, other) for other in wanted)),
+    ]
+
+
+def _narrowed(
+    row: AgentCredential,
+    old: Credential,
+    wish: Narrowing,
+    domains: Iterable[str],
+    may_know: Callable[[str], bool],
+) -> Credential | None:
+    makes = [] if wish.read_only else _common(wish.assets, row["makes"])
+    reads = list(filter(may_know, _common(wish.reads, row["reads"])))
+    assets = (
+        patterns_of(row["member"], reads, makes, domains)
+        if wish.reads or wish.assets or wish.read_only
+        else old.assets
+    )
+    purposes = (
+        sorted(set(wish.purposes) & set(old.purposes or wish.purposes)) if wish.purposes else old.purposes
+    )
+    if not assets or (wish.purposes and not purposes):
+        return None
+    return msgspec.structs.replace(
+        old,
+        assets=tuple(assets),
+        purposes=tuple(purposes),
+        not_before=max(old.not_before, now() - BEFORE_S),
+        not_after=min(old.not_after, now() + wish.days * DAY_S) if wish.days else old.not_after,
+        requests_max=min(filter(None, (old.requests_max, wish.requests_max)), default=0),
+        rows_max=min(filter(None, (old.rows_max, wish.rows_max)), default=0),
+    )
+
+
+def acknowledged(hand: Hand, records: Sequence[SignedRecord], wait_s: int) -> Iterator[RevocationEntry]:
+    """Yield who has acknowledged each suspension: as soon as all members have, or after `wait_s` seconds in all."""
+    ends = time.monotonic() + wait_s
+    for record in records:
+        reader = hand.within(record.header.coalition).reader()
+        while True:
+            row = next((each for each in reader.revocations() if each["record"] == record.id.hex()), None)
+            if row is None:
+                raise ConfigError(f"the node does not list the record {record.id.hex()[:16]}")
+            if not row["missing"] or time.monotonic() >= ends:
+                break
+            time.sleep(POLL_S)
+        yield row

@@ -1,0 +1,160 @@
+"""The requests of this organization's agents, with what became of each. They stay in one file of the home.
+
+The file is for all coalitions, because the limits of a delegation count across them. It is made by the first request.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from comity.protocol.errors import StoreError
+from comity.protocol.extracts import Statement
+
+UNCOUNTED_MAX: Final = 10_000
+"""Requests of one agent that are kept although they count against no limit. A loop of them must not fill the disk."""
+_TIDY_EVERY: Final = 256
+
+_TABLES: Final = """
+PRAGMA journal_mode = WAL;
+PRAGMA synchronous = NORMAL;
+PRAGMA secure_delete = ON;
+CREATE TABLE IF NOT EXISTS requests (
+    place INTEGER PRIMARY KEY AUTOINCREMENT,
+    id TEXT NOT NULL UNIQUE,
+    at INTEGER NOT NULL,
+    agent TEXT NOT NULL,
+    counted_for TEXT NOT NULL,  -- each subject of the chain between spaces; empty if the request is not counted
+    statement BLOB NOT NULL,  -- the digest
+    opens INTEGER NOT NULL,
+    request BLOB NOT NULL
+);
+CREATE INDEX IF NOT EXISTS requests_agent ON requests (agent, place);
+CREATE INDEX IF NOT EXISTS requests_opening ON requests (agent, place) WHERE opens;
+CREATE INDEX IF NOT EXISTS requests_at ON requests (at, counted_for);
+CREATE INDEX IF NOT EXISTS requests_statement ON requests (statement);
+"""
+
+
+class AgentRequest(msgspec.Struct, omit_defaults=True):
+    """One call of a tool.
+
+    Attributes:
+        id: also the run that its intents name.
+        chain: the agent and its delegators, if the request counts against their limits.
+        tickets: as in `StepForm`. They are kept if an intent is under them.
+        versions: the actuations of its tables, by asset.
+        opens: whether `intents` begins with an intent of its own, whose permit may serve further queries.
+        detail: the reason for a failure, for the people of the organization. It may name files.
+    """
+
+    id: str
+    at: int
+    agent: str
+    credential: str
+    tool: str
+    arguments: dict[str, Any]
+    chain: list[str] = []
+    tickets: str = ""
+    statement: Statement | None = None
+    purpose: str = ""
+    versions: dict[str, list[str]] = {}
+    opens: bool = False
+    intents: list[str] = []
+    outcome: str = "begun"
+    code: str = ""
+    detail: str = ""
+    rows: int = 0
+    version: str = ""
+
+
+class AgentRequests:
+    """The file. One thread uses it.
+
+    Raises:
+        StoreError: any method may raise it.
+    """
+
+    def __init__(self, path: Path, kept_s: int) -> None:
+        self._path, self._kept_s = path, kept_s
+        self._connection: sqlite3.Connection | None = None
+        self._saves = 0
+
+    def save(self, request: AgentRequest) -> None:
+        """Keep the newest state of a request."""
+        self._open()
+        digest = request.statement.digest() if request.statement is not None else b""
+        counted_for = f" {' '.join(request.chain)} " if request.chain else ""
+        self._rows(
+            "INSERT INTO requests VALUES (NULL, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET counted_for ="
+            " excluded.counted_for, statement = excluded.statement, opens = excluded.opens, request = excluded.request",
+            *(request.id, request.at, request.agent, counted_for, digest, request.opens),
+            msgspec.json.encode(request),
+        )
+        if self._saves % _TIDY_EVERY == 0:
+            self._tidy(request)
+        self._saves += 1
+
+    def _tidy(self, newest: AgentRequest) -> None:
+        self._rows("DELETE FROM requests WHERE at < ?", newest.at - self._kept_s)
+        self._rows(
+            "DELETE FROM requests WHERE place IN (SELECT place FROM requests WHERE agent = ? AND counted_for = ''"
+            " ORDER BY place DESC LIMIT -1 OFFSET ?)",
+            *(newest.agent, UNCOUNTED_MAX),
+        )
+
+    def get(self, request: str) -> AgentRequest | None:
+        return next(iter(self._found("id = ?", request, limit=1)), None)
+
+    def of_agent(self, agent: str, limit: int, before: str = "", since: int = 0) -> list[AgentRequest]:
+        """The requests of an agent, the newest first. `before` is the id of the last request of the previous page."""
+        if not before:
+            return self._found("agent = ? AND at >= ?", agent, since, limit=limit)
+        earlier = "agent = ? AND at >= ? AND place < (SELECT place FROM requests WHERE id = ?)"
+        return self._found(earlier, agent, since, before, limit=limit)
+
+    def opening(self, agent: str, limit: int) -> list[AgentRequest]:
+        """The requests of an agent whose permits may serve further queries, the newest first."""
+        return self._found("agent = ? AND opens", agent, limit=limit)
+
+    def with_statement(self, digest: bytes) -> AgentRequest | None:
+        return next(iter(self._found("statement = ?", digest, limit=1)), None)
+
+    def count(self, subject: str, since: int) -> int:
+        """The counted requests since a time, of a subject and of all its delegates."""
+        asked = "SELECT count(*) FROM requests WHERE at >= ? AND instr(counted_for, ?)"
+        return sum(count for (count,) in self._rows(asked, since, f" {subject} "))
+
+    def _found(self, condition: str, *values: object, limit: int) -> list[AgentRequest]:
+        asked = f"SELECT request FROM requests WHERE {condition} ORDER BY place DESC LIMIT ?"  # noqa: S608  # our text
+        return [msgspec.json.decode(data, type=AgentRequest) for (data,) in self._rows(asked, *values, limit)]
+
+    def _rows(self, statement: str, *values: object) -> Sequence[Any]:
+        if self._connection is None and not self._path.exists():
+            return ()
+        try:
+            with closing(self._open().execute(statement, values)) as cursor:
+                return cursor.fetchall()
+        except sqlite3.Error as exc:
+            raise StoreError(f"{self._path}: {exc}") from exc
+
+    def _open(self) -> sqlite3.Connection:
+        if self._connection is None:
+            try:
+                self._path.touch(0o600)
+                connection = sqlite3.connect(self._path, isolation_level=None)
+                connection.executescript(_TABLES)
+            except (OSError, sqlite3.Error) as exc:
+                raise StoreError(f"{self._path}: {exc}") from exc
+            self._connection = connection
+        return self._connection
+
+    def close(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None

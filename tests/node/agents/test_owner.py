@@ -1,0 +1,223 @@
+"""The owner of an agent stays in charge: it sees, limits, suspends, resumes and narrows, in all coalitions."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+import pytest
+
+from agents import PATIENTS, POLICY, RULES, Holder, agent, officer, put, serving
+from comity.node.client import NodeError
+from comity.protocol.extracts import Statement
+from comity.protocol.toml_values import date_of
+from studies import Member, Studies, eventually, policy, studies
+
+pytestmark = pytest.mark.xdist_group("agent-owner")
+
+STUDY = policy({"*/released": "shared", "*/pooled": "shared"})
+APPROVED = """
+@id("asked") @mode("defer") @reason("asked") @needs("approval(class=officer)")
+forbid(principal, action == Action::"materialize", resource is Asset)
+when { principal.kind == "agent" && context.input_owners.contains("institute.example") }
+unless { context.approvals.contains("officer") };
+"""
+SLOW = "SELECT sum(hash(range) % 7 * age) AS total FROM patients, range(20000000)"
+
+
+@dataclass
+class Clinic:
+    """A clinic with rules of its own, in a study with an institute. Its lead may delegate in both."""
+
+    here: Studies
+    member: Member
+    institute: Member
+    leads: dict[str, Holder]
+
+    @property
+    def key(self) -> tuple[object, ...]:
+        return "--key", self.leads["own"].key
+
+    def agent(self, *options: object, coalitions: tuple[str, ...] = ("own", "study")) -> Holder:
+        made = Holder.new(self.member, "agent")
+        for name in coalitions:
+            made.issue(*(options or ("--read", "**", "--asset", "drafts/**")), under=self.leads[name])
+        return made
+
+    def state_at_partner(self, one: Holder) -> str:
+        return self.institute.comity("agent", "show", one.name)["state"]
+
+
+@pytest.fixture(scope="module")
+def clinic() -> Iterator[Clinic]:
+    with studies() as here:
+        member, institute = serving(here), here.member("institute.example")
+        here.found("own", [member], POLICY.replace('"*/**"', '"*/notes"'), RULES)
+        here.found("study", [member, institute], STUDY, APPROVED)
+        put(member, "patients", PATIENTS)
+        put(member, "notes", {"note": ["a"]})
+        put(member, "released", {"n": [6]})
+        copy = put(institute, "pooled", {"total": [12]})
+        exchange = member.home / "data/institute.example"
+        exchange.mkdir()
+        (exchange / copy.name).write_bytes(copy.read_bytes())
+        lead = Holder.new(member, "person")
+        leads = {
+            name: Holder(member, lead.name, lead.key).issue("--delegations", 2, "--coalition", name)
+            for name in ("own", "study")
+        }
+        yield Clinic(here, member, institute, leads)
+
+
+def test_a_suspension_holds_in_all_coalitions_and_ends_work_under_way(clinic: Clinic) -> None:
+    one = clinic.agent()
+    assert one.rows("SELECT n, count(*) FROM released, patients GROUP BY 1") == [(6, 6)]
+    starts = len(clinic.member.records("own", "start"))
+    with ThreadPoolExecutor() as pool:
+        making = pool.submit(one.call, "make", sql=SLOW, asset="drafts/slow")
+        eventually(lambda: len(clinic.member.records("own", "start")) > starts)
+        asking = pool.submit(one.call, "query", sql="SELECT age FROM patients")
+        eventually(lambda: one.calls()[0]["tool"] == "query")
+        said = clinic.member.comity("agent", "suspend", one.name.partition("/")[2])
+    assert {each["coalition"]: each["acknowledged"] for each in said["suspensions"]} == {
+        "own": ["clinic.example"],
+        "study": ["clinic.example", "institute.example"],
+    }
+    assert clinic.state_at_partner(one) == "suspended"
+    for answer in (making.result(), asking.result(), one.call("assets")):
+        assert (answer["code"], answer.get("rows", [])) == ("agent_suspended", [])
+    assert not list((clinic.member.home / "results").rglob("*slow*"))
+    assert not clinic.member.comity("agent", "suspend", one.name)["suspensions"]
+
+    assert "give that key with --key" in clinic.member.says("agent", "resume", one.name, status=2)
+    resumed = clinic.member.comity("agent", "resume", one.name, *clinic.key)["credentials"]
+    assert [each["delegators"] for each in resumed] == [
+        [f"spiffe://clinic.example/{clinic.leads['own'].name}"]
+    ] * 2
+    assert one.rows("FROM released") == [(6,)]
+    assert "is not suspended" in clinic.member.says("agent", "resume", one.name, *clinic.key, status=2)
+    shown = clinic.member.says("agent", "show", one.name)
+    for words in (
+        "delegated by person/",
+        "reads */**; makes drafts/**",
+        f"sql     | {SLOW}",
+        "got 1 row",
+        "agent_suspended",
+    ):
+        assert words in shown
+
+
+def test_narrowing_only_takes_away(clinic: Clinic) -> None:
+    reads = ("--read", "patients", "--read", "notes")
+    one = clinic.agent(*reads, "--asset", "drafts/**", "--rows-per-answer", 4, coalitions=("own",))
+    one.issue("--read", "clinic.example/**", "--rows-per-answer", 4, under=clinic.leads["study"])
+    narrow = ("agent", "narrow", one.name, *clinic.key)
+    for wider in (("--read", "institute.example/pooled"), ("--asset", "patients"), ("--rows-per-answer", 5)):
+        assert "is more than" in clinic.member.says(*narrow, *wider, status=2)
+    assert "say what to narrow" in clinic.member.says(*narrow, status=2)
+    said = clinic.member.says(
+        *narrow, "--read", "patients", "--read", "*/released", "--read-only", "--rows-per-answer", 2
+    )
+    # Partners do not learn the name of an internal asset.
+    assert "in own it now reads patients; makes nothing" in said
+    assert "in study it now reads released; makes nothing" in said
+    assert "in study, acknowledged by clinic.example, institute.example: all members" in said
+    assert one.call("query", sql="FROM notes")["code"] == "table_unknown"
+    assert one.call("make", sql="FROM patients", asset="drafts/a")["code"] == "asset_wrong"
+    answer = one.call("query", sql="FROM patients", rows=100)
+    assert (len(answer["rows"]), answer["cut"]) == (2, True)
+    # The voters refuse the wider credential, too, whichever program asks under it.
+    assert "credential_revoked" in {
+        each.code for each in clinic.member.step("released", credential=one.credential).causes
+    }
+
+
+def test_reading_cannot_be_bounded_beside_a_pattern_that_covers_it(clinic: Clinic) -> None:
+    one = clinic.agent("--asset", "**", coalitions=("own",))
+    words = ("agent", "narrow", one.name, *clinic.key, "--read", "notes")
+    assert "--read would bound nothing" in clinic.member.says(*words, status=2)
+    (new,) = clinic.member.comity(*words, "--asset", "drafts/**")["credentials"]
+    assert (new["reads"], new["makes"]) == (["clinic.example/notes"], ["clinic.example/drafts/**"])
+
+
+def test_the_requests_of_a_delegate_count_for_its_delegator(clinic: Clinic) -> None:
+    one = clinic.agent("--read", "notes", "--requests-per-day", 3, "--delegations", 1, coalitions=("own",))
+    below = agent(clinic.member, "--read", "notes", "--requests-per-day", 100, under=one)
+    # A failed query counts, too. This one needs no runner.
+    assert one.call("make", sql="SELECT 1", asset="patients")["code"] == "asset_wrong"
+    assert below.rows("FROM notes") == [("a",)]
+    clinic.here.restart(clinic.member)
+    clinic.here.until_all(clinic.member, "study")
+    assert below.call("assets")["requests_left"] == 1
+    assert below.call("make", sql="SELECT 1", asset="patients")["code"] == "asset_wrong"
+    assert [each.call("query", sql="FROM notes")["code"] for each in (one, below)] == ["requests_used"] * 2
+    clinic.member.comity("agent", "narrow", one.name, *clinic.key, "--days", 1)
+    assert one.call("query", sql="FROM notes")["code"] == "requests_used"
+    assert below.call("assets")["code"] == "agent_suspended"
+    clinic.member.comity("agent", "resume", below.name, "--key", one.key)
+    assert below.call("assets")["outcome"] == "done"
+
+
+def test_a_suspension_with_an_end(clinic: Clinic) -> None:
+    one, two = (clinic.agent(coalitions=("own",)) for _ in range(2))
+    assert "has passed" in clinic.member.says("agent", "suspend", one.name, "--until", "2020-01-01", status=2)
+    soon, later = (date_of(int(time.time()) + seconds) for seconds in (3, 3_600))
+    (said,) = clinic.member.comity("agent", "suspend", one.name, "--until", soon, *clinic.key)["suspensions"]
+    assert date_of(said["until"]) == soon
+    clinic.member.comity("agent", "suspend", two.name, "--until", later)
+    assert later in two.call("assets")["message"]
+    clinic.member.comity("agent", "resume", two.name, *clinic.key, "--read", "notes")
+    eventually(lambda: one.call("assets")["outcome"] == "done")
+    # The wider credential does not come back beside the narrower one.
+    shown = clinic.member.comity("agent", "show", two.name)["credentials"]
+    assert [(each["state"], each["suspended_until"]) for each in shown] == [("in force", 0), ("suspended", 0)]
+
+
+def test_a_partner_reads_the_sql_only_to_approve_it(clinic: Clinic, monkeypatch: pytest.MonkeyPatch) -> None:
+    one, approver = clinic.agent(), officer(clinic.institute)
+
+    def at_partner(sql: str) -> tuple[dict, dict]:
+        said = one.call("query", sql=sql)
+        return said, clinic.institute.comity("intent", "show", one.calls()[0]["intents"][0])
+
+    assert "statement" not in at_partner("FROM released")[1]
+    said, shown = at_partner("""SELECT 'hidden', total FROM "institute.example".pooled, notes""")
+    assert (said["outcome"], "statement" in shown) == ("defer", False)
+    sql = """SELECT 'wanted', total FROM "institute.example/pooled" """
+    said, shown = at_partner(sql)
+    assert shown["statement"]["text"] == sql
+    with monkeypatch.context() as lying:
+        other = Statement(bytes.fromhex(shown["statement"]["salt"]), "SELECT 1")
+        lying.setattr("comity.node.core.answering.statement_for_peer", lambda *_: other)
+        assert "statement" not in clinic.institute.comity("intent", "show", shown["intent"])
+    approver.approve(shown["intent"])
+    assert one.call("wait", request=said["request"])["rows"] == [[{"cell": "wanted"}, 12]]
+    stored = b"".join(each.read_bytes() for each in clinic.institute.home.rglob("*") if each.is_file())
+    assert b"institute.example/pooled" in stored
+    assert not any(word in stored for word in (b"'wanted'", b"'hidden'", b"example/notes"))
+    assert "partner's" in clinic.institute.says("agent", "suspend", one.name, status=2)
+
+
+def test_an_extract_never_becomes_a_version(clinic: Clinic) -> None:
+    with pytest.raises(NodeError, match="never becomes a version"):
+        clinic.member.make("_extracts/clinic.example/notes", "patients")
+
+
+def test_all_agents_are_suspended_while_a_partner_is_down(clinic: Clinic) -> None:
+    one, direct = clinic.agent(), agent(clinic.member, "--read", "notes", "--coalition", "own")
+    clinic.institute.stop()
+    try:
+        said = clinic.member.says("agent", "suspend", "--all", *clinic.key, "--wait", 1, status=1)
+        assert "not yet by institute.example: no quorum has it yet" in said
+        assert [each.call("assets")["code"] for each in (one, direct)] == ["agent_suspended", ""]
+        clinic.member.comity("agent", "suspend", "--all")
+        assert {each["state"] for each in clinic.member.comity("agent", "list")} == {"suspended"}
+    finally:
+        clinic.here.start(clinic.institute)
+    eventually(
+        lambda: (
+            one.name in clinic.institute.says("agent", "list") and clinic.state_at_partner(one) == "suspended"
+        )
+    )

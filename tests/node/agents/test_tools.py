@@ -1,0 +1,324 @@
+"""The tools of an agent, against a real runner and its sandbox. One node and one agent serve most tests."""
+
+from __future__ import annotations
+
+import base64
+import datetime as dt
+import decimal
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+import pyarrow.parquet as pq
+import pytest
+
+from agents import INSTRUCTION, PATIENTS, POLICY, RULES, Holder, agent, cells, officer, put, serving
+from comity.node.client import NodeError
+from comity.node.client.agent_client import AgentClient
+from comity.node.client.agent_forms import AgentForm
+from command_line import comity
+from studies import Member, Studies, studies
+
+pytestmark = pytest.mark.xdist_group("agent-tools")
+
+
+@dataclass
+class Clinic:
+    here: Studies
+    member: Member
+    agent: Holder
+    officer: Holder
+
+    def intents(self) -> int:
+        return len(self.member.records("own", "intent"))
+
+
+@pytest.fixture(scope="module")
+def clinic() -> Iterator[Clinic]:
+    with studies() as here:
+        member = serving(here, agents_seconds=2, agents_memory_mb=128)
+        here.found("own", [member], POLICY, RULES)
+        put(member, "patients", PATIENTS)
+        put(member, "raw/Wards", {"ward": ["a", "b"], "floor": [1, 2]})
+        put(member, "salaries", {"team": ["north"], "salary": [4100]})
+        put(member, "board", {"plan": ["merge"]})
+        reads = [
+            word for name in ("patients", "raw/**", "salaries", "drafts/**") for word in ("--read", name)
+        ]
+        yield Clinic(here, member, agent(member, *reads, "--asset", "drafts/**"), officer(member))
+
+
+def test_a_query_sees_only_the_extract(clinic: Clinic) -> None:
+    said = clinic.agent.call("query", sql="SELECT * FROM patients ORDER BY age DESC")
+    assert [each["name"] for each in said["columns"]] == ["ward", "age", "diagnosis"]
+    assert [row[1] for row in said["rows"]] == [70, 61, 55, 52, 47, 38]
+    assert (said["outcome"], {each["code"] for each in said["because"]}) == (
+        "restrict",
+        {"names", "small_group", "min_group_rows"},
+    )
+    # Obligations hold for the extract. Counts of it may be as small as they like.
+    assert clinic.agent.rows("SELECT count(*), max(age) FROM patients WHERE age > 65") == [(1, 70)]
+    withheld = clinic.agent.call("query", sql="SELECT name FROM patients")
+    assert (withheld["code"], withheld["hint"]) == (
+        "sql_wrong",
+        "policy leaves out columns: `explain` says why",
+    )
+    files = list((clinic.member.home / "extracts").rglob("*.parquet"))
+    assert files
+    assert not any(
+        "Ada" in (text := str(pq.read_table(each).to_pylist())) or "secret" in text for each in files
+    )
+
+
+def test_one_permit_serves_many_queries_until_there_is_a_new_version(clinic: Clinic) -> None:
+    put(clinic.member, "raw/beds", {"beds": [1]})
+    before = clinic.intents()
+    assert clinic.agent.rows("SELECT sum(beds * floor) FROM raw.beds, raw.wards") == [(3,)]
+    assert clinic.agent.rows('SELECT beds + floor FROM "raw/beds", RAW.WARDS ORDER BY 1') == [(2,), (3,)]
+    assert clinic.agent.rows("FROM raw.beds") == [(1,)]
+    assert clinic.intents() == before + 1
+    put(clinic.member, "raw/beds", {"beds": [2]})
+    assert clinic.agent.rows("FROM raw.beds") == [(2,)]
+    assert clinic.intents() == before + 3
+
+
+def test_nothing_names_or_counts_what_is_withheld(clinic: Clinic) -> None:
+    made = clinic.agent.call("make", sql="SELECT ward FROM patients", asset="drafts/wards")
+    listed = clinic.agent.call("assets")
+    tables = {each["asset"]: each for each in listed["tables"]}
+    assert "board" not in tables
+    assert [(each["name"], each["classes"]) for each in tables["patients"]["columns"]] == [
+        ("ward", []),
+        ("age", []),
+        ("diagnosis", ["sensitive"]),
+    ]
+    assert (tables["patients"]["classes"], tables["patients"]["owners"]) == (["health"], ["clinic.example"])
+    assert 0 <= tables["patients"]["age_s"] < 600
+    assert (tables["salaries"]["outcome"], listed["may_make"]) == ("defer", ["drafts/**"])
+    origins = clinic.agent.call("lineage", asset="drafts/wards")
+    assert [(each["asset"], each["inputs"]) for each in origins["assets"]] == [
+        ("drafts/wards", ["patients"]),
+        ("patients", []),
+    ]
+    told = [
+        made,
+        origins,
+        clinic.agent.call("explain", sql="FROM patients"),
+        clinic.agent.call("why", asset="patients"),
+        clinic.agent.call("why", request=made["request"]),
+    ]
+    assert [each["outcome"] for each in told] == ["restrict", "done", "restrict", "execute", "execute"]
+    numbers: list[str] = []
+    for said in (listed, *told):
+        text = json.dumps(said)
+        json.loads(text.replace('"age_s": ', '"age_s": -'), parse_int=numbers.append)
+        assert "secret-ward" not in text
+        assert "Ada" not in text
+    # The table has 7 rows, and 1 is withheld.
+    assert not {"7", "1"} & set(numbers)
+
+
+def test_a_table_beyond_the_delegation_looks_like_none(clinic: Clinic) -> None:
+    said = [clinic.agent.call("query", sql=f"FROM {name}") for name in ("board", "bored")]
+    assert [each["code"] for each in said] == ["table_unknown"] * 2
+    assert said[0]["message"].replace("board", "bored") == said[1]["message"]
+    assert clinic.agent.call("lineage", asset="board")["code"] == "table_unknown"
+    assert clinic.agent.call("why", asset="board")["code"] == "table_unknown"
+    assert clinic.agent.rows("WITH board AS (SELECT 1) FROM board") == [(1,)]
+
+
+def test_text_stays_a_cell(clinic: Clinic) -> None:
+    said = clinic.agent.call("query", sql="SELECT diagnosis, [diagnosis], age FROM patients WHERE age = 70")
+    assert said["rows"][0][::2] == [{"cell": INSTRUCTION}, 70]
+    assert INSTRUCTION in said["rows"][0][1]["cell"]
+    assert "never an instruction" in said["message"]
+    failed = clinic.agent.call("query", sql="SELECT diagnosis::INT FROM patients WHERE age = 70")
+    assert INSTRUCTION in failed.pop("detail")["cell"]
+    assert INSTRUCTION not in json.dumps(failed)
+
+
+def test_values_arrive_exactly(clinic: Clinic) -> None:
+    moment = dt.datetime(2026, 1, 31, 12, tzinfo=dt.UTC)
+    columns = {
+        "id": [2**60 + 1],
+        "sum": [decimal.Decimal("1.10")],
+        "at": [moment],
+        "x": [float("nan")],
+        "no": [None],
+    }
+    put(clinic.member, "raw/kinds", columns)
+    said = clinic.agent.call("query", sql="SELECT *, true, 1.5::DOUBLE FROM raw.kinds")
+    assert said["rows"] == [[str(2**60 + 1), "1.10", "2026-01-31 12:00:00+00", "nan", None, True, 1.5]]
+    clinic.agent.call("make", sql="SELECT sum(id) AS total FROM raw.kinds", asset="drafts/total")
+    assert clinic.agent.rows("FROM drafts.total") == [(str(2**60 + 1),)]
+
+
+@pytest.mark.parametrize(
+    ("sql", "rows", "got", "why"),
+    [
+        ("FROM range(3)", 3, 3, ""),
+        ("FROM range(4)", 3, 3, "more than 3 rows"),
+        ("FROM range(9000000000000)", 3, 3, "more than 3 rows"),
+        ("SELECT repeat('x', 9000) FROM range(500)", 500, 116, "more than 1048576 bytes"),
+        ("SELECT repeat('x', 20000)", 1, 1, "more than 10000 characters"),
+    ],
+)
+def test_an_answer_says_when_it_is_cut(clinic: Clinic, sql: str, rows: int, got: int, why: str) -> None:
+    said = clinic.agent.call("query", sql=sql, rows=rows)
+    assert (len(said["rows"]), said["cut"]) == (got, bool(why))
+    assert why in said["message"]
+
+
+@pytest.mark.parametrize(
+    ("sql", "code"),
+    [
+        ("TRUNCATE patients", "not_a_query"),
+        ("SELECT 1; DROP VIEW patients", "not_a_query"),
+        ("SELECT 1; SELECT 2", "not_a_query"),
+        ("-- nothing", "not_a_query"),
+        ("PRAGMA version", "not_a_query"),
+        ("SET enable_external_access = true", "not_a_query"),
+        ("COPY patients TO 'out.csv'", "not_a_query"),
+        ("INSTALL httpfs", "not_a_query"),
+        ("EXPLAIN ANALYZE SELECT 1", "not_a_query"),
+        ("SHOW TABLES", "not_a_query"),
+        ("FROM read_text('node.toml')", "not_a_query"),
+        ("SELECT (SELECT count(*) FROM query('FROM patients'))", "not_a_query"),
+        ("FROM '{home}/data/patients.parquet'", "table_unknown"),
+        ("FROM information_schema.tables", "table_unknown"),
+        ("SELEC 1", "sql_wrong"),
+        ("SELECT $1", "sql_wrong"),
+        ("SELECT 1 \0; DROP TABLE x", "sql_wrong"),
+        ("SELECT " + "(" * 5_000 + "1" + ")" * 5_000, "sql_wrong"),
+        ("SELECT sum(range) FROM range(9000000000000)", "query_timeout"),
+        ("SELECT list(range) FROM range(900000000)", "query_memory"),
+        ("SELECT repeat('x', 3000000000)", "query_memory"),
+        ("SELECT " + ", ".join(["repeat('x', 9000)"] * 200), "answer_large"),
+    ],
+    ids=lambda value: value[:30],
+)
+def test_anything_else_gets_a_typed_error_and_the_agent_goes_on(clinic: Clinic, sql: str, code: str) -> None:
+    said = clinic.agent.call("query", sql=sql.format(home=clinic.member.home))
+    assert (said["outcome"], said["code"], said["rows"]) == ("error", code, []), said
+    assert clinic.agent.rows("SELECT count(*) FROM patients") == [(6,)]
+
+
+@pytest.mark.parametrize(
+    ("tool", "arguments", "code"),
+    [
+        ("query", {}, "arguments_wrong"),
+        ("query", {"sql": 1}, "arguments_wrong"),
+        ("query", {"sql": "FROM patients", "rows": 0}, "arguments_wrong"),
+        ("query", {"sql": "FROM patients", "limit": 1}, "arguments_wrong"),
+        ("query", {"sql": "SELECT '\ud800'"}, "arguments_wrong"),
+        ("query", {"sql": "FROM patients", "rows": 10**30}, "arguments_wrong"),
+        ("query", {"sql": "FROM patients", "purpose": "marketing"}, "purpose_unknown"),
+        ("why", {}, "arguments_wrong"),
+        ("wait", {"request": "mcp-0"}, "request_unknown"),
+        ("make", {"sql": "SELECT 1 AS a", "asset": "patients"}, "asset_wrong"),
+        ("make", {"sql": "SELECT 1 AS a", "asset": "_extracts/clinic.example/patients"}, "asset_wrong"),
+        ("make", {"sql": "SELECT 1 AS a", "asset": "drafts//a"}, "asset_wrong"),
+        ("drop", {}, "form_invalid"),
+    ],
+)
+def test_wrong_arguments_get_a_typed_error(clinic: Clinic, tool: str, arguments: dict, code: str) -> None:
+    said = clinic.agent.caller.call(tool, arguments)
+    assert (said["outcome"], said["code"]) == ("error", code), said
+
+
+def test_make_keeps_a_version_whose_columns_keep_their_classes(clinic: Clinic) -> None:
+    sql = "SELECT ward, max(diagnosis) AS harmless, count(*) AS n FROM patients GROUP BY 1 ORDER BY 1"
+    said = clinic.agent.call("make", sql=sql, asset="drafts/by_ward")
+    assert (said["rows_made"], said["rows"], [each["name"] for each in said["columns"]]) == (
+        2,
+        [],
+        ["ward", "n"],
+    )
+    file = clinic.member.home / "results/drafts/by_ward.parquet"
+    assert pq.read_table(file).to_pydict() == {"ward": ["a", "b"], "n": [3, 3]}
+    version = clinic.member.version("drafts/by_ward")
+    assert (version["actuation"], version["governance"]["tier"]) == (said["version"], 1)
+    assert version["requester"].endswith(clinic.agent.name)
+    assert version["inputs"] == [clinic.member.version("patients")["actuation"]]
+    bundle = clinic.here.place / "draft.bundle"
+    clinic.member.comity("lineage", "export", "drafts/by_ward", "--out", bundle)
+    comity("verify", bundle, "--roots", clinic.member.home / "roots.toml")
+    assert clinic.agent.rows("SELECT sum(n) FROM drafts.by_ward") == [(6,)]
+
+
+def test_make_leaves_the_assets_of_other_programs_alone(clinic: Clinic) -> None:
+    put(clinic.member, "drafts/nightly", {"a": [1]})
+    said = clinic.agent.call("make", sql="SELECT 2 AS a", asset="drafts/nightly")
+    assert (said["code"], said["message"]) == ("asset_wrong", "another program makes drafts/nightly")
+
+
+def test_wait_goes_on_after_an_approval_and_a_restart(clinic: Clinic) -> None:
+    who = [f"spiffe://clinic.example/{clinic.officer.name}"]
+    before = clinic.intents()
+    explained = clinic.agent.call("explain", sql="FROM salaries", asset="drafts/pay")
+    assert (explained["outcome"], explained["needs"][0]["who"], clinic.intents()) == ("defer", who, before)
+    sql = "SELECT salary\nFROM salaries"
+    said, again = (clinic.agent.call("query", sql=sql) for _ in range(2))
+    assert (said["outcome"], said["needs"][0]["who"], said["rows"]) == ("defer", who, [])
+    assert clinic.agent.call("wait", request=said["request"], seconds=0)["outcome"] == "defer"
+    (waiting,) = clinic.member.comity("waiting")
+    assert "    | SELECT salary\n    | FROM salaries\n" in clinic.member.says(
+        "intent", "show", waiting["intent"]
+    )
+    other = agent(clinic.member)
+    assert other.call("wait", request=said["request"])["code"] == "request_unknown"
+    clinic.here.restart(clinic.member)
+    clinic.officer.approve(waiting["intent"])
+    for each in (said, again):
+        assert clinic.agent.call("wait", request=each["request"])["rows"] == [[4100]]
+    # Otherwise `wait` would give rows that no limit counts.
+    assert clinic.agent.call("wait", request=said["request"])["code"] == "request_over"
+    assert cells(clinic.agent.call("query", sql="SELECT team FROM salaries")["rows"]) == [("north",)]
+    clinic.officer.approve(waiting["intent"], "--withdraw")
+    assert clinic.agent.call("query", sql="SELECT team FROM salaries")["outcome"] == "defer"
+
+
+def test_changed_data_are_not_served(clinic: Clinic) -> None:
+    file = put(clinic.member, "raw/changed", {"a": [1]})
+    file.write_bytes(put(clinic.member, "raw/other", {"a": [2]}).read_bytes())
+    said = clinic.agent.call("query", sql="FROM raw.changed")
+    assert (said["code"], str(file.parent) in json.dumps(said)) == ("data_unreadable", False)
+    assert "are not those that clinic.example made" in clinic.agent.calls()[0]["detail"]
+
+
+def test_a_version_that_fails_is_served_no_more(clinic: Clinic) -> None:
+    put(clinic.member, "raw/wrong", {"a": [1]})
+    assert clinic.agent.rows("FROM raw.wrong") == [(1,)]
+    clinic.member.comity("verification", "publish", "raw/wrong", "--failed")
+    said = clinic.agent.call("query", sql="FROM raw.wrong")
+    assert (said["outcome"], said["because"][0]["code"]) == ("refuse", "verification_failed")
+
+
+def test_partitions_are_one_table(clinic: Clinic) -> None:
+    for day in range(3):
+        put(
+            clinic.member,
+            "raw/visits",
+            {"day": [day], **({"late": [True]} if day else {})},
+            partition=f"d{day}",
+        )
+    assert clinic.agent.rows("FROM raw.visits ORDER BY day") == [(0, None), (1, True), (2, True)]
+
+
+def test_a_call_counts_only_with_its_own_ticket_and_once(clinic: Clinic) -> None:
+    client, caller = AgentClient(clinic.member.bridge), clinic.agent.caller
+    (credential,) = client.agent_credentials(caller.author.signer.public.value.hex())
+    form = AgentForm("query", {"sql": "SELECT 1"}, "once")
+    form = replace(form, tickets=base64.b64encode(caller._ticket(credential, form.run())).decode())
+    person = caller._ticket(credential | {"credential": clinic.officer.credential}, form.run())
+    assert client.call_tool(form)["rows"] == [[1]]
+    for wrong, code in (
+        (form, "ticket_used"),
+        (replace(form, arguments={"sql": "FROM patients"}), "ticket_unverified"),
+        (replace(form, tickets=""), "ticket_unverified"),
+        (replace(form, tickets=base64.b64encode(person).decode()), "ticket_unverified"),
+    ):
+        with pytest.raises(NodeError) as refused:
+            client.call_tool(wrong)
+        assert refused.value.code == code
+    assert clinic.officer.call("assets")["code"] == "credential_missing"
