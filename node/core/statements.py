@@ -3,7 +3,7 @@
 A node keeps the statements of its own agents. It fetches a partner's statement each time that somebody looks, and never
 stores it.
 
-Spec: docs/spec/peer.md section 8.
+Spec: docs/spec/peer.md section 3.
 """
 
 from __future__ import annotations

@@ -416,7 +416,9 @@ def format_config(config: Config) -> str:
         *above, key = _key(each.name)
         if above and above != [table]:
             table = above[0]
-            is_set = any(getattr(config, name) for name in fields_of(Config) if _key(name)[0] == table)
+            is_set = any(
+                getattr(config, f.name) != f.default for f in fields(config) if _key(f.name)[0] == table
+            )
             # An earlier release does not read a file with a table that it does not know.
             lines.append(f"[{table}]" if is_set or table not in ("agents", "workers") else f"# [{table}]")
         lines += [f"# {note}" for note in notes if isinstance(note, str)]

@@ -20,6 +20,7 @@ from comity.protocol.contradictions import proof_of
 from comity.protocol.editions import BOUNDS, Edition
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import ColumnNote, Content, Item, ItemClass
+from comity.protocol.extracts import extract_of
 from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.identifiers import sha256
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, TERMS_MAX
@@ -97,7 +98,7 @@ def build(edition: Edition) -> Bundle:
         _marks,
         _descendants,
         *(() if edition is Edition.FIRST else (_unbound, _parents, _begun_together)),
-        *((_followed, _crossed) if edition >= Edition.THIRD else ()),
+        *((_followed, _crossed, _extracts) if edition >= Edition.THIRD else ()),
         _epochs,
     )
     for part in parts:
@@ -534,6 +535,16 @@ def _crossed(telling: _Telling) -> None:
             f"{NORTH}/plain/crossed", (Item(generation=1),), ("inst", "time"), crossings=(each,)
         )
         telling.ask(north.intent(groups=(group,), purpose="survival_study", run=run))
+
+
+def _extracts(telling: _Telling) -> None:
+    """An extract of a partner's asset, and tables that are made from an extract."""
+    north, name = telling.world[NORTH], extract_of(NORTH, f"{SOUTH}/classed")
+    extract = ItemClass(name, (Item(generation=1),), ("inst", "time"))
+    child = ItemClass(f"{NORTH}/plain/child", (Item(generation=1),), parents=(0,))
+    telling.ask(north.intent(groups=(extract, child), purpose="survival_study", run="extract"))
+    made = north.actuate(permit_of(telling.world, north.intent(groups=(extract,), run="promoted")))
+    telling.ask(north.intent("plain/of_extract", inputs=(made.id,), run="of-extract"))
 
 
 def _epochs(telling: _Telling) -> None:

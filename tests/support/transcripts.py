@@ -6,7 +6,9 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-_BLOCK = re.compile(r"^```(console|python|yaml|sql|csv|toml|cedar)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+_BLOCK = re.compile(
+    r"^```(console|python|yaml|sql|csv|toml|cedar|json)\n(.*?)^```$", re.MULTILINE | re.DOTALL
+)
 _PROGRAMS = ("python", "yaml")
 """Blocks that are always whole files. Others may show a part of one."""
 _PROMPT = re.compile(r"(?P<who>[a-z-]*)\$ (?P<command>.+)")

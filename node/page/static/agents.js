@@ -91,14 +91,15 @@ function delegation(each) {
 
 function call(each) {
   const { sql: text, ...others } = each.arguments;
+  const rows = each.rows === 1 ? "1 row" : `${each.rows} rows`;
   return [
     time(each.at),
     " ",
     el("strong", {}, each.tool),
-    Object.entries(others).map(([name, value]) => [", ", quoted(`${name}: ${JSON.stringify(value)}`)]),
+    Object.entries(others).map(([name, value]) => [", ", quoted(`${name}: ${typeof value === "string" ? value : JSON.stringify(value)}`)]),
     `: ${each.outcome}`,
     each.code ? [", ", quoted(each.detail || each.code)] : null,
-    each.version ? [", ", el("a", { href: `#/lineage/${each.version}` }, `made ${each.rows} rows`)] : each.rows ? `, got ${each.rows} rows` : null,
+    each.version ? [", ", el("a", { href: `#/lineage/${each.version}` }, `made ${rows}`)] : each.rows ? `, got ${rows}` : null,
     each.tables.length ? [", from ", row(each.tables.map(quoted))] : null,
     each.intents.map((intent) => [" (", el("a", { href: `#/intent/${intent}` }, "request"), ")"]),
     text ? sql(text) : null,

@@ -93,7 +93,9 @@ def kept(group: ItemClass, judged: ClassJudgement) -> list[str]:
 
 
 def under(case: Any, *policies: Any) -> ClassJudgement:
-    bundles = tuple(CompiledPolicy(bytes(32), each, compile_rules(each.rules)) for each in policies)
+    bundles = tuple(
+        CompiledPolicy(bytes(32), each, compile_rules(each.rules), Edition.THIRD) for each in policies
+    )
     return judge(replace(case, governance=replace(case.governance, bundles=bundles))).classes[0]
 
 
@@ -277,5 +279,5 @@ def test_a_stricter_policy_reaches_the_columns_that_a_class_has_followed(clinic:
     holdings = clinic.world[NORTH].holdings
     made = holdings.get(clinic.make("a", ("name", "time"), clinic.patients))
     stricter = policy_body(RULES, assets=(entry("a", "outgoing"), *ENTRIES))
-    bundles = (CompiledPolicy(bytes(32), stricter, compile_rules(RULES)),)
+    bundles = (CompiledPolicy(bytes(32), stricter, compile_rules(RULES), Edition.THIRD),)
     assert columns_withheld(holdings, replace(holdings.governance(), bundles=bundles), made) == ("name",)

@@ -10,6 +10,7 @@ import pytest
 from comity.attestation.judgement.case import CompiledPolicy, Governance
 from comity.attestation.machines.stricter_policies import columns_withheld
 from comity.attestation.policy.rules import compile_rules
+from comity.protocol.editions import Edition
 from comity.protocol.governance import AssetRule, ColumnClass, Policy
 from stories import permit_of, released, share
 from world import COLUMNS, INSTITUTE, NORTH, RULES, World, digest_of, policy_body
@@ -28,7 +29,7 @@ when { resource.column_class == "checked" } unless { context.input_checks.contai
 
 
 def under(governance: Governance, policy: Policy) -> Governance:
-    compiled = CompiledPolicy(digest_of(policy), policy, compile_rules(policy.rules))
+    compiled = CompiledPolicy(digest_of(policy), policy, compile_rules(policy.rules), Edition.THIRD)
     return replace(governance, bundles=(compiled,))
 
 

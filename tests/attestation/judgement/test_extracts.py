@@ -1,0 +1,40 @@
+"""Rules see an extract as they see its source, and nothing is made from it."""
+
+from __future__ import annotations
+
+import pytest
+
+from comity.protocol.editions import Edition
+from comity.protocol.execution import Item, ItemClass
+from comity.protocol.extracts import extract_of
+from comity.protocol.governance import AssetRule, ColumnClass
+from comity.protocol.outcome import Mode
+from stories import permit_of
+from world import INSTITUTE, NORTH, World, policy_body
+
+RULES = """
+@id("base") permit(principal, action, resource);
+@id("stays") @mode("restrict") @reason("personal_column")
+forbid(principal, action == Action::"include", resource in DataClass::"health")
+when { resource.column_class == "personal" };
+"""
+ENTRIES = (
+    AssetRule(f"{INSTITUTE}/patients", "health", (ColumnClass("name", "personal"),)),
+    AssetRule("*/**", "internal"),
+)
+EXTRACT = ItemClass(extract_of(NORTH, f"{INSTITUTE}/patients"), (Item(generation=1),), ("name", "days"))
+
+
+@pytest.mark.parametrize("edition", [Edition.SECOND, Edition.THIRD])
+def test_an_extract_is_classed_as_its_source_and_is_no_input(edition: Edition) -> None:
+    world = World((NORTH, INSTITUTE), policy_body(RULES, assets=ENTRIES), edition=edition)
+    north, knows = world[NORTH], edition is Edition.THIRD
+    child = ItemClass(f"{NORTH}/child", (Item(generation=1),), parents=(0,))
+    extract, of_parent = north.judgement(north.intent(groups=(EXTRACT, child), run="both")).classes
+    assert (extract.state.data_classes, extract.outcome.mode) == (
+        (("health",), Mode.RESTRICT) if knows else (("internal",), Mode.EXECUTE)
+    )
+    made = north.actuate(permit_of(world, north.intent(groups=(EXTRACT,), run="promoted")))
+    (of_input,) = north.judgement(north.intent("reader", inputs=(made.id,), run="reader")).classes
+    for judged in (of_parent, of_input):
+        assert [each.code for each in judged.outcome.causes] == ["lineage_wrong"] * knows
