@@ -29,12 +29,16 @@ EXTRACT = ItemClass(extract_of(NORTH, f"{INSTITUTE}/patients"), (Item(generation
 def test_an_extract_is_classed_as_its_source_and_is_no_input(edition: Edition) -> None:
     world = World((NORTH, INSTITUTE), policy_body(RULES, assets=ENTRIES), edition=edition)
     north, knows = world[NORTH], edition is Edition.THIRD
+
+    def judged(intent: object) -> tuple:
+        return next(iter(world.decide(intent).votes.values())).body.judgements
+
     child = ItemClass(f"{NORTH}/child", (Item(generation=1),), parents=(0,))
-    extract, of_parent = north.judgement(north.intent(groups=(EXTRACT, child), run="both")).classes
+    extract, of_parent = judged(north.intent(groups=(EXTRACT, child), run="both"))
     assert (extract.state.data_classes, extract.outcome.mode) == (
         (("health",), Mode.RESTRICT) if knows else (("internal",), Mode.EXECUTE)
     )
     made = north.actuate(permit_of(world, north.intent(groups=(EXTRACT,), run="promoted")))
-    (of_input,) = north.judgement(north.intent("reader", inputs=(made.id,), run="reader")).classes
-    for judged in (of_parent, of_input):
-        assert [each.code for each in judged.outcome.causes] == ["lineage_wrong"] * knows
+    (of_input,) = judged(north.intent("reader", inputs=(made.id,), run="reader"))
+    for said in (of_parent, of_input):
+        assert [each.code for each in said.outcome.causes] == ["lineage_wrong"] * knows
