@@ -18,6 +18,7 @@ from comity.node.dev.interrupts import heed_interrupts, ignore_interrupts
 from comity.protocol.errors import ComityError
 from demo_main import (
     phases_absence,
+    phases_agent,
     phases_dbt,
     phases_faults,
     phases_governing,
@@ -51,6 +52,7 @@ PHASES_AFTER: Final = (
     phases_work.pool,
     phases_work.estimate,
     phases_work.delegate,
+    phases_agent.query,
     phases_preview.preview,
     phases_faults.export,
     phases_studies.second_coalition,

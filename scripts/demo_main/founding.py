@@ -102,7 +102,8 @@ def _make_homes(stage: Stage, pool: ThreadPoolExecutor) -> None:
             each.result()
         page, workers = (f"127.0.0.1:{port}" for port in _free_ports(2))
         _set(cast.officer.organization, page_listen=page)
-        _set(cast.institute, workers_listen=workers)
+        data, drafts = str(cast.institute.assets), str(cast.institute.place / "drafts")
+        _set(cast.institute, workers_listen=workers, agents_data=(data,), agents_results=drafts)
         modes = {organization.home.stat().st_mode & 0o777 for organization in cast.organizations}
         seen = {"mode 0700": modes == {0o700}}
         if cast.north.account.uid is not None:
@@ -120,8 +121,8 @@ def _make_homes(stage: Stage, pool: ThreadPoolExecutor) -> None:
         story.claim("homes_private", seen)
 
 
-def _set(organization: Organization, **settings: str) -> None:
-    """Change the settings of an organization's node: where it serves the page for people, and workers."""
+def _set(organization: Organization, **settings: Any) -> None:
+    """Change the settings of an organization's node: for the web page, for workers, and for agents."""
     config = organization.home / CONFIG
     write_config(config, replace(read_config(config), **settings), replace=True)
     organization.account.give(config, 0o600)
@@ -325,6 +326,7 @@ def _delegate(stage: Stage) -> None:
         operator.place,
         *("credential", "issue", "--subject", agent.path, "--kind", "agent", "--public", public),
         *("--class", "analyst/agent", "--asset", f"{cast.institute.member}/drafts/**", "--purpose", PURPOSE),
+        *("--read", "survival", "--read", "drafts/**"),
         *("--under", stage.credentials[operator.path], "--key", operator.key, "--days", "7"),
         *("--home", operator.organization.home, "--out", out, "--publish"),
     )

@@ -84,6 +84,8 @@ def revoke(stage: Stage) -> None:
             f"the agent has a permit for {DRAFT}, but could not begin, because its input had been changed. Its "
             f"credential is revoked, while {cast.board.title} is offline. A start under that permit -> {started}"
         )
+        # A node asks for one intent at most once a second. Until then it answers with the earlier permit.
+        _wait_for_the_next_second(stage, [intent], more_s=1)
         after = as_agent(stage, DRAFT_JOB, DRAFT)
         failure = after.failure()
         story.say(
@@ -275,11 +277,11 @@ def _went_on(stage: Stage, claim: str, intent: str, run: Run, asset: str, outcom
     )
 
 
-def _wait_for_the_next_second(stage: Stage, intents: Iterable[str]) -> None:
+def _wait_for_the_next_second(stage: Stage, intents: Iterable[str], more_s: int = 0) -> None:
     """A permit's time is a whole second. If a run begins in a later second, it has not asked for that permit."""
     client = stage.node(stage.cast.institute).client()
     newest = max(
         (row["t"] for row in client.decisions() if row["intent"] in set(intents)),
         default=0,
     )
-    until(lambda: bool(client.status()["now"] > newest), MEET_S, "the next second")
+    until(lambda: bool(client.status()["now"] > newest + more_s), MEET_S, "the next second")

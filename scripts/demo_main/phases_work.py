@@ -14,6 +14,7 @@ import pandas as pd
 
 from comity.attestation.authority.signing import key_id
 from comity.node.home.keystore import companion, load_public
+from comity.protocol.extracts import source_of
 from demo_main.commands import program
 from demo_main.organizations import OWN, Organization
 from demo_main.patients import (
@@ -361,9 +362,10 @@ def delegate(stage: Stage) -> None:
         asked = stage.record(cast.institute, said["comity/intent"])["body"]
         link = stage.record(cast.institute, asked["credential"])
         delegator = stage.record(cast.institute, link["header"]["authority"])["body"]["subject"]
+        makes = [pattern for pattern in link["body"]["assets"] if not source_of(pattern)]
         story.say(
             f"{asked['requester']} asks for drafts/events_by_ecog, a count of deaths -> "
-            f"{said['comity/outcome']}; {delegator} delegated {', '.join(link['body']['assets'])} to it"
+            f"{said['comity/outcome']}; {delegator} delegated {', '.join(makes)} to it"
         )
         story.claim(
             "agent_admitted",

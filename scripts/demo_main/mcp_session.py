@@ -1,0 +1,41 @@
+"""A client of the Model Context Protocol: lines of JSON-RPC to a process of `comity mcp`, one call at a time."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Final
+
+from comity.node.dev.processes import Child, ProcessEndedError
+
+ANSWER_S: Final = 300.0
+"""Time for one answer. The first extract of a large table takes longest."""
+
+
+class Session:
+    """A session with a running `comity mcp`."""
+
+    def __init__(self, server: Child) -> None:
+        self._server, self._asked = server, 0
+        client = {"name": "comity-scripts", "version": "1"}
+        self._ask("initialize", protocolVersion="2025-06-18", capabilities={}, clientInfo=client)
+        self._result()
+        server.tell(json.dumps({"jsonrpc": "2.0", "method": "notifications/initialized"}))
+
+    def _ask(self, method: str, **params: Any) -> None:
+        self._asked += 1
+        self._server.tell(
+            json.dumps({"jsonrpc": "2.0", "id": self._asked, "method": method, "params": params})
+        )
+
+    def _result(self) -> Any:
+        while (said := json.loads(self._server.line(ANSWER_S))).get("id") != self._asked:
+            pass
+        if "error" in said:
+            raise ProcessEndedError(f"{self._server.name} answers with an error: {said['error']}")
+        return said["result"]
+
+    def call(self, tool: str, **arguments: Any) -> dict[str, Any]:
+        """Call a tool, and return its answer."""
+        self._ask("tools/call", name=tool, arguments=arguments)
+        answer: dict[str, Any] = self._result()["structuredContent"]
+        return answer
