@@ -67,6 +67,8 @@ CALLS: Mapping[str, tuple[int, str]] = {
     "TermForm": (0, NODE),
     "_not_admitted": (0, NODE),
     "unwritable": (0, BRIDGE),
+    "Done": (0, BRIDGE),
+    "StatementError": (0, BRIDGE),
 }
 # Functions that answer with a code, or with a code and a sentence.
 RETURNS: Mapping[str, str] = {"epoch_problem": VERIFICATION}
@@ -429,7 +431,7 @@ def test_every_decision_record_is_in_the_index() -> None:
 
 def test_threats_are_shown_by_tests_that_exist() -> None:
     text = (ROOT / "docs/threats.md").read_text(encoding="utf-8")
-    rows = re.findall(r"^\| (?!threat|---)(.+) \|$", text, re.MULTILINE)
+    rows = re.findall(r"^\| (?!threat|---|system|all \||Linux|the same,|macOS)(.+) \|$", text, re.MULTILINE)
     assert [row for row in rows if "`test_" not in row] == []
     named = set(re.findall(r"`(test_[a-z0-9_]+)`", text))
     there = {

@@ -280,12 +280,8 @@ def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Par
     findings.extend(missing)
     parents = [made[i] for i in group.parents if i < index]
     findings.extend(_parent_findings(group, index, parents))
-    if governance.edition >= Edition.THIRD:
-        # An extract has the class of the asset in its name, whatever it is made from. So nothing is made from it.
-        read_assets = {*(each.actuation.body.asset for each in inputs), *(each.asset for each in parents)}
-        findings.extend(
-            refuse("lineage_wrong", asset=name) for name in sorted(read_assets) if source_of(name)
-        )
+    read_assets = (*(each.actuation.body.asset for each in inputs), *(each.asset for each in parents))
+    findings.extend(_extract_findings(governance.edition, read_assets))
     sources: tuple[Source, ...] = (*inputs, *parents, *crossed(case, group))
     read: tuple[Source, ...] = (*inputs, *as_stated(case, group))
     findings.add(realm_problem(intent.header.realm, read))
@@ -340,6 +336,12 @@ def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Par
         executables=bearing.appraisal.executables,
         freshness=bearing.appraisal.freshness,
     )
+
+
+def _extract_findings(edition: Edition, read: tuple[str, ...]) -> list[Finding]:
+    """An extract has the class of the asset in its name, whatever it is made from. So nothing is made from it."""
+    extracts = {name for name in read if source_of(name)} if edition >= Edition.THIRD else set[str]()
+    return [refuse("lineage_wrong", asset=name) for name in sorted(extracts)]
 
 
 def _outcome(bearing: _Bearing, findings: Findings, said: tuple[BundleWorking, ...], full: Extent) -> Outcome:

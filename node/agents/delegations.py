@@ -106,7 +106,7 @@ class Agent:
             if state == "suspended":
                 until = _suspended_until(core, credential)
                 ends = f"until {date_of(until)}" if until else "or has been narrowed"
-                hint = "stop, and tell the person for whom you work" if not until else "ask again then"
+                hint = "ask again then" if until else "ask once more, then tell the person for whom you work"
                 raise Refused("agent_suspended", f"{self.subject} is suspended, {ends}", 403, hint)
             if state != "in force":
                 hint = "ask the person for whom you work for a new delegation"

@@ -230,7 +230,7 @@ class _Call:
         said = await step_requests.wait(self.at.service, bytes.fromhex(earlier.intents[-1]), 0)
         return await self._in_core(self._decided, forms.WhyAnswer(votes=said.votes), said)
 
-    async def lineage(self, wanted: forms.Lineage) -> ToolAnswer:
+    async def lineage(self, wanted: forms.Origins) -> ToolAnswer:
         return await self._in_core(telling.lineage_of, *await self._version(wanted.asset))
 
     async def _version(self, name: str) -> tuple[Any, bytes]:
@@ -256,7 +256,11 @@ class _Call:
             outcome=outcome,
             because=telling.because(said),
             needs=telling.needs(self.agent, said, assets),
-            hint=_DECLINED if said.declined else "call `wait` with this request" if outcome == "defer" else "",
+            hint=_DECLINED
+            if said.declined
+            else "call `wait` with this request"
+            if outcome == "defer"
+            else "",
         )
 
     # Working
@@ -305,7 +309,7 @@ class _Call:
         agent = self.agent
         parsed = await self._do(Parse(sql))
         if len(parsed.names) > TABLES_MAX:
-            raise Refused("sql_wrong", f"the statement names more than {TABLES_MAX} tables", 422)
+            raise Refused("arguments_wrong", f"the statement names more than {TABLES_MAX} tables", 422)
 
         def named() -> tuple[list[tuple[list[str], str]], StepForm]:
             names = [(parts, catalogue.asset_named(agent, parts)) for parts in parsed.names]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.terminal import (
     Here,
@@ -21,6 +21,9 @@ from comity.node.cli.terminal import (
     warn,
     when,
 )
+
+if TYPE_CHECKING:
+    from comity.node.signing.hand import Hand
 
 app = new_app("worker", "Let programs on other hosts, or of other users, run governed steps.")
 
@@ -64,15 +67,10 @@ def issue(
     from comity.node.home.owner_files import write_file
     from comity.node.home.worker_certificates import names_of, trusted_by_workers
     from comity.node.home.workers import issue as issue_token
-    from comity.node.maintenance.doctor_machine import bind_problem
-    from comity.node.signing.known_names import known_names
     from comity.protocol.errors import ConfigError
-    from comity.protocol.spelling import whole_pattern
 
     if bool(asset) == agent:
-        raise ConfigError(
-            "give --asset PATTERN for a worker that runs steps, or else --agent for `comity mcp`"
-        )
+        raise ConfigError("give either --asset PATTERN, for steps, or --agent, for `comity mcp`")
     hand = at.hand()
     home = hand.home
     config = read_config(home.config)
@@ -83,11 +81,7 @@ def issue(
         )
     if out is not None and out.exists():
         raise ConfigError(f"{out}: this file exists already: remove it, or name another one")
-    whole = partial(whole_pattern, member=config.member, domains=hand.domains(), of_everybody=True)
-    assets = tuple(dict.fromkeys(map(whole, asset or ())))
-    known = known_names(hand)
-    warnings = known.asset_warnings(assets) if known is not None else []
-    warn(warnings, strict=False)
+    assets, warnings = _patterns(hand, asset or [])
     now = int(time.time())
     ends = now + days * DAY_S
     ca = trusted_by_workers(home, config, now)
@@ -108,12 +102,31 @@ def issue(
     if out is not None:
         write_file(out, "\n".join((*lines, "")).encode(), replace=False)
         lines = [f"{out} has the variables of {name}. The token is stored nowhere else."]
-    address, port = host_and_port(config.workers_listen)
-    if bind_problem("ip6" if ":" in address else "ip4", address, port) is None:
-        # The port is free. Standard output may be the file of the variables, so the line is a comment there.
+    if _is_free(config.workers_listen):
+        # Standard output may be the file of the variables, so the line is a comment there.
         idle = f"No node listens on {config.workers_listen} yet: start the node, or restart it."
         lines.append(idle if out is not None else f"# {idle}")
     show(value, at.as_json, lambda console: console.print(*lines, sep="\n"))
+
+
+def _patterns(hand: Hand, given: list[str]) -> tuple[tuple[str, ...], list[str]]:
+    """Return whole patterns of assets, and the printed warnings about those that no policy knows."""
+    from comity.node.signing.known_names import known_names
+    from comity.protocol.spelling import whole_pattern
+
+    whole = partial(whole_pattern, member=hand.config().member, domains=hand.domains(), of_everybody=True)
+    assets, known = tuple(dict.fromkeys(map(whole, given))), known_names(hand)
+    warnings = known.asset_warnings(assets) if known is not None else []
+    warn(warnings, strict=False)
+    return assets, warnings
+
+
+def _is_free(listen: str) -> bool:
+    from comity.node.home.address import host_and_port
+    from comity.node.maintenance.doctor_machine import bind_problem
+
+    address, port = host_and_port(listen)
+    return bind_problem("ip6" if ":" in address else "ip4", address, port) is None
 
 
 @command(app, "check", "comity worker check")

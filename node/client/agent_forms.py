@@ -94,7 +94,7 @@ class Why(_Arguments, frozen=True):
     asset: _Asset = ""
 
 
-class Lineage(_Arguments, frozen=True):
+class Origins(_Arguments, frozen=True):
     """Say from which assets an asset was made, back to the first ones, by whom and for which purpose."""
 
     asset: _Asset
@@ -244,7 +244,7 @@ TOOLS: Final[dict[str, tuple[type[_Arguments], type[ToolAnswer]]]] = {
     "explain": (Explain, AssetsAnswer),
     "wait": (Wait, ResultAnswer),
     "why": (Why, WhyAnswer),
-    "lineage": (Lineage, LineageAnswer),
+    "lineage": (Origins, LineageAnswer),
 }
 
 

@@ -97,7 +97,7 @@ def _answer(core: Core, request: Request, peer: str, *, admitted: bool) -> Answe
             return Brought(request.records, encode_frame(RecordsFrame()))
         case AskStatementFrame():
             statement = statement_for_peer(core, request.intent)
-            return StatementFrame(statement) if statement is not None else ProblemFrame(code="not_found")
+            return StatementFrame(statement) if statement is not None else ProblemFrame(code="no_answer")
 
 
 def _vote(core: Core, request: AskFrame, peer: str, *, admitted: bool) -> Answer | Brought:

@@ -201,21 +201,19 @@ def _entrance(sessions: Sessions) -> Operations:
     return router
 
 
+async def _require_here(service: Service, name: str) -> None:
+    """Send the browser to the coalition that knows a record, an asset or a run, if this one does not."""
+    knowing = await service.call(partial(cores_knowing, service.core, name)) if service.beside else []
+    if knowing and service.core not in knowing:
+        there = knowing[0]
+        raise Refused("coalition_other", f"this is of the coalition {there.name}", 409, there.coalition.hex())
+
+
 def _shown(page: Shown) -> Operations:
     """Return the routes that show the node's state, waiting and decided intents, and explanations."""
     router = Operations(prefix="/api")
     service, core = page.service, page.service.core
-
-    async def require_here(name: str) -> None:
-        """Send the browser to the coalition that knows a record, an asset or a run, if this one does not."""
-        knowing = await service.call(partial(cores_knowing, core, name)) if service.beside else []
-        if knowing and core not in knowing:
-            raise Refused(
-                "coalition_other",
-                f"this is of the coalition {knowing[0].name}",
-                409,
-                knowing[0].coalition.hex(),
-            )
+    require_here = partial(_require_here, service)
 
     @router.get("/coalitions")
     async def coalitions() -> Response:

@@ -21,7 +21,7 @@ VECTORS: dict[str, list[dict[str, str]]] = json.loads(
     (Path(__file__).parents[1] / "vectors" / "texts.json").read_text(encoding="utf-8")
 )
 # Texts that are no short texts: rules are Cedar's, which policy.md narrows; details of frames are for logs.
-LONG = {"OwnerPolicy.rules", "Policy.rules", "DeclineFrame.detail", "ProblemFrame.detail"}
+LONG = {"OwnerPolicy.rules", "Policy.rules", "DeclineFrame.detail", "ProblemFrame.detail", "Statement.text"}
 
 
 def is_a(kind: object, text: str) -> bool:

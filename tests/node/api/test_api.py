@@ -107,6 +107,8 @@ BRIDGE = [
     ("POST", "/v1/actuations"),
     ("POST", "/v1/explanations"),
     ("GET", "/v1/partner-assets"),
+    ("GET", f"/v1/agent-credentials/{'0' * 64}"),
+    ("POST", "/v1/agent-calls"),
 ]
 READER = [
     ("GET", path)
@@ -136,6 +138,8 @@ READER = [
         "/v1/verifications/x",
         "/v1/uses/x",
         "/v1/made-from/x",
+        "/v1/agents",
+        "/v1/agents/x",
     )
 ]
 READER += [
@@ -177,6 +181,7 @@ FORMS = {
     "/v1/proposals": ProposalForm(""),
     "/v1/proposals/withdrawals": DeclineForm(CODE),
     "/v1/page-links": {},
+    "/v1/agent-calls": {},
     "/v1/policy-trials/explanations": StepTrialForm(DraftForm([]), step("patients")),
     "/v1/policy-trials/decisions": DecisionTrialForm(DraftForm([])),
 }
@@ -355,7 +360,7 @@ async def test_the_document_describes_every_route_and_form(place: Path) -> None:
         tags = {
             tag for methods in document["paths"].values() for each in methods.values() for tag in each["tags"]
         }
-        assert said_of == tags == {"bridge", "reader", "operator"}
+        assert said_of == tags == {"agent", "bridge", "reader", "operator"}
         forms = document["components"]["schemas"]
         assert "base64" in forms["StepForm"]["properties"]["ticket"]["description"]
         assert {"StepForm", "StepAnswer", "ReadForm", "ActuationForm", "ExplainAnswer", "Problem"} <= set(

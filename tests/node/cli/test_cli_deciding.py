@@ -294,10 +294,12 @@ async def test_an_approval_that_changes_nothing_is_no_success(place: Path) -> No
         words = ("approve", asked.intent, "--key", key, "--credential", credential, "--yes")
         said = await run(south, *words, status=1)
         assert "It changes nothing: wanted is somebody who holds data-protection-officer" in said.output
+        useless = "which changes nothing: wanted is somebody who holds data-protection-officer"
         for house in (north, south):
-            assert "which changes nothing: wanted is somebody who holds data-protection-officer" in " ".join(
-                (await run(house, "why", asked.intent)).output.split()
-            )
+            with trio.fail_after(30):
+                # The approval is on its way to the requester.
+                while useless not in " ".join((await run(house, "why", asked.intent)).output.split()):
+                    await trio.sleep(0.1)
         said = await run(south, *words, "--decline", "no", status=1)
         assert "It changes nothing: no intent here waits for an approval that this credential" in said.output
         credentials = await told(north, "credential", "list", "--member", NORTH)

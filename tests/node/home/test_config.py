@@ -98,11 +98,16 @@ def test_a_newcomer_finds_every_key_explained() -> None:
     lines = format_config(Config(member=MEMBER, node=NODE)).splitlines()
     for field in dataclasses.fields(Config):
         table = next(
-            (each for each in ("wait", "page", "notify", "workers") if field.name.startswith(f"{each}_")), ""
+            (
+                each
+                for each in ("wait", "page", "notify", "workers", "agents")
+                if field.name.startswith(f"{each}_")
+            ),
+            "",
         )
         name = field.name.removeprefix(f"{table}_")
         # The first release reads no file with a table that it does not know.
-        heading = "# [workers]" if table == "workers" else f"[{table}]"
+        heading = f"# [{table}]" if table in ("workers", "agents") else f"[{table}]"
         begin = lines.index(heading) if table else 0
         number = next(
             i
