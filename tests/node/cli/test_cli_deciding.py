@@ -299,7 +299,7 @@ async def test_an_approval_that_changes_nothing_is_no_success(place: Path) -> No
             with trio.fail_after(30):
                 # The approval is on its way to the requester.
                 while useless not in " ".join((await run(house, "why", asked.intent)).output.split()):
-                    await trio.sleep(0.1)
+                    pass
         said = await run(south, *words, "--decline", "no", status=1)
         assert "It changes nothing: no intent here waits for an approval that this credential" in said.output
         credentials = await told(north, "credential", "list", "--member", NORTH)
