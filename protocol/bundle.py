@@ -23,7 +23,7 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Ask, Intent
 from comity.protocol.governance import Epoch
 from comity.protocol.identifiers import Digest
-from comity.protocol.limits import BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX, RECORD_BYTES_MAX
+from comity.protocol.limits import BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX, BUNDLE_TARGETS_MAX, RECORD_BYTES_MAX
 from comity.protocol.relied import relied_on
 from comity.protocol.verified import VerifiedRecord
 
@@ -35,7 +35,7 @@ class BundleForm(Form, frozen=True, forbid_unknown_fields=True):
 
     v: Literal[1]
     coalition: Digest
-    targets: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=1_024)]
+    targets: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=BUNDLE_TARGETS_MAX)]
     epochs: Annotated[tuple[_RecordBytes, ...], msgspec.Meta(min_length=1, max_length=4_096)]
     records: Annotated[tuple[_RecordBytes, ...], msgspec.Meta(max_length=BUNDLE_RECORDS_MAX)]
 

@@ -25,6 +25,7 @@ from comity.protocol.limits import (
     PAGE_RECORDS_MAX,
     RECORD_BYTES_MAX,
     RELIED_MAX,
+    VOTED_MAX,
 )
 
 RecordBytes: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=RECORD_BYTES_MAX)]
@@ -138,6 +139,19 @@ class StatementFrame(Form, frozen=True, tag="statement", tag_field="frame"):
     statement: Statement
 
 
+class AskVotesFrame(Form, frozen=True, tag="ask_votes", tag_field="frame"):
+    """Please name the intents on which your organization has voted in a time, the newest vote first."""
+
+    votes: Lost
+
+
+class VotesFrame(Form, frozen=True, tag="votes", tag_field="frame"):
+    """The intent of each vote. `more` is the request for the votes before these, if there may be some."""
+
+    intents: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=VOTED_MAX)] = ()
+    more: Lost | None = None
+
+
 class ProblemFrame(Form, frozen=True, tag="problem", tag_field="frame"):
     """The request could not be answered."""
 
@@ -145,8 +159,8 @@ class ProblemFrame(Form, frozen=True, tag="problem", tag_field="frame"):
     detail: Detail = ""
 
 
-Request: TypeAlias = AskFrame | FetchFrame | FeedFrame | HeadFrame | OfferFrame | AskStatementFrame
-Answer: TypeAlias = VoteFrame | DeclineFrame | PageFrame | RecordsFrame | StatementFrame | ProblemFrame
+Request: TypeAlias = AskFrame | FetchFrame | FeedFrame | HeadFrame | OfferFrame | AskStatementFrame | AskVotesFrame
+Answer: TypeAlias = VoteFrame | DeclineFrame | PageFrame | RecordsFrame | StatementFrame | VotesFrame | ProblemFrame
 Frame: TypeAlias = Request | Answer
 
 

@@ -149,4 +149,7 @@ NOTICE_HEADS_MAX: Final = 16
 # Bundles
 BUNDLE_BYTES_MAX: Final = 64 * 1_048_576
 BUNDLE_RECORDS_MAX: Final = 100_000
+BUNDLE_TARGETS_MAX: Final = 1_024
+VOTED_MAX: Final = 1_000
+"""Votes that one answer to `ask_votes` tells of."""
 ROOTS_BYTES_MAX: Final = 65_536

@@ -19,6 +19,7 @@ from starlette.responses import Response
 
 from comity import __version__
 from comity.node.api import agent_routes as api_agents
+from comity.node.api import audit_routes as api_audit
 from comity.node.api import bridge_routes as api_bridge
 from comity.node.api import governance_routes as api_governance
 from comity.node.api import launch_routes as api_launches
@@ -44,6 +45,7 @@ def create_app(desk: RequestContext) -> ApiAccess:
         *api_launches.routes.listed,
         *api_agents.routes.listed,
         *api_agents.reader_routes.listed,
+        *api_audit.routes.listed,
         *api_reader.routes.listed,
         *api_governance.trials.listed,
         *api_operator.routes.listed,

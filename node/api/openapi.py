@@ -40,6 +40,7 @@ _TYPES: Final = tuple(
         "reason_answers",
         "version_answers",
         "agent_forms",
+        "audit_forms",
     )
 )
 """The modules with the types of requests and answers."""

@@ -13,6 +13,7 @@ import typer
 from comity import __version__
 from comity.node.cli import adopt as cli_adopt
 from comity.node.cli import agent as cli_agent
+from comity.node.cli import audit as cli_audit
 from comity.node.cli import approve as cli_approve
 from comity.node.cli import coalition as cli_coalition
 from comity.node.cli import credential as cli_credential
@@ -96,6 +97,7 @@ for group in (
     cli_dev.app,
     cli_exec.app,
     cli_launch.app,
+    cli_audit.app,
     cli_lineage.top,
     cli_observe.app,
     cli_page.app,

@@ -312,13 +312,14 @@ def _target_of(bundle: Bundle) -> str:
     "verify",
     "comity verify survival.bundle --roots roots.toml",
     "comity verify survival.bundle --roots roots.toml --fingerprint FINGERPRINT --json",
+    "comity verify november --fingerprint FINGERPRINT",
 )
 def verify(
-    bundle: Annotated[Path, argument("BUNDLE", "The bundle file.")],
+    bundle: Annotated[Path, argument("BUNDLE", "The bundle file, or a folder of `comity audit` or `usage`.")],
     roots: Annotated[
-        Path,
+        Path | None,
         option("FILE", "The roots file of the coalition. Get it through another channel than the bundle."),
-    ],
+    ] = None,
     fingerprint: Annotated[
         str | None,
         option(
@@ -329,7 +330,7 @@ def verify(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Verify a bundle with the roots alone. You need no node and no network, and do not have to trust us.
+    """Verify a bundle or a report with the roots alone. You need no node and no network, and need not trust us.
 
     [bold]signed[/bold]: every signature, chain, certificate and content rule is right. [bold]re-judged[/bold]: in
     addition every vote was judged again, and the result was equal to the byte. Status 1 if anything is wrong; the
@@ -338,30 +339,47 @@ def verify(
     The bundle may end before the epoch that the roots pin. Then you need the roots of an earlier epoch, which every
     member has: `comity coalition roots --epoch N`.
     """
-    from comity.attestation.bundles.engine import ENGINES
-    from comity.attestation.bundles.offline import verify_bundle
-    from comity.attestation.bundles.roots import fingerprint as fingerprint_of
     from comity.attestation.bundles.roots import parse_roots, require_fingerprint
+    from comity.node.cli.audit import verify_folder
     from comity.node.client.problems import Refused
     from comity.node.home.owner_files import read_file
-    from comity.protocol.errors import DecodeError, VerificationError
+    from comity.protocol.errors import ConfigError, VerificationError
     from comity.protocol.limits import BUNDLE_BYTES_MAX
 
+    path = roots or bundle / "roots.toml"
+    if roots is None and not path.exists():
+        raise ConfigError(f"{bundle} is no folder of a report: to verify a bundle, name the roots with --roots FILE")
     # The limit is that of a bundle, so that the parser of roots can say that a longer file has none.
-    pinned = parse_roots(read_file(roots, BUNDLE_BYTES_MAX)[0], str(roots))
+    pinned = parse_roots(read_file(path, BUNDLE_BYTES_MAX)[0], str(path))
     if fingerprint is not None:
-        require_fingerprint(fingerprint, pinned, str(roots))
-    found = fingerprint_of(pinned).hex()
+        require_fingerprint(fingerprint, pinned, str(path))
+    try:
+        if bundle.is_dir():
+            is_pinned = fingerprint is not None or bundle.resolve() not in path.resolve().parents
+            verify_folder(bundle, pinned, is_pinned=is_pinned, as_json=as_json)
+        else:
+            _verify_file(bundle, pinned, as_json=as_json)
+    except VerificationError as exc:
+        if exc.reason != "pin_not_reached":
+            raise
+        raise Refused(exc.reason, str(exc), hint=_EARLIER_ROOTS) from exc
+
+
+def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
+    from comity.attestation.bundles.engine import ENGINES
+    from comity.attestation.bundles.offline import verify_bundle
+    from comity.attestation.bundles.roots import fingerprint
+    from comity.node.home.owner_files import read_file
+    from comity.protocol.errors import DecodeError
+    from comity.protocol.limits import BUNDLE_BYTES_MAX
+
+    found = fingerprint(pinned).hex()
     data, _ = read_file(bundle, BUNDLE_BYTES_MAX)
     try:
         with work("reading the bundle", as_json=as_json) as shown:
             report = verify_bundle(data, pinned, ENGINES, shown.told)
     except DecodeError as exc:
         raise DecodeError(f"{bundle}: {_no_bundle(data, str(exc))}") from exc
-    except VerificationError as exc:
-        if exc.reason != "pin_not_reached":
-            raise
-        raise Refused(exc.reason, str(exc), hint=_EARLIER_ROOTS) from exc
     value = {
         "verified": True,
         "level": report.level,

@@ -16,12 +16,14 @@ from comity.node.core.heads import standing
 from comity.node.core.lost_records import lost_records
 from comity.node.core.statements import statement_for_peer
 from comity.node.store.head_names import filed_as
+from comity.node.core.votes_cast import votes_cast
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError
 from comity.protocol.frames import (
     Answer,
     AskFrame,
     AskStatementFrame,
+    AskVotesFrame,
     FeedFrame,
     FetchFrame,
     HeadFrame,
@@ -95,6 +97,8 @@ def _answer(core: Core, request: Request, peer: str, *, admitted: bool) -> Answe
             return RecordsFrame(records=_within_frame(core, head))
         case OfferFrame():
             return Brought(request.records, encode_frame(RecordsFrame()))
+        case AskVotesFrame():
+            return votes_cast(core, request.votes)
         case AskStatementFrame():
             statement = statement_for_peer(core, request.intent)
             return StatementFrame(statement) if statement is not None else ProblemFrame(code="no_answer")

@@ -53,6 +53,7 @@ class Plan:
         versions: by asset, how many old versions stay, because they stand or newer versions descend from them.
     """
 
+    before: int = 0
     records: int = 0
     decisions: int = 0
     bytes: int = 0
@@ -92,7 +93,7 @@ def open_store(path: Path) -> PrunedStore:
 def plan(store: PrunedStore, before: int, told: Told = lambda _text, _done: None) -> Plan:
     """Find the records from before a time that the node no longer needs. Nothing is changed."""
     needed = _needed(store, before, told)
-    newest, now, found = store.newest_rows(), SystemClock().now(), Plan()
+    newest, now, found = store.newest_rows(), SystemClock().now(), Plan(before)
     for done, (row, record) in enumerate(store.records()):
         if done % 1_000 == 0:
             told("looking for old records", done)
@@ -121,6 +122,8 @@ def plan(store: PrunedStore, before: int, told: Told = lambda _text, _done: None
 
 def carry_out(store: PrunedStore, planned: Plan) -> bool:
     """Remove the records of a plan. Returns whether the disk got its space back."""
+    if planned.rows:
+        store.note_pruned(planned.before)
     store.remove(planned.rows)
     store.remove_orphans()
     return store.compact()

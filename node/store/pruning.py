@@ -21,6 +21,8 @@ from comity.node.store.statements import ABOUT, RECORD, narrowed
 from comity.node.store.translated_errors import TranslatedErrors
 from comity.protocol.envelope import SignedRecord
 
+PRUNED: Final = "pruned"
+"""The fact that says before which time records were removed."""
 REMOVED_TOGETHER: Final = 2_000
 """Records of one transaction: a few megabytes."""
 _SCANNED: Final = (
@@ -113,6 +115,15 @@ class PrunedStore:
         with self._translated:
             found = [row[0] for statement in _NEWEST for row in self._connection.execute(statement)]
         return frozenset(row for row in found if row is not None)
+
+    def note_pruned(self, before: int) -> None:
+        """Note that records from before a time are removed, so that an audit does not call them missing."""
+        later = "max(CAST(value AS INTEGER), CAST(excluded.value AS INTEGER))"
+        with self._translated:
+            self._connection.execute(
+                f"INSERT INTO facts VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET value = {later}",  # noqa: S608
+                (PRUNED, str(before)),
+            )
 
     def remove(self, rows: Sequence[int]) -> None:
         """Remove records, a part in each transaction."""

@@ -29,7 +29,7 @@ def snapshot(store: Path, target: Path) -> None:
     Raises:
         StoreError: there is no store, or the new file exists already or cannot be written.
     """
-    with _reading(store) as connection:
+    with reading(store) as connection:
         connection.execute("VACUUM INTO ?", (str(target),))
     with TranslatedErrors(target), closing(sqlite3.connect(target)) as copy:
         copy.execute("UPDATE facts SET value = ? WHERE name = 'opened'", (_NOT_OPENED,))
@@ -42,7 +42,7 @@ def require_sound(store: Path) -> None:
     Raises:
         StoreError: the file is damaged, or is not a store.
     """
-    with _reading(store) as connection:
+    with reading(store) as connection:
         said = [str(row[0]) for row in connection.execute("PRAGMA quick_check(3)")]
     if said != ["ok"]:
         raise StoreError(f"store {store} is damaged: {'; '.join(said)}")
@@ -57,14 +57,18 @@ def records_of_kind(store: Path, kind: str, *, coalition: bytes, member: str) ->
     given = {"coalition": coalition, "member": member}
     # SQLite takes a negative limit for none.
     values = {**given, "kind": kind, "limit": -1}
-    with _reading(store) as connection:
+    with reading(store) as connection:
         return [record_of(row) for row in connection.execute(narrowed(OF_KIND, given), values)]
 
 
 @contextmanager
-def _reading(store: Path) -> Generator[sqlite3.Connection, None, None]:
+def reading(store: Path) -> Generator[sqlite3.Connection, None, None]:
+    """A connection that cannot write. Errors of SQLite become `StoreError`, and others stay as they are."""
     with TranslatedErrors(store):
         if not store.is_file():
             raise StoreError(f"store {store}: there is no such file; a node that has run has one")
+    try:
         with closing(sqlite3.connect(f"file:{quote(str(store.absolute()))}?mode=ro", uri=True)) as connection:
             yield connection
+    except sqlite3.Error as exc:
+        raise StoreError(f"store {store}: {exc}") from exc

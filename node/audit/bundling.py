@@ -1,0 +1,128 @@
+"""Write bundles of many targets from a store. The records are not verified again: `comity verify` does that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Final, cast
+
+import msgspec
+
+from comity.attestation.authority.epochs import chain
+from comity.node.audit.past import Past
+from comity.node.store.history import History, Stored
+from comity.protocol.bundle import closure, governing_bodies
+from comity.protocol.errors import StoreError
+from comity.protocol.limits import BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX, BUNDLE_TARGETS_MAX
+
+BYTES_MAX: Final = BUNDLE_BYTES_MAX * 3 // 8
+"""Bytes of the records of one bundle. A record takes five times its size in memory while a bundle is made."""
+Held = dict[bytes, Stored]
+
+
+class _TooLongError(Exception):
+    """The targets depend on more records than a bundle holds."""
+
+
+class Bundler:
+    """Finds what targets depend on, and encodes it.
+
+    Args:
+        fetch: has the node fetch records from other members, with their dependencies.
+
+    Attributes:
+        unproved: the records that cannot be in a bundle, because a dependency is missing or they have too many.
+    """
+
+    def __init__(self, store: History, past: Past, fetch: Callable[[Sequence[bytes]], None]) -> None:
+        self._store, self._past, self._fetch = store, past, fetch
+        self.unproved: set[bytes] = set()
+        self.fetches = 0
+        stored = {each.signed().header.number: each for each in store.governance("epoch")}
+        if not stored:
+            raise StoreError("the store holds no epoch of this coalition: start the node once")
+        self._epochs = [stored[number] for number in sorted(stored)]
+        commits = {each.id: each for each in store.governance("commit")}
+        states = chain(tuple(e.signed() for e in self._epochs), (c.signed() for c in commits.values()))
+        self._commits = {each.id: commits[each.id] for state in states for each in state.commits}
+        past.learn(self._epochs, sorted(store.governance("policy", "taxonomy"), key=lambda each: each.id))
+
+    def bundles(self, targets: Sequence[bytes]) -> Iterator[tuple[Sequence[bytes], Held]]:
+        """Some parts of the targets, each with all that it depends on. The other targets end in `unproved`."""
+        for first in range(0, len(targets), BUNDLE_TARGETS_MAX):
+            yield from self._parts(targets[first : first + BUNDLE_TARGETS_MAX])
+
+    def _parts(self, targets: Sequence[bytes]) -> Iterator[tuple[Sequence[bytes], Held]]:
+        try:
+            held, missing = self._close(targets)
+            if unasked := sorted(missing - self.unproved):
+                self.fetches += 1
+                self._fetch(unasked)
+                held, missing = self._close(targets)
+            if missing:
+                self.unproved |= missing
+                targets = self._whole(targets)
+                held, _ = self._close(targets)
+        except _TooLongError:
+            if len(targets) == 1:
+                self.unproved.update(targets)
+            else:
+                yield from self._parts(targets[: len(targets) // 2])
+                yield from self._parts(targets[len(targets) // 2 :])
+            return
+        if targets:
+            yield targets, held
+
+    def _close(self, targets: Iterable[bytes]) -> tuple[Held, set[bytes]]:
+        """The dependencies of targets, with the rules of their epochs, and the ids of those that are missing."""
+        held, missing, size = Held(), set[bytes](), 0
+
+        def add(wanted: Iterable[bytes]) -> None:
+            nonlocal size
+            for record_id, record in self._closure(wanted, ()):
+                if record is None:
+                    missing.add(record_id)
+                    continue
+                held[record_id] = record
+                size += len(record.parts[0]) + len(record.parts[2])
+                if size > BYTES_MAX or len(held) > BUNDLE_RECORDS_MAX // 2:
+                    raise _TooLongError
+
+        add(targets)
+        used = {each.body.epoch for each in held.values() if each.header.kind == "vote"}
+        governing = [self._past.governing.get(each) for each in governing_bodies(self._past.epochs, used)]
+        if None in governing:
+            raise StoreError("the store lacks the taxonomy or a policy of an epoch: let the node reach a partner")
+        add(each.id for each in governing if each is not None)
+        return held | self._commits, missing
+
+    def _closure(self, targets: Iterable[bytes], skipped: Any) -> Iterator[tuple[bytes, Stored | None]]:
+        find, unproved = self._store.find, self.unproved
+        if unproved or skipped:
+            return cast("Any", closure)(targets, lambda i: None if i in unproved or i in skipped else find(i))  # type: ignore[no-any-return]
+        return cast("Any", closure)(targets, find)  # type: ignore[no-any-return]
+
+    def _whole(self, targets: Iterable[bytes]) -> list[bytes]:
+        """Those of the targets that lack no dependency. No record is looked at twice if it lacks none."""
+        sound: set[bytes] = set()
+        for target in targets:
+            seen: set[bytes] = set()
+            for record_id, record in self._closure((target,), sound):
+                if record is None and record_id not in sound:
+                    self.unproved.add(target)
+                    break
+                seen.add(record_id)
+            else:
+                sound |= seen
+        return [each for each in targets if each not in self.unproved]
+
+    def encoded(self, targets: Iterable[bytes], held: Held) -> bytes:
+        """The bytes of a bundle. The fields are in the order of the canonical encoding."""
+        return msgspec.msgpack.encode(
+            {
+                "coalition": self._store.coalition,
+                "epochs": [each.encoded() for each in self._epochs],
+                "records": [held[i].encoded() for i in sorted(held)],
+                "targets": sorted(targets),
+                "v": 1,
+            }
+        )

@@ -1,0 +1,122 @@
+"""Find records that a store should have and lacks, and the times and steps that no record covers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+import msgspec
+
+from comity.node.client.audit_forms import MissingIntent, VotesChecked
+from comity.node.store.history import History, Stored
+from comity.protocol.limits import ASK_PAST_S
+from comity.protocol.spelling import assets_as_written
+from comity.protocol.toml_values import date_of
+
+NAMED_MAX: Final = 1_000
+"""Findings that are named. Further ones are counted."""
+PAGES_MAX: Final = 100_000
+"""Answers of one member: a hundred million votes."""
+AskVotes = Callable[[str, int, int, str], VotesChecked]
+"""Has the node check a page of a member's votes: member, the period, and the place after the page before."""
+
+
+class Coverage(msgspec.Struct, kw_only=True):
+    """The node's word on the completeness of its store.
+
+    Attributes:
+        missing: a sentence for each finding; `missing_count` also counts those that are not named.
+        votes: by member, the number of its votes that were checked.
+        unasked: by member, why its votes were not checked, or not all of them.
+        uncovered: a sentence for everything that no record of this report tells of.
+    """
+
+    missing: list[str] = []
+    missing_count: int = 0
+    votes: dict[str, int] = {}
+    unasked: dict[str, str] = {}
+    uncovered: list[str] = []
+
+    @property
+    def is_complete(self) -> bool:
+        return not self.missing_count and not self.unasked
+
+    def add(self, finding: str) -> None:
+        self.missing_count += 1
+        if len(self.missing) < NAMED_MAX:
+            self.missing.append(finding)
+
+    def in_words(self) -> str:
+        """The result in one sentence."""
+        if self.missing_count:
+            return f"Records are missing in this node's store. Findings: {self.missing_count}."
+        if self.unasked:
+            return f"The node lacks none of its own records, and could not ask {', '.join(self.unasked)}."
+        others = " It holds every intent on which another member says that it voted." if self.votes else ""
+        return f"The node lacks none of its own records.{others}"
+
+
+def check_own(found: Coverage, store: History, since: int) -> None:
+    """Add the gaps among the numbers of the node's own records, unless pruning explains them."""
+    pruned = store.pruned_before()
+    for count, before, after in store.gaps():
+        begin, end = (each.header.at if each is not None else 0 for each in (before, after))
+        # A vote states the time of its ask, so times and numbers are not quite in the same order.
+        if (after is None or end >= since - ASK_PAST_S) and not (pruned and begin < pruned + ASK_PAST_S):
+            found.add(
+                f"The store lacks {count} of the records that this node signed"
+                f" after {_described(store, before)} and before {_described(store, after)}."
+            )
+
+
+def _described(store: History, record: Stored | None) -> str:
+    if record is None:
+        return "its beginning"
+    intent = store.find(getattr(record.body, "intent", record.id))
+    about = ""
+    if intent is not None and intent.header.kind == "intent":
+        about = f" (intent {intent.id.hex()[:16]}, {assets_as_written(intent.body.classes[0].asset)})"
+    return f"its {record.header.kind.replace('_', ' ')} of {date_of(record.header.at)}{about}"
+
+
+def check_votes(found: Coverage, members: Iterable[str], ask: AskVotes, since: int, before: int) -> None:
+    """Add the intents on which other members voted in a period, and that the store lacks."""
+    missing: dict[str, tuple[MissingIntent, list[str]]] = {}
+    for member in members:
+        place, counted = "", 0
+        for _ in range(PAGES_MAX):
+            said = ask(member, since, before, place)
+            place, counted = said["next"], counted + said["votes"]
+            for each in said["missing"]:
+                missing.setdefault(each["intent"], (each, []))[1].append(member)
+            if said["problem"]:
+                found.unasked[member] = said["problem"]
+            if not place:
+                break
+        if counted or member not in found.unasked:
+            found.votes[member] = counted
+    for each, voters in sorted(missing.values(), key=lambda pair: pair[0]["at"]):
+        found.add(
+            f"The store lacks intent {each['intent']} of {each['member']}, from {date_of(each['at'])}: to make"
+            f" {', '.join(map(assets_as_written, each['assets']))} for the purpose {each['purpose']}."
+            f" Voted on by {', '.join(dict.fromkeys(voters))}."
+        )
+
+
+def uncovered(store: History, since: int, *, has_others: bool) -> list[str]:
+    """Sentences about everything that leaves no record in a store, or no longer has one."""
+    others = "This organization has other coalitions. Each" if has_others else "Each coalition"
+    said = [
+        "Steps that never asked are not covered: work outside of Comity, assets without a policy, and assets under"
+        " observation.",
+        f"Decisions under house rules, or of another coalition, are not covered. {others} has its own report.",
+        "Partners send all of their refusals, and few of their permits. Their other requests have the outcome `voted`.",
+    ]
+    if (pruned := store.pruned_before()) > since:
+        said.append(f"The time before {date_of(pruned)} is not covered: `comity node prune` removed records of it.")
+    if (restored := store.restored_at()) >= max(since, 1):
+        said.append(
+            f"The store was restored or copied at {date_of(restored)}. Records from after its backup are covered only"
+            " if another member holds them."
+        )
+    return said

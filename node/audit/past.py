@@ -1,0 +1,107 @@
+"""The epochs, policies and people behind the rows of a report, as they were at the time of each decision."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+from comity.node.messages.terms import cause_form, need_form, obligation_form
+from comity.node.store.history import Stored
+from comity.protocol.extracts import source_of
+from comity.protocol.governance import Credential, Epoch, Policy
+from comity.protocol.identifiers import pattern_matches, sha256
+from comity.protocol.limits import CHAIN_MAX
+from comity.protocol.outcome import Cause, Need, Obligation
+
+Find = Callable[[bytes], Stored | None]
+_SPIFFE = "spiffe://"
+
+
+class Past:
+    """Answers about records of any time.
+
+    Attributes:
+        member, now: the organization that makes the report, and the time of the report.
+        names: whether people are named. If not, the beginning of the id of their credential stands for them.
+        epochs: by id, in the order of the chain.
+        governing: the records of taxonomies and policies, by kind and the digest of their body.
+    """
+
+    def __init__(self, find: Find, member: str, now: int, *, names: bool) -> None:
+        self.find, self.member, self.now, self.names = find, member, now, names
+        self.epochs: dict[bytes, Epoch] = {}
+        self.governing: dict[tuple[str, bytes], Stored] = {}
+        self._numbers: dict[bytes, int] = {}
+        self._rules: dict[tuple[bytes, str], tuple[set[str], dict[str, set[str]]]] = {}
+        self._sentences: dict[tuple[object, ...], str] = {}
+
+    def learn(self, epochs: Iterable[Stored], records: Iterable[Stored]) -> None:
+        """Take the chain of epochs, and the taxonomies and policies among some records."""
+        self.epochs = {each.id: each.body for each in epochs}
+        self._numbers = {epoch: number for number, epoch in enumerate(self.epochs)}
+        self._rules.clear()
+        self._sentences.clear()
+        for each in records:
+            if each.header.kind in ("policy", "taxonomy"):
+                self.governing.setdefault((each.header.kind, sha256(each.parts[2])), each)
+
+    def number(self, epoch: bytes) -> int | None:
+        return self._numbers.get(epoch)
+
+    def _policies(self, epoch: bytes) -> list[Policy]:
+        digests = self.epochs[epoch].policies if epoch in self.epochs else ()
+        return [held.body for digest in digests if (held := self.governing.get(("policy", digest)))]
+
+    def classes(self, epoch: bytes, asset: str, columns: Sequence[str]) -> set[str]:
+        """The classes that the policies of an epoch give to an asset and to its columns."""
+        if (epoch, asset) not in self._rules:
+            of_data, of_columns = self._rules[epoch, asset] = set[str](), dict[str, set[str]]()
+            name = source_of(asset) or asset
+            for policy in self._policies(epoch):
+                rule = next((each for each in policy.assets if pattern_matches(each.pattern, name)), None)
+                of_data.update([rule.data_class] if rule is not None else ())
+                for column in rule.columns if rule is not None else ():
+                    of_columns.setdefault(column.name, set()).add(column.column_class)
+        of_data, of_columns = self._rules[epoch, asset]
+        return of_data.union(*(of_columns.get(name, ()) for name in columns or of_columns))
+
+    def holder(self, credential: bytes) -> tuple[str, str, tuple[str, ...]]:
+        """The holder of a credential, its kind, and those who delegated to it."""
+        links: list[Stored] = []
+        link = self.find(credential)
+        while link is not None and isinstance(link.body, Credential) and len(links) <= CHAIN_MAX:
+            links.append(link)
+            link = self.find(link.authority) if link.authority is not None else None
+        if not links:
+            return f"holder of {credential.hex()[:8]}", "", ()
+        return self._name(links[0]), links[0].body.subject_kind, tuple(map(self._name, links[1:]))
+
+    def approver(self, word: Stored) -> str:
+        """The person who signed a record, with their classes; empty if they may not approve."""
+        link = self.find(word.authority) if word.authority is not None else None
+        if link is None or not isinstance(link.body, Credential) or "approve" not in link.body.actions:
+            return ""
+        return f"{self._name(link)} ({', '.join(link.body.classes)})"
+
+    def _name(self, credential: Stored) -> str:
+        if self.names or credential.body.subject_kind != "person":
+            return str(credential.body.subject).removeprefix(_SPIFFE)
+        return f"person {credential.id.hex()[:8]} of {credential.header.member}"
+
+    def sentence(self, epoch: bytes, term: Cause | Need | Obligation) -> str:
+        """A cause, a need or an obligation in a sentence, in the words of the policy where it has some."""
+        key = (epoch, type(term), term.code, getattr(term, "rule", ""), *term.parameters.items())
+        if key not in self._sentences:
+            shown = {
+                name: "somebody" if not self.names and str(value).startswith(_SPIFFE) else value
+                for name, value in term.parameters.items()
+            }
+            if isinstance(term, Cause):
+                words = {rule: text for each in self._policies(epoch) for rule, text in each.sentences.items()}
+                said = cause_form(Cause(term.code, term.rule, shown), words).message
+            elif isinstance(term, Need):
+                said = need_form(Need(term.code, shown)).message
+            else:
+                said = obligation_form(Obligation(term.code, shown)).message
+            label = {Cause: "Cause", Need: "Missing", Obligation: "Obligation"}[type(term)]
+            self._sentences[key] = f"{label}: {(said or term.code).rstrip('.')}."
+        return self._sentences[key]

@@ -1,0 +1,291 @@
+"""Write the folder of an audit from a store, a part at a time, and check such a folder without a node."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from itertools import groupby
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+import msgspec
+
+from comity.attestation.bundles.roots import Roots
+from comity.node.audit import matters as found
+from comity.node.audit.bundling import Bundler, Held
+from comity.node.audit.folder import STATEMENT, decoded, verified_bundle, wrong
+from comity.node.audit.page import Audit, Tally, page_of
+from comity.node.audit.past import Past
+from comity.node.audit.rows import OUTCOMES, Matter, Row, in_words
+from comity.node.audit.sheets import MARK, line_of
+from comity.node.client.plain_values import plain
+from comity.node.store.history import History, Stored
+from comity.protocol.identifiers import sha256
+from comity.protocol.limits import BUNDLE_BYTES_MAX, BUNDLE_TARGETS_MAX
+from comity.protocol.spelling import asset_spelled
+
+PAGE: Final = "report.html"
+CSV: Final = "decisions.csv"
+LINES: Final = "decisions.jsonl"
+UNPROVED: Final = "No bundle proves this row."
+COUNTED: Final = "Only this node counted the rows that were withheld."
+_HEAD: Final = (MARK + line_of(Row.__struct_fields__)).encode()
+_RULES: Final = ("taxonomy", "policy", "owner_policy")
+Told = Callable[[str, int, int], object]
+
+
+def _finished(row: Row, bundle: str, rows_withheld: int) -> Row:
+    """Add to a row what does not follow from records."""
+    row.bundle, row.rows_withheld, row.text = bundle, rows_withheld, in_words(row)
+    if rows_withheld or not bundle:
+        words = (row.own_word, COUNTED if rows_withheld else "", "" if bundle else UNPROVED)
+        row.own_word = " ".join(filter(None, words))
+    return row
+
+
+def _csv(row: Row) -> bytes:
+    return line_of(msgspec.structs.astuple(row)).encode()
+
+
+def _rule_files(records: Iterable[Stored]) -> Iterator[tuple[str, bytes]]:
+    """The texts of the taxonomies and policies among some records, each with its path."""
+    for each in records:
+        if each.header.kind in _RULES:
+            name, value = _rule_name(each), plain(each.body)
+            if rules := value.pop("rules", ""):
+                yield f"{name}.cedar", rules.encode()
+            value |= {"published_by": each.header.member} if each.header.kind == "owner_policy" else {}
+            yield f"{name}.json", msgspec.json.format(msgspec.json.encode(value, order="sorted")) + b"\n"
+
+
+def _rule_name(record: Stored) -> str:
+    return f"policies/{record.header.kind}-{sha256(record.parts[2]).hex()[:16]}"
+
+
+class Writer:
+    """Writes the files of a report into a folder."""
+
+    def __init__(self, folder: Path, audit: Audit, store: History, past: Past, bundler: Bundler) -> None:
+        self.folder, self.audit, self.store, self.past, self.bundler = folder, audit, store, past, bundler
+        self.tally = Tally(audit.question)
+        self._batch: list[tuple[Matter, list[Row], list[bytes]]] = []
+        self._targets: dict[bytes, None] = {}
+        self._batches = 0
+        self._rules: set[bytes] = set()
+
+    def write(self, told: Told, *, with_bundles: bool) -> None:
+        question, store = self.audit.question, self.store
+        total = store.count("intent", question.since, question.before)
+        for name in ("policies", "bundles")[: 1 + with_bundles]:
+            (self.folder / name).mkdir()
+        with (self.folder / CSV).open("wb") as sheet, (self.folder / LINES).open("wb") as lines:
+            sheet.write(_HEAD)
+            for done, matter in enumerate(found.matters(store, question.since, question.before)):
+                rows = [row for row in matter.rows(self.past) if question.has(row)]
+                targets = _targets(matter, rows, store) if rows else []
+                if len(self._targets) + len(targets) > BUNDLE_TARGETS_MAX:
+                    self._flush(sheet, lines, with_bundles=with_bundles)
+                if rows:
+                    self._batch.append((matter, rows, targets))
+                    self._targets.update(dict.fromkeys(targets))
+                if len(store.read) > found.READ_MAX:
+                    store.read.clear()
+                if done % 100 == 0:
+                    told("writing decisions", min(done, total), total)
+            self._flush(sheet, lines, with_bundles=with_bundles)
+        self.audit.totals = self.tally.totals()
+        for number, epoch in enumerate(self.past.epochs.values()):
+            wanted = [("taxonomy", epoch.taxonomy), *(("policy", each) for each in epoch.policies)]
+            if number in self.tally.epochs:
+                records = [each for key in wanted if (each := self.past.governing.get(key))]
+                self._write_rules(records)
+                self.audit.epochs[str(number)] = list(map(_rule_name, records))
+        (self.folder / PAGE).write_bytes(page_of(self.audit, self.tally))
+
+    def _flush(self, sheet: BinaryIO, lines: BinaryIO, *, with_bundles: bool) -> None:
+        """Write the bundles of the matters that have gathered, and then their rows."""
+        if not self._batch:
+            return
+        self._batches += 1
+        name, fetches, proved = f"{self._batches:04}", self.bundler.fetches, set[bytes]()
+        for part, (targets, held) in enumerate(self.bundler.bundles(list(self._targets))):
+            proved.update(held)
+            self._write_rules(held.values())
+            if with_bundles:
+                path = self.folder / "bundles" / f"{name}{f'-{part + 1}' if part else ''}.bundle"
+                path.write_bytes(self.bundler.encoded(targets, held))
+            self.store.read = {} if part else self.store.read
+        for matter, first, targets in self._batch:
+            rows, is_proved = first, with_bundles and self.bundler.unproved.isdisjoint(targets)
+            inputs = matter.root.body.inputs() if matter.root.header.kind == "intent" else ()
+            if self.bundler.fetches > fetches or (is_proved and not proved.issuperset(inputs)):
+                rows = self._again(matter, first, proved if is_proved else None)
+            for row in rows:
+                counted = row.obligations and self.store.rows_withheld(matter.root.id, asset_spelled(row.asset))
+                self.tally.add(_finished(row, name if is_proved else "", counted or 0))
+                sheet.write(_csv(row))
+                lines.write(msgspec.json.encode(row) + b"\n")
+        self._batch, self._targets, self.store.read = [], {}, {}
+
+    def _again(self, matter: Matter, rows: list[Row], proved: set[bytes] | None) -> list[Row]:
+        """The same rows, from the records that were fetched meanwhile, and only from those that a stranger has."""
+        chosen, find = {row.asset for row in rows}, self.store.find
+        self.past.find = lambda wanted: find(wanted) if proved is None or wanted in proved else None
+        try:
+            return [row for row in matter.rows(self.past) if row.asset in chosen or row.recipient]
+        finally:
+            self.past.find = find
+
+    def _write_rules(self, records: Iterable[Stored]) -> None:
+        new = [each for each in records if each.header.kind in _RULES and each.id not in self._rules]
+        self._rules.update(each.id for each in new)
+        for name, data in _rule_files(new):
+            (self.folder / name).write_bytes(data)
+
+
+def _targets(matter: Matter, rows: list[Row], store: History) -> list[bytes]:
+    """The records that prove some rows of a matter. The intent is a dependency of its decision."""
+    chosen, root = {asset_spelled(row.asset) for row in rows}, matter.root
+    about = [each for each in matter.about if each.header.kind != "actuation" or each.body.asset in chosen]
+    if root.header.kind != "intent":
+        return [root.id, *(each.id for each in about)]
+    credential = [root.body.credential] if store.find(root.body.credential) is not None else []
+    return [*credential, *([] if rows[0].decision else [root.id]), *(each.id for each in about)]
+
+
+# Checking
+
+
+@dataclass(slots=True)
+class Checked:
+    """The result of the check of a folder.
+
+    Attributes:
+        proved: the rows whose fields follow from verified bundles.
+        reworded: the files whose sentences are not those that this version writes.
+    """
+
+    audit: Audit
+    proved: int = 0
+    bundles: int = 0
+    records: int = 0
+    votes_rejudged: int = 0
+    level: str = "re-judged"
+    reworded: set[str] = field(default_factory=set[str])
+    notes: dict[str, None] = field(default_factory=dict[str, None])
+
+
+def check(folder: Path, roots: Roots, told: Told) -> Checked:
+    """Check the rows of a folder against its bundles, and its other files against the rows.
+
+    The caller has verified the statement, and so the digests of the files.
+
+    Raises:
+        DecodeError, VerificationError: a file says something else than the records.
+    """
+    audit = decoded((folder / STATEMENT).read_bytes(), Audit, STATEMENT)
+    if not {PAGE, CSV, LINES} <= audit.files.keys():
+        raise wrong(f"the statement lists no {PAGE}, {CSV} or {LINES}")
+    checking, tally, sheet = _Checking(folder, roots, audit), Tally(audit.question), hashlib.sha256(_HEAD)
+    total, seen = sum(audit.totals.values()), set[int]()
+    for _, same in groupby(_rows_in(folder / LINES), key=lambda row: row.record):
+        rows = list(same)
+        if (key := hash(rows[0].record)) in seen:
+            raise wrong(f"{LINES} has the rows of {rows[0].record[:16]} twice")
+        seen.add(key)
+        checking.compare(rows)
+        for row in rows:
+            tally.add(row)
+            sheet.update(_csv(row))
+        told("checking decisions", tally.rows, total)
+    if sheet.hexdigest() != audit.files[CSV]:
+        raise wrong(f"{CSV} has other rows than {LINES}")
+    if tally.totals() != audit.totals:
+        raise wrong(f"the totals of {STATEMENT} are not those of {LINES}")
+    if sha256(page_of(audit, tally)).hex() != audit.files[PAGE]:
+        checking.result.reworded.add(PAGE)
+    return checking.result
+
+
+def _rows_in(path: Path) -> Iterator[Row]:
+    with path.open("rb") as file:
+        for number, line in enumerate(iter(lambda: file.readline(BUNDLE_BYTES_MAX), b""), 1):
+            row = decoded(line, Row, f"line {number} of {LINES}")
+            if row.outcome not in OUTCOMES:
+                raise wrong(f"line {number} of {LINES} has an outcome that is not known here")
+            yield row
+
+
+class _Checking:
+    """Compares rows with the records of their bundles. It holds the bundles of one number at a time."""
+
+    def __init__(self, folder: Path, roots: Roots, audit: Audit) -> None:
+        self._folder, self._roots, self.result = folder, roots, Checked(audit)
+        self._files: Mapping[str, str] = audit.files
+        self._name, self._held, self._targets = "", Held(), list[Stored]()
+        self._about = self._against = found.by_subject(())
+        self._past = Past(self._held.get, audit.member, audit.made, names=audit.question.names)
+
+    def compare(self, rows: list[Row]) -> None:
+        """Compare the rows of one matter."""
+        bundle, record = rows[0].bundle, rows[0].record
+        if not bundle:
+            if any(row.bundle or UNPROVED not in row.own_word for row in rows):
+                raise wrong(f"a row of {record[:16]} has no bundle, and does not say so")
+            return
+        if bundle != self._name:
+            self._open(bundle)
+        expected: dict[str, list[Row]] = {}
+        for each in self._matter(rows[0]).rows(self._past):
+            expected.setdefault(each.asset, []).append(each)
+        for row in rows:
+            same = [_finished(msgspec.structs.replace(each), bundle, row.rows_withheld) for each in expected.get(row.asset, ())]
+            differences = [_differences(row, each) for each in same] or [["asset"]]
+            fields = min(differences, key=len)
+            if facts := [name for name in fields if name != "text"]:
+                raise wrong(f"the row of {row.asset} under {record[:16]} differs from its records in: {', '.join(facts)}")
+            del expected[row.asset][differences.index(fields)]
+            self.result.reworded.update((CSV, LINES) if fields else ())
+            self.result.proved += 1
+
+    def _matter(self, row: Row) -> Matter:
+        root = self._held.get(_id_of(row.record))
+        if root is not None and root.header.kind == "intent":
+            return found.request(root, self._about, self._against)
+        if root is None or not found.is_about_copies(root):
+            raise wrong(f"bundle {row.bundle} does not hold the request or copy {row.record[:16]}")
+        wanted = _id_of(row.versions[0]) if row.versions else b""
+        version = next((each for each in self._targets if each.id == wanted), None)
+        return found.copy(root, version, self._against)
+
+    def _open(self, name: str) -> None:
+        self._name, self._targets, result = name, [], self.result
+        self._held.clear()
+        for path in (each for each in self._files if each.startswith((f"bundles/{name}.", f"bundles/{name}-"))):
+            bundle = verified_bundle(self._folder, path, self._roots)
+            self._held.update(bundle.held)
+            self._targets += bundle.targets
+            self._past.learn(bundle.epochs, bundle.held.values())
+            result.bundles += 1
+            result.records += bundle.report.records
+            result.votes_rejudged += bundle.report.votes_rejudged
+            result.level = "signed" if bundle.report.why_not_rejudged else result.level
+            result.notes |= dict.fromkeys(filter(None, (bundle.report.why_not_rejudged, *bundle.report.notes)))
+        for path, data in _rule_files(self._held.values()):
+            if self._files.get(path) != sha256(data).hex():
+                raise wrong(f"{path} is not the text that the bundles hold")
+        self._about = found.by_subject(self._targets)
+        self._against = found.by_subject(each for each in self._targets if each.kind.is_adverse(each.header.outcome))
+
+
+def _differences(row: Row, expected: Row) -> list[str]:
+    pairs: Any = zip(msgspec.structs.astuple(row), msgspec.structs.astuple(expected), strict=True)
+    return [name for name, (one, other) in zip(Row.__struct_fields__, pairs, strict=True) if one != other]
+
+
+def _id_of(text: str) -> bytes:
+    try:
+        return bytes.fromhex(text)
+    except ValueError:
+        return b""

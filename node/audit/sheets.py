@@ -1,0 +1,29 @@
+"""Write rows as CSV that is safe to open in a spreadsheet."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+MARK: Final = "\ufeff"
+"""The mark by which spreadsheets know a file as UTF-8."""
+_SIGNS: Final = "=+\\-@\uff1d\uff0b\uff0d\uff20"
+_FORMULA: Final = re.compile(f'([\0;,\t\r\n][\\s"]*)(?=[{_SIGNS}])')
+"""The beginning of a formula in a cell, or behind a sign at which a spreadsheet of some language splits cells."""
+
+
+def cell_of(value: object) -> str:
+    """A value as text. The entries of a list are separated by a bar."""
+    if isinstance(value, str):
+        return value
+    if isinstance(value, tuple):
+        return " | ".join(value)  # pyright: ignore[reportUnknownArgumentType]
+    return "" if value is None else str(value)
+
+
+def line_of(values: Iterable[object]) -> str:
+    """A line of CSV, with every cell in quotes, and an apostrophe before everything that could run as a formula."""
+    # No text of a record holds a zero, so it can stand for the beginning of a cell.
+    cells = _FORMULA.sub(r"\1'", "\0" + "\0".join(map(cell_of, values)))
+    return '"' + cells[1:].replace('"', '""').replace("\0", '","') + '"\r\n'

@@ -1,0 +1,102 @@
+"""Open a home for a report: its store, the key of its node, and the running node, which asks the other members."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from comity.attestation.authority.authoring import Author
+from comity.attestation.authority.signing import SigningKey
+from comity.node.audit.bundling import Bundler
+from comity.node.audit.coverage import Coverage, check_own, check_votes, uncovered
+from comity.node.audit.folder import ROOTS, Statement, sign
+from comity.node.audit.past import Past
+from comity.node.audit.report import Told
+from comity.node.client import NodeError
+from comity.node.client.audit_forms import AuditClient, VotesChecked
+from comity.node.coalition.founding import certificate_for
+from comity.node.home.home import NODE_KEY
+from comity.node.home.keystore import load_seed, salt_key_of
+from comity.node.signing.hand import Hand, now
+from comity.node.store.history import History, history
+from comity.protocol.errors import ConfigError
+
+
+@dataclass(frozen=True, slots=True)
+class Sources:
+    """Everything that a report is made from."""
+
+    hand: Hand
+    store: History
+    past: Past
+    bundler: Bundler
+    node: AuditClient
+
+    def heading(self) -> dict[str, Any]:
+        """The fields that every statement has."""
+        name = next(reversed(self.past.epochs.values())).coalition_name
+        return {"member": self.past.member, "coalition": name, "made": self.past.now}
+
+    def coverage(self, since: int, before: int, told: Told) -> Coverage:
+        """Look for missing records. Call this before anything is fetched."""
+        found, own = Coverage(), self.past.member
+        told("looking for gaps among the node's own records", 0, 0)
+        check_own(found, self.store, since)
+        found.uncovered = uncovered(self.store, since, has_others=self.hand.home.has_several)
+        epochs = list(self.past.epochs.values())
+        members = [{each.id for each in epoch.members} for epoch in epochs]
+        joined = next((number for number, each in enumerate(members) if own in each), 0)
+        since = max(since, epochs[joined].started if joined else 0, self.store.pruned_before())
+        # An epoch holds from its draft at the earliest.
+        first = max((n for n, epoch in enumerate(epochs) if epoch.started <= since), default=0)
+        for member in sorted(set[str]().union(*members[max(first, joined) :]) - members[-1] - {own}):
+            found.unasked[member] = "it has left the coalition"
+
+        def ask(member: str, since: int, before: int, place: str) -> VotesChecked:
+            told(f"asking {member} for its votes", 0, 0)
+            try:
+                return self.node.votes_checked(member, since, before, place)
+            except NodeError:
+                return {"votes": 0, "missing": [], "next": "", "problem": "this organization's node does not answer"}
+
+        check_votes(found, sorted(members[-1] - {own}), ask, since, before)
+        return found
+
+    def sign(self, folder: Path, statement: Statement) -> None:
+        """Add the roots to a folder, and sign it with the node's key.
+
+        Raises:
+            ConfigError: the store has no certificate for that key.
+        """
+        home, config = self.hand.home, self.hand.config()
+        seed = load_seed(home.key(NODE_KEY))
+        signer = SigningKey.from_seed(seed)
+        certificates = (each.signed() for each in self.store.governance("node_certificate"))
+        certificate = certificate_for(certificates, config.node, signer.public)
+        if certificate is None:
+            raise ConfigError(f"the store has no certificate for {home.key(NODE_KEY)}: start the node once")
+        (folder / ROOTS).write_bytes(home.roots.read_bytes())
+        author = Author(config.member, signer, salt_key_of(seed), certificate.id, self.store.coalition)
+        sign(folder, statement, author, self.store, self.bundler)
+
+
+@contextmanager
+def sources(hand: Hand, *, names: bool) -> Generator[Sources, None, None]:
+    """Open a home. Its node may run or not.
+
+    Raises:
+        ConfigError, StoreError: the home or its store cannot be read.
+    """
+    config, coalition, node = hand.config(), hand.coalition_id(), AuditClient(hand.reader())
+
+    def fetch(ids: Sequence[bytes]) -> None:
+        # Rows say so if their records stay missing.
+        with suppress(NodeError):
+            node.fetch([each.hex() for each in ids])
+
+    with history(hand.home.store_at(config.store), coalition) as store:
+        past = Past(store.find, config.member, now(), names=names)
+        yield Sources(hand, store, past, Bundler(store, past, fetch), node)

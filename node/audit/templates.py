@@ -1,0 +1,37 @@
+"""The templates of reports: the demands of a law or a review, each beside the records that answer it."""
+
+from __future__ import annotations
+
+import tomllib
+from functools import cache
+from importlib.resources import files
+
+import msgspec
+
+
+class Demand(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One demand.
+
+    Attributes:
+        answer, cannot: what the records show of it, and what they cannot show.
+        by, outcomes: the page counts the rows with these outcomes by these fields.
+    """
+
+    at: str
+    demand: str
+    answer: str = ""
+    cannot: str = ""
+    by: tuple[str, ...] = ()
+    outcomes: tuple[str, ...] = ()
+
+
+class Template(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    title: str
+    source: str
+    demands: tuple[Demand, ...]
+
+
+@cache
+def templates() -> dict[str, Template]:
+    text = files("comity.node.audit").joinpath("templates.toml").read_text(encoding="utf-8")
+    return msgspec.convert(tomllib.loads(text), dict[str, Template])

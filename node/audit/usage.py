@@ -1,0 +1,164 @@
+"""A statement of governed materializations, and its comparison with the records of the member that pays for them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from comity.node.audit.folder import Statement, decoded, wrong
+from comity.node.audit.matters import READ_MAX
+from comity.node.audit.past import Past
+from comity.node.audit.sheets import MARK, line_of
+from comity.node.store.history import History, Stored
+from comity.protocol.execution import Actuation, Intent
+from comity.protocol.spelling import assets_as_written
+
+LINES: Final = "usage.jsonl"
+CSV: Final = "usage.csv"
+
+
+class Usage(Statement, kw_only=True):
+    """The statement about the versions that were made from `since` to before `before`."""
+
+    since: int
+    before: int
+
+
+class Line(msgspec.Struct, kw_only=True):
+    """The versions of one asset that were made under one credential.
+
+    Attributes:
+        records: for each version, the ids of its actuation and of its intent.
+    """
+
+    member: str
+    credential: str
+    holder: str
+    asset: str
+    materializations: int = 0
+    rows: int = 0
+    size: int = 0
+    records: list[tuple[str, str]] = []
+
+    def key(self) -> tuple[str, str, str]:
+        return self.member, self.credential, self.asset
+
+    def add(self, made: Stored) -> None:
+        self.materializations += 1
+        self.rows += made.body.metering.rows
+        self.size += made.body.metering.bytes
+        self.records.append((made.id.hex(), made.body.intent.hex()))
+
+    def figures(self) -> dict[str, str | int]:
+        return {name: getattr(self, name) for name in self.__struct_fields__[:-1]}
+
+
+class Dispute(msgspec.Struct):
+    """A line that the payer's records contradict. `records` has the reason for each actuation, by its id."""
+
+    member: str
+    credential: str
+    asset: str
+    records: dict[str, str]
+
+
+def lines_of(store: History, past: Past, since: int, before: int) -> list[Line]:
+    """The versions of a period that a store holds, by member, credential and asset."""
+    found: dict[tuple[str, str, str], Line] = {}
+    for made in store.between("actuation", since, before):
+        if made.header.outcome == "promoted":
+            credential = made.body.metering.authority
+            key = (made.header.member, credential.hex(), assets_as_written(made.body.asset))
+            if key not in found:
+                found[key] = Line(member=key[0], credential=key[1], holder=past.holder(credential)[0], asset=key[2])
+            found[key].add(made)
+    return [found[key] for key in sorted(found)]
+
+
+def _sheet(lines: list[Line]) -> bytes:
+    rows = (Line.__struct_fields__[:-1], *(line.figures().values() for line in lines))
+    return (MARK + "".join(map(line_of, rows))).encode()
+
+
+def write_lines(folder: Path, lines: list[Line]) -> None:
+    (folder / CSV).write_bytes(_sheet(lines))
+    (folder / LINES).write_bytes(msgspec.json.Encoder().encode_lines(lines))
+
+
+def read_lines(folder: Path, statement: Statement) -> list[Line]:
+    """The lines of a folder whose statement was verified.
+
+    Raises:
+        DecodeError, VerificationError: the files contradict themselves.
+    """
+    if not {LINES, CSV} <= statement.files.keys():
+        raise wrong(f"the statement lists no {LINES} or no {CSV}")
+    with (folder / LINES).open("rb") as file:
+        lines = [decoded(data, Line, f"line {number} of {LINES}") for number, data in enumerate(file, 1)]
+    named = [made for line in lines for made, _ in line.records]
+    if len(set(named)) < len(named) or any(line.materializations != len(line.records) for line in lines):
+        raise wrong(f"{LINES} counts other versions than it names, or names one twice")
+    if len({line.key() for line in lines}) < len(lines) or (folder / CSV).read_bytes() != _sheet(lines):
+        raise wrong(f"{CSV} has other lines than {LINES}, or one stands twice")
+    return lines
+
+
+def disputes(store: History, past: Past, usage: Usage, lines: list[Line]) -> tuple[list[Dispute], int]:
+    """The lines that a store contradicts, and the number of versions of which it holds only the request."""
+    own = {line.key(): line for line in lines_of(store, past, usage.since, usage.before)}
+    stated, found, requested = {line.key(): line for line in lines}, list[Dispute](), 0
+    for key in sorted(own.keys() | stated.keys()):
+        here, line = own.get(key), stated.get(key)
+        held = dict(here.records) if here is not None else {}
+        named = dict(line.records) if line is not None else {}
+        reasons = dict(_unheld(store, past.member, key, {i: each for i, each in named.items() if i not in held}))
+        requested += len(named.keys() - held.keys()) - len(reasons)
+        if key[0] == usage.member:
+            # The signer holds only some versions of other members.
+            reasons |= dict.fromkeys(held.keys() - named.keys(), "the statement leaves it out")
+        if here and line and held.keys() == named.keys() and (here.rows, here.size) != (line.rows, line.size):
+            reasons = dict.fromkeys(named, f"the records of the line have {here.rows} rows and {here.size} bytes")
+        if reasons:
+            found.append(Dispute(*key, dict(sorted(reasons.items()))))
+    return found, requested
+
+
+def _unheld(
+    store: History, payer: str, key: tuple[str, str, str], named: dict[str, str]
+) -> Iterator[tuple[str, str]]:
+    """Reasons against versions that a line names, and that the payer has not in the same line."""
+    counted = Counter[str]()
+    for made, intent in named.items():
+        if len(store.read) > READ_MAX:
+            store.read.clear()
+        counted[intent] += 1
+        version, asked = _found(store, made), _found(store, intent)
+        if version is not None:
+            is_version = isinstance(version.body, Actuation) and version.header.outcome == "promoted"
+            yield made, "it is of another line or time" if is_version else "it is no version"
+        elif key[0] == payer:
+            yield made, "this organization holds no such version of its own"
+        elif asked is None or not isinstance(asked.body, Intent):
+            yield made, "this node holds neither the version nor its intent"
+        elif counted[intent] > _slots(asked, key):
+            yield made, "its intent does not ask for it"
+        elif any(each.header.kind == "refusal" for each in store.about(asked.id)):
+            yield made, "its intent was refused"
+
+
+def _slots(intent: Stored, key: tuple[str, str, str]) -> int:
+    """The number of versions that an intent asks for in a line."""
+    if (intent.header.member, intent.body.credential.hex()) != key[:2]:
+        return 0
+    return sum(len(group.items) for group in intent.body.classes if assets_as_written(group.asset) == key[2])
+
+
+def _found(store: History, named: str) -> Stored | None:
+    try:
+        return store.find(bytes.fromhex(named))
+    except ValueError:
+        return None

@@ -1,0 +1,104 @@
+"""The votes that a member has cast, by which an audit finds intents that a store lacks.
+
+Spec: docs/spec/peer.md section 3.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from comity.attestation.authority.verification import verify
+from comity.node.core.core import Core
+from comity.protocol.envelope import decode_record
+from comity.protocol.errors import DecodeError, VerificationError
+from comity.protocol.execution import Intent
+from comity.protocol.frames import (
+    Answer,
+    AskVotesFrame,
+    FetchFrame,
+    Lost,
+    RecordsFrame,
+    Request,
+    VotesFrame,
+    decode_answer,
+    encode_frame,
+)
+from comity.protocol.limits import FETCH_IDS_MAX, VOTED_MAX
+
+if TYPE_CHECKING:
+    from comity.node.client.audit_forms import MissingIntent, VotesChecked
+    from comity.node.core.service import Service
+
+ON_ITS_WAY_S: Final = 10
+"""A partner's intent that is younger than this may still arrive."""
+ASSETS_NAMED: Final = 5
+
+
+def votes_cast(core: Core, wanted: Lost) -> VotesFrame:
+    """The answer to a peer: the intents of some of this organization's votes."""
+    votes = core.store.of_kind(
+        "vote",
+        coalition=core.coalition,
+        member=core.identity.member,
+        since=wanted.since,
+        before=(wanted.at, wanted.before or b""),
+        limit=VOTED_MAX,
+    )
+    more = Lost(votes[-1].header.at, wanted.since, votes[-1].id) if len(votes) == VOTED_MAX else None
+    return VotesFrame(tuple(vote.header.subject[0] for vote in votes if vote.header.subject), more)
+
+
+async def check_votes(service: Service, member: str, wanted: Lost) -> VotesChecked:
+    """Ask a member for some of its votes, and name the intents among them that are not held. Nothing is stored.
+
+    An intent counts as missing only if the member shows it, with the signature of its author.
+    """
+    core = service.core
+    said = await _answer(service, member, AskVotesFrame(wanted))
+    if not isinstance(said, VotesFrame):
+        problem = "its node does not answer" if said is None else "its node runs a release that names no votes"
+        return {"votes": 0, "missing": [], "next": "", "problem": problem}
+    lacking = set(said.intents) - await service.call(partial(core.store.holds, said.intents))
+    missing: list[MissingIntent] = []
+    while lacking:
+        shown = await _answer(service, member, FetchFrame(tuple(sorted(lacking)[:FETCH_IDS_MAX])))
+        records, count = shown.records if isinstance(shown, RecordsFrame) else (), len(lacking)
+        missing += await service.call(partial(_described, core, records, lacking))
+        if len(lacking) == count:
+            break
+    more = said.more
+    goes_on = more is not None and (more.at, more.before or b"") < (wanted.at, wanted.before or b"")
+    return {
+        "votes": len(said.intents),
+        "missing": missing,
+        "next": f"{more.at}-{(more.before or b'').hex()}" if more is not None and goes_on else "",
+        "problem": "it names intents that it does not show" if lacking else "",
+    }
+
+
+async def _answer(service: Service, member: str, request: Request) -> Answer | None:
+    try:
+        return decode_answer(await service.answer_of(member, encode_frame(request)))
+    except DecodeError:
+        return None
+
+
+def _described(core: Core, records: Sequence[bytes], lacking: set[bytes]) -> list[MissingIntent]:
+    """Describe the genuine intents among some records, and take them from those that are lacking."""
+    found: list[MissingIntent] = []
+    for data in records:
+        try:
+            record = verify(decode_record(data), core.holdings.directory)
+        except (DecodeError, VerificationError):
+            continue
+        header, body = record.header, record.body
+        if record.id not in lacking or not isinstance(body, Intent) or header.coalition != core.coalition:
+            continue
+        lacking.remove(record.id)
+        if header.member == core.identity.member or header.at < core.clock.now() - ON_ITS_WAY_S:
+            assets = [group.asset for group in body.classes[:ASSETS_NAMED]]
+            named = {"intent": record.id.hex(), "member": header.member, "purpose": body.purpose}
+            found.append({**named, "at": header.at, "assets": assets})  # type: ignore[typeddict-item]
+    return found

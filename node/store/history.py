@@ -1,0 +1,182 @@
+"""Read many records of a store from outside of its node, whether that runs or not.
+
+Each record was verified when it was stored, so nothing is checked again. No read stays open, so the node's writes and
+its housekeeping do not wait.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from comity.node.store.pruning import PRUNED
+from comity.node.store.rows import Row, record_of
+from comity.node.store.snapshot import reading
+from comity.protocol.envelope import PAYLOAD_TYPE, SignedRecord, record_id
+from comity.protocol.governance_state import GovernanceState
+from comity.protocol.kinds import KINDS, Kind
+
+PAGE: Final = 200
+"""Records of one read. An intent may have a megabyte."""
+_PARTS: Final = "SELECT id, header, signatures, body FROM"
+_GAPS: Final = """
+SELECT before, own_index FROM (
+    SELECT own_index, lag(own_index, 1, -1) OVER (ORDER BY own_index) AS before FROM records
+    WHERE coalition = ? AND log = ? AND own_index IS NOT NULL
+) WHERE own_index > before + 1
+"""
+
+
+class Heading(msgspec.Struct, frozen=True, gc=False):
+    """The fields of a header that a report needs."""
+
+    kind: str
+    member: str
+    at: int
+    realm: str
+    authority: bytes | None = None
+    subject: tuple[bytes, ...] = ()
+    outcome: str | None = None
+    governance: GovernanceState | None = None
+
+
+class Stored(msgspec.Struct, frozen=True, gc=False):
+    """A record that was verified earlier. It has the attributes that `protocol.bundle.closure` reads.
+
+    Attributes:
+        parts: header, signatures and body, as bytes.
+    """
+
+    id: bytes
+    kind: Kind
+    header: Heading
+    body: Any
+    authority: bytes | None
+    parts: tuple[bytes, bytes, bytes]
+
+    @property
+    def record(self) -> Stored:
+        return self
+
+    def encoded(self) -> bytes:
+        header, signatures, body = self.parts
+        return _write((PAYLOAD_TYPE, header, msgspec.Raw(signatures), body))
+
+    def signed(self) -> SignedRecord:
+        return record_of((self.id, *self.parts))
+
+
+_write: Final = msgspec.msgpack.Encoder().encode
+_heading: Final = msgspec.msgpack.Decoder(Heading).decode
+_travelling: Final = msgspec.msgpack.Decoder(tuple[str, bytes, msgspec.Raw, bytes]).decode
+_BODIES: Final = {name: msgspec.msgpack.Decoder(kind.form).decode for name, kind in KINDS.items()}
+
+
+def _stored(row: Row) -> Stored | None:
+    """The record in a row; None if its body was erased, or cannot be read."""
+    try:
+        header = _heading(row[1])
+        body = _BODIES[header.kind](row[3])
+    except (msgspec.DecodeError, KeyError, TypeError):
+        return None
+    return Stored(row[0], KINDS[header.kind], header, body, header.authority, row[1:4])
+
+
+def as_stored(data: bytes) -> Stored | None:
+    """A record as it travels, after its verification."""
+    _, header, signatures, body = _travelling(data)
+    return _stored((record_id(header), header, bytes(signatures), body))
+
+
+class History:
+    """The records of one coalition in a store.
+
+    Attributes:
+        read: the records that were read last, by id. A caller empties it from time to time.
+    """
+
+    def __init__(self, connection: sqlite3.Connection, coalition: bytes) -> None:
+        self._run = connection.execute
+        self.coalition = coalition
+        self.read: dict[bytes, Stored] = {}
+
+    def find(self, wanted: bytes) -> Stored | None:
+        found = self.read.get(wanted)
+        if found is None:
+            (found,) = self._all("records WHERE id = ?", wanted) or (None,)
+        return found
+
+    def about(self, subject: bytes) -> list[Stored]:
+        """The records whose header names a subject."""
+        return self._all("subjects JOIN records USING (row) WHERE subject = ?", subject)
+
+    def governance(self, *kinds: str) -> list[Stored]:
+        """The records of some kinds in the governance log."""
+        marks = ", ".join("?" * len(kinds))
+        where = f"coalition = ? AND arrival IS NOT NULL AND +kind IN ({marks})"
+        return self._all(f"records WHERE {where}", self.coalition, *kinds)
+
+    def _all(self, source: str, *values: object) -> list[Stored]:
+        found = [each for each in map(_stored, self._run(f"{_PARTS} {source}", values)) if each is not None]
+        for each in found:
+            self.read[each.id] = each
+        return found
+
+    def between(self, kind: str, since: int, before: int) -> Iterator[Stored]:
+        """The records of a kind that state a time in a period, the oldest first."""
+        where = "kind = ? AND (at, id) > (?, ?) AND at < ? AND +coalition = ? ORDER BY at, id LIMIT ?"
+        statement = f"SELECT id, header, signatures, body, at FROM records WHERE {where}"  # noqa: S608
+        last = (since, b"")
+        while rows := self._run(statement, (kind, *last, before, self.coalition, PAGE)).fetchall():
+            yield from filter(None, map(_stored, rows))
+            last = (rows[-1][4], rows[-1][0])
+
+    def count(self, kind: str, since: int, before: int) -> int:
+        statement = "SELECT count(*) FROM records WHERE kind = ? AND at >= ? AND at < ?"
+        return int(self._run(statement, (kind, since, before)).fetchone()[0])
+
+    def gaps(self) -> Iterator[tuple[int, Stored | None, Stored | None]]:
+        """The runs of numbers that the node's own records lack: how many, and the records before and after them."""
+        where = "records WHERE coalition = ? AND log = ? AND own_index = ? AND own_index IS NOT NULL"
+        for log in ("execution", "governance"):
+            for ends in self._run(_GAPS, (self.coalition, log)).fetchall():
+                before, after = (next(iter(self._all(where, self.coalition, log, i)), None) for i in ends)
+                self.read.clear()
+                yield ends[1] - ends[0] - 1, before, after
+
+    def newest_versions(self) -> dict[str, bytes]:
+        """By asset: the newest version of one of its partitions."""
+        return dict(self._run("SELECT asset, actuation FROM heads WHERE coalition = ?", (self.coalition,)))
+
+    def rows_withheld(self, intent: bytes, asset: str) -> int:
+        """The rows that obligations took from an output, as far as the store still has their number."""
+        statement = "SELECT total(rows) FROM withheld WHERE intent = ? AND asset = ?"
+        return int(self._run(statement, (intent, asset)).fetchone()[0])
+
+    def pruned_before(self) -> int:
+        """The time before which `comity node prune` has removed records; 0 if it never has."""
+        return self._time(PRUNED)
+
+    def restored_at(self) -> int:
+        """The time at which the store was last found to be a copy; 0 if it never was."""
+        return self._time("copied")
+
+    def _time(self, fact: str) -> int:
+        found = self._run("SELECT value FROM facts WHERE name = ?", (fact,)).fetchone()
+        return int(found[0]) if found is not None else 0
+
+
+@contextmanager
+def history(store: Path, coalition: bytes) -> Generator[History, None, None]:
+    """Open a store for reading.
+
+    Raises:
+        StoreError: there is no store, or it cannot be read.
+    """
+    with reading(store) as connection:
+        yield History(connection, coalition)
