@@ -159,8 +159,12 @@ class ProblemFrame(Form, frozen=True, tag="problem", tag_field="frame"):
     detail: Detail = ""
 
 
-Request: TypeAlias = AskFrame | FetchFrame | FeedFrame | HeadFrame | OfferFrame | AskStatementFrame | AskVotesFrame
-Answer: TypeAlias = VoteFrame | DeclineFrame | PageFrame | RecordsFrame | StatementFrame | VotesFrame | ProblemFrame
+Request: TypeAlias = (
+    AskFrame | FetchFrame | FeedFrame | HeadFrame | OfferFrame | AskStatementFrame | AskVotesFrame
+)
+Answer: TypeAlias = (
+    VoteFrame | DeclineFrame | PageFrame | RecordsFrame | StatementFrame | VotesFrame | ProblemFrame
+)
 Frame: TypeAlias = Request | Answer
 
 

@@ -91,7 +91,9 @@ class Bundler:
         used = {each.body.epoch for each in held.values() if each.header.kind == "vote"}
         governing = [self._past.governing.get(each) for each in governing_bodies(self._past.epochs, used)]
         if None in governing:
-            raise StoreError("the store lacks the taxonomy or a policy of an epoch: let the node reach a partner")
+            raise StoreError(
+                "the store lacks the taxonomy or a policy of an epoch: let the node reach a partner"
+            )
         add(each.id for each in governing if each is not None)
         return held | self._commits, missing
 

@@ -107,13 +107,14 @@ def uncovered(store: History, since: int, *, has_others: bool) -> list[str]:
     """Sentences about everything that leaves no record in a store, or no longer has one."""
     others = "This organization has other coalitions. Each" if has_others else "Each coalition"
     said = [
-        "Steps that never asked are not covered: work outside of Comity, assets without a policy, and assets under"
-        " observation.",
+        "Steps that never asked are not covered: work outside of Comity, and assets that are observed or ungoverned.",
         f"Decisions under house rules, or of another coalition, are not covered. {others} has its own report.",
         "Partners send all of their refusals, and few of their permits. Their other requests have the outcome `voted`.",
     ]
     if (pruned := store.pruned_before()) > since:
-        said.append(f"The time before {date_of(pruned)} is not covered: `comity node prune` removed records of it.")
+        said.append(
+            f"The time before {date_of(pruned)} is not covered: `comity node prune` removed records of it."
+        )
     if (restored := store.restored_at()) >= max(since, 1):
         said.append(
             f"The store was restored or copied at {date_of(restored)}. Records from after its backup are covered only"

@@ -59,7 +59,9 @@ def new_folder(out: Path) -> Generator[Path, None, None]:
         ConfigError: the name is taken by something other than an empty folder.
     """
     if out.exists() and (not out.is_dir() or any(out.iterdir())):
-        raise ConfigError(f"{out}: this exists already, and nothing was written. Name a new folder with --out")
+        raise ConfigError(
+            f"{out}: this exists already, and nothing was written. Name a new folder with --out"
+        )
     place = out.resolve()
     place.parent.mkdir(parents=True, exist_ok=True)
     draft = Path(tempfile.mkdtemp(prefix=f".{place.name}.", dir=place.parent))
@@ -136,7 +138,9 @@ def verified_statement(folder: Path, roots: Roots) -> tuple[Statement, list[str]
     statement = decoded(data, Statement, STATEMENT)
     certificate = getattr(proof.held.get(signed.authority or b""), "body", None)
     said = (signed.header.member, signed.header.at, signed.body.claim)
-    if said != (statement.member, statement.made, statement.claim) or not isinstance(certificate, NodeCertificate):
+    if said != (statement.member, statement.made, statement.claim) or not isinstance(
+        certificate, NodeCertificate
+    ):
         raise wrong(f"no node of {statement.member} has signed {STATEMENT}")
     for name, digest in statement.files.items():
         if not _NAME.fullmatch(name) or not (folder / name).is_file():

@@ -82,7 +82,9 @@ def matters(store: History, since: int, before: int) -> Iterator[Matter]:
         store.read[root.id] = root
         if root.header.kind == "observation":
             subject = root.header.subject[0]
-            version = _version_at(store.find, newest[subject], root) if subject in newest else store.find(subject)
+            version = (
+                _version_at(store.find, newest[subject], root) if subject in newest else store.find(subject)
+            )
             yield copy(root, version, against)
             continue
         matter = request(root, store.about, against)

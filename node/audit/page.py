@@ -146,7 +146,11 @@ def _counted(tally: Tally, demand: Demand) -> str:
         return "<p>The report has no such rows.</p>"
     most = sorted(counts.items(), key=lambda pair: (-pair[1], pair[0]))[:GROUPS_MAX]
     lines = [(*(_text(each or "none") for each in values), f"{count:,}") for values, count in sorted(most)]
-    more = f"<small>decisions.csv has {len(counts) - len(most):,} more.</small>" if len(counts) > len(most) else ""
+    more = (
+        f"<small>decisions.csv has {len(counts) - len(most):,} more.</small>"
+        if len(counts) > len(most)
+        else ""
+    )
     return _table((*(name.replace("_", " ") for name in demand.by), "rows"), lines) + more
 
 
@@ -205,7 +209,10 @@ def _coverage(audit: Audit, tally: Tally) -> Iterator[str]:
             *found.missing,
             *([f"{unnamed:,} further findings are not named."] if unnamed else []),
             *(f"Votes of {member} that were compared: {count:,}." for member, count in found.votes.items()),
-            *(f"The votes of {member} were not all compared: {why}." for member, why in found.unasked.items()),
+            *(
+                f"The votes of {member} were not all compared: {why}."
+                for member, why in found.unasked.items()
+            ),
             *([f"Rows that no bundle proves: {tally.unproved:,}."] if tally.unproved else []),
         ]
     )

@@ -96,7 +96,9 @@ class Past:
                 for name, value in term.parameters.items()
             }
             if isinstance(term, Cause):
-                words = {rule: text for each in self._policies(epoch) for rule, text in each.sentences.items()}
+                words = {
+                    rule: text for each in self._policies(epoch) for rule, text in each.sentences.items()
+                }
                 said = cause_form(Cause(term.code, term.rule, shown), words).message
             elif isinstance(term, Need):
                 said = need_form(Need(term.code, shown)).message

@@ -41,7 +41,9 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
             and (not self.assets or any(map(self._has_asset, (row.asset, *row.inputs))))
             and (not self.people or _is_named(self.people, (*asking, *row.approved_by, *row.declined_by)))
             and (not self.agents or _is_named(self.agents, asking))
-            and (not self.partners or not {row.member, row.recipient, *row.owners}.isdisjoint(self._partners()))
+            and (
+                not self.partners or not {row.member, row.recipient, *row.owners}.isdisjoint(self._partners())
+            )
         )
 
     def _has_class(self, row: Row) -> bool:

@@ -122,7 +122,9 @@ class Writer:
             if self.bundler.fetches > fetches or (is_proved and not proved.issuperset(inputs)):
                 rows = self._again(matter, first, proved if is_proved else None)
             for row in rows:
-                counted = row.obligations and self.store.rows_withheld(matter.root.id, asset_spelled(row.asset))
+                counted = row.obligations and self.store.rows_withheld(
+                    matter.root.id, asset_spelled(row.asset)
+                )
                 self.tally.add(_finished(row, name if is_proved else "", counted or 0))
                 sheet.write(_csv(row))
                 lines.write(msgspec.json.encode(row) + b"\n")
@@ -240,11 +242,16 @@ class _Checking:
         for each in self._matter(rows[0]).rows(self._past):
             expected.setdefault(each.asset, []).append(each)
         for row in rows:
-            same = [_finished(msgspec.structs.replace(each), bundle, row.rows_withheld) for each in expected.get(row.asset, ())]
+            same = [
+                _finished(msgspec.structs.replace(each), bundle, row.rows_withheld)
+                for each in expected.get(row.asset, ())
+            ]
             differences = [_differences(row, each) for each in same] or [["asset"]]
             fields = min(differences, key=len)
             if facts := [name for name in fields if name != "text"]:
-                raise wrong(f"the row of {row.asset} under {record[:16]} differs from its records in: {', '.join(facts)}")
+                raise wrong(
+                    f"the row of {row.asset} under {record[:16]} differs from its records in: {', '.join(facts)}"
+                )
             del expected[row.asset][differences.index(fields)]
             self.result.reworded.update((CSV, LINES) if fields else ())
             self.result.proved += 1
@@ -262,7 +269,9 @@ class _Checking:
     def _open(self, name: str) -> None:
         self._name, self._targets, result = name, [], self.result
         self._held.clear()
-        for path in (each for each in self._files if each.startswith((f"bundles/{name}.", f"bundles/{name}-"))):
+        for path in (
+            each for each in self._files if each.startswith((f"bundles/{name}.", f"bundles/{name}-"))
+        ):
             bundle = verified_bundle(self._folder, path, self._roots)
             self._held.update(bundle.held)
             self._targets += bundle.targets
@@ -271,12 +280,16 @@ class _Checking:
             result.records += bundle.report.records
             result.votes_rejudged += bundle.report.votes_rejudged
             result.level = "signed" if bundle.report.why_not_rejudged else result.level
-            result.notes |= dict.fromkeys(filter(None, (bundle.report.why_not_rejudged, *bundle.report.notes)))
+            result.notes |= dict.fromkeys(
+                filter(None, (bundle.report.why_not_rejudged, *bundle.report.notes))
+            )
         for path, data in _rule_files(self._held.values()):
             if self._files.get(path) != sha256(data).hex():
                 raise wrong(f"{path} is not the text that the bundles hold")
         self._about = found.by_subject(self._targets)
-        self._against = found.by_subject(each for each in self._targets if each.kind.is_adverse(each.header.outcome))
+        self._against = found.by_subject(
+            each for each in self._targets if each.kind.is_adverse(each.header.outcome)
+        )
 
 
 def _differences(row: Row, expected: Row) -> list[str]:

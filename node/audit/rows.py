@@ -1,7 +1,7 @@
 """The rows of a report, as a function of records. A node writes them from its store, and a stranger from the bundles.
 
-A *matter* is an intent, an agreement to copies or the record of a copy, with the records about it. These records are the
-targets of a bundle. Every other record that a row needs is among their dependencies.
+A *matter* is an intent, an agreement to copies or the record of a copy, with the records about it. These records are
+the targets of a bundle. Every other record that a row needs is among their dependencies.
 """
 
 from __future__ import annotations
@@ -106,7 +106,9 @@ def _revoked(record: Stored, about: Iterable[Stored]) -> list[Stored]:
     ]
 
 
-def _classes(past: Past, epoch: bytes, asset: str, state: GovernanceState | None, columns: Sequence[str]) -> set[str]:
+def _classes(
+    past: Past, epoch: bytes, asset: str, state: GovernanceState | None, columns: Sequence[str]
+) -> set[str]:
     """The classes of some data and of their columns: by the policies of an epoch, and by their signed state."""
     found = past.classes(epoch, asset, columns)
     if state is not None:
@@ -287,7 +289,9 @@ def _copy_row(matter: Matter, past: Past) -> Row:
         row.own_word = f"Only {header.member} says that the copy was made."
     else:
         row.approved_by = (past.approver(said) or header.member,)
-        row.taken_back = _sorted(f"revoked {date_of(each.header.at)}" for each in _revoked(said, matter.about))
+        row.taken_back = _sorted(
+            f"revoked {date_of(each.header.at)}" for each in _revoked(said, matter.about)
+        )
         row.text = f"The approval holds until {date_of(said.body.not_after)}."
     return row
 
@@ -312,7 +316,9 @@ def in_words(row: Row) -> str:
             row.text,
             f"Versions made: {len(row.versions)}." if row.versions else "",
         ]
-    return " ".join(filter(None, (*said, f"Taken back later: {len(row.taken_back)}." if row.taken_back else "")))
+    return " ".join(
+        filter(None, (*said, f"Taken back later: {len(row.taken_back)}." if row.taken_back else ""))
+    )
 
 
 def _some(names: Texts, most: int = 12) -> str:

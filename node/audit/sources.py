@@ -60,7 +60,12 @@ class Sources:
             try:
                 return self.node.votes_checked(member, since, before, place)
             except NodeError:
-                return {"votes": 0, "missing": [], "next": "", "problem": "this organization's node does not answer"}
+                return {
+                    "votes": 0,
+                    "missing": [],
+                    "next": "",
+                    "problem": "this organization's node does not answer",
+                }
 
         check_votes(found, sorted(members[-1] - {own}), ask, since, before)
         return found

@@ -74,7 +74,9 @@ def lines_of(store: History, past: Past, since: int, before: int) -> list[Line]:
             credential = made.body.metering.authority
             key = (made.header.member, credential.hex(), assets_as_written(made.body.asset))
             if key not in found:
-                found[key] = Line(member=key[0], credential=key[1], holder=past.holder(credential)[0], asset=key[2])
+                found[key] = Line(
+                    member=key[0], credential=key[1], holder=past.holder(credential)[0], asset=key[2]
+                )
             found[key].add(made)
     return [found[key] for key in sorted(found)]
 
@@ -115,13 +117,17 @@ def disputes(store: History, past: Past, usage: Usage, lines: list[Line]) -> tup
         here, line = own.get(key), stated.get(key)
         held = dict(here.records) if here is not None else {}
         named = dict(line.records) if line is not None else {}
-        reasons = dict(_unheld(store, past.member, key, {i: each for i, each in named.items() if i not in held}))
+        reasons = dict(
+            _unheld(store, past.member, key, {i: each for i, each in named.items() if i not in held})
+        )
         requested += len(named.keys() - held.keys()) - len(reasons)
         if key[0] == usage.member:
             # The signer holds only some versions of other members.
             reasons |= dict.fromkeys(held.keys() - named.keys(), "the statement leaves it out")
         if here and line and held.keys() == named.keys() and (here.rows, here.size) != (line.rows, line.size):
-            reasons = dict.fromkeys(named, f"the records of the line have {here.rows} rows and {here.size} bytes")
+            reasons = dict.fromkeys(
+                named, f"the records of the line have {here.rows} rows and {here.size} bytes"
+            )
         if reasons:
             found.append(Dispute(*key, dict(sorted(reasons.items()))))
     return found, requested

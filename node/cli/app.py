@@ -13,8 +13,8 @@ import typer
 from comity import __version__
 from comity.node.cli import adopt as cli_adopt
 from comity.node.cli import agent as cli_agent
-from comity.node.cli import audit as cli_audit
 from comity.node.cli import approve as cli_approve
+from comity.node.cli import audit as cli_audit
 from comity.node.cli import coalition as cli_coalition
 from comity.node.cli import credential as cli_credential
 from comity.node.cli import custody as cli_custody

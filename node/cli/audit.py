@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -63,19 +62,25 @@ def _period(since: str, until: str, now: int) -> tuple[int, int]:
     "comity audit --template gdpr-30 --since 2026-01-01 --out article-30",
     statuses="Exit status: 0 written; 1 written, and records are missing in the store; 2 an option is wrong.",
 )
-def audit(  # noqa: PLR0913  the options of a command
+def audit(
     at: Here,
     out: Annotated[Path, option("FOLDER", "The new folder of the report.", "--out")],
     since: Since = "",
     until: Until = "",
-    data_class: Annotated[Several, option("CLASS", "A class of data or columns, made or read.", "--class")] = None,
+    data_class: Annotated[
+        Several, option("CLASS", "A class of data or columns, made or read.", "--class")
+    ] = None,
     asset: Annotated[Several, option("PATTERN", "Assets that were made, read or copied.")] = None,
     purpose: Annotated[Several, option("NAME", "The purpose that a request states.")] = None,
     person: Annotated[Several, option("NAME", "Somebody who asked, delegated, approved or declined.")] = None,
     agent: Annotated[Several, option("NAME", "An agent that asked, such as agent/a1.")] = None,
-    partner: Annotated[Several, option("DOMAIN", "A member that asked, owns the data, or got a copy.")] = None,
+    partner: Annotated[
+        Several, option("DOMAIN", "A member that asked, owns the data, or got a copy.")
+    ] = None,
     outcome: Annotated[Several, option("WORD", "Such as restrict, refuse, declined or copied.")] = None,
-    template: Annotated[str, option("NAME", "The demands of a law, such as gdpr-30, ai-act-12 or hipaa.")] = "",
+    template: Annotated[
+        str, option("NAME", "The demands of a law, such as gdpr-30, ai-act-12 or hipaa.")
+    ] = "",
     names: Names = False,
     no_bundles: Annotated[bool, flag("--no-bundles", "Leave out the proofs, which name people.")] = False,
 ) -> None:
@@ -99,7 +104,9 @@ def audit(  # noqa: PLR0913  the options of a command
             since=begin,
             before=end,
             classes=tuple(data_class or ()),
-            assets=tuple(whole_pattern(each, member=member, domains=domains, of_everybody=True) for each in asset or ()),
+            assets=tuple(
+                whole_pattern(each, member=member, domains=domains, of_everybody=True) for each in asset or ()
+            ),
             purposes=tuple(purpose or ()),
             people=tuple(person or ()),
             agents=tuple(agent or ()),
@@ -123,7 +130,9 @@ def audit(  # noqa: PLR0913  the options of a command
         console.print(f"Wrote {out}: {_rows(report.totals)}.", f"Read {out / PAGE}.", sep="\n")
         _say_coverage(console, coverage)
         if unproved and not no_bundles:
-            console.print(f"No bundle proves {counted(unproved, 'row')}: records are out of reach, or too many.")
+            console.print(
+                f"No bundle proves {counted(unproved, 'row')}: records are out of reach, or too many."
+            )
         if not names and not no_bundles:
             console.print("Page and tables name no people. The bundles hold the names in their credentials.")
         console.print(f"Anybody can check it without a node: comity verify {word(out)}")
@@ -147,11 +156,18 @@ def _unknown_names(question: Question, past: Past) -> list[str]:
     """Warnings about conditions that no epoch knows. A mistyped one would give an empty report."""
     policies = [each.body for (kind, _), each in past.governing.items() if kind == "policy"]
     rules = [rule for policy in policies for rule in policy.assets]
-    classes = {*(rule.data_class for rule in rules), *(c.column_class for rule in rules for c in rule.columns)}
+    classes = {
+        *(rule.data_class for rule in rules),
+        *(c.column_class for rule in rules for c in rule.columns),
+    }
     known = (
         ("--class", question.classes, {*classes, *(each.partition("/")[0] for each in classes)}),
         ("--purpose", question.purposes, {each.name for policy in policies for each in policy.purposes}),
-        ("--partner", question.partners, {each.id for epoch in past.epochs.values() for each in epoch.members}),
+        (
+            "--partner",
+            question.partners,
+            {each.id for epoch in past.epochs.values() for each in epoch.members},
+        ),
     )
     return [
         f"no epoch knows {name} {each}; the nearest are: {', '.join(difflib.get_close_matches(each, there, 5, 0))}"
@@ -191,8 +207,12 @@ def usage(
     at: Here,
     since: Since = "",
     until: Until = "",
-    out: Annotated[Path | None, option("FOLDER", "Also write a signed statement into this new folder.", "--out")] = None,
-    compare: Annotated[Path | None, option("FOLDER", "A statement to compare with this node's records.")] = None,
+    out: Annotated[
+        Path | None, option("FOLDER", "Also write a signed statement into this new folder.", "--out")
+    ] = None,
+    compare: Annotated[
+        Path | None, option("FOLDER", "A statement to compare with this node's records.")
+    ] = None,
     names: Names = False,
 ) -> None:
     """Count governed materializations by member, credential and asset, or compare a partner's count with your own.
@@ -205,7 +225,9 @@ def usage(
 
     if compare is not None:
         if since or until or out is not None:
-            raise ConfigError("a statement names its own period: give --compare without --since, --until and --out")
+            raise ConfigError(
+                "a statement names its own period: give --compare without --since, --until and --out"
+            )
         _compare(at, compare)
         return
     with sources(at.hand(), names=names) as given, work("reading the store", as_json=at.as_json):
@@ -217,7 +239,10 @@ def usage(
                 given.sign(folder, Usage(claim="usage", **given.heading(), since=begin, before=end))
 
     def say(console: Console) -> None:
-        cells = ((e.member, e.holder, short(e.credential), e.asset, e.materializations, e.rows, e.size) for e in lines)
+        cells = (
+            (e.member, e.holder, short(e.credential), e.asset, e.materializations, e.rows, e.size)
+            for e in lines
+        )
         heads = ("MEMBER", "HOLDER", "CREDENTIAL", "ASSET", "MADE", "ROWS", "BYTES")
         table(console, heads, cells, "Nothing was made in this time.")
         if out is not None:
@@ -247,9 +272,13 @@ def _compare(at: Here, folder: Path) -> None:
     total = sum(line.materializations for line in lines)
 
     def say(out: Console) -> None:
-        out.print(f"{said.member} states {counted(total, 'materialization')} in {counted(len(lines), 'line')}.")
+        out.print(
+            f"{said.member} states {counted(total, 'materialization')} in {counted(len(lines), 'line')}."
+        )
         if requested:
-            out.print(f"For {requested} of them this node holds only the request, and cannot compare rows or bytes.")
+            out.print(
+                f"For {requested} of them this node holds only the request, and cannot compare rows or bytes."
+            )
         for each in found:
             out.print(f"Disputed: {each.asset}, under credential {short(each.credential)}")
             for record, why in list(each.records.items())[:SAID_MAX]:
@@ -293,19 +322,29 @@ def verify_folder(folder: Path, roots: Roots, *, is_pinned: bool, as_json: bool)
         out.print(f"Roots: {roots.name}, pinned at epoch {roots.epoch_number}")
         out.print(f"  fingerprint {value['fingerprint']}")
         if not is_pinned:
-            out.print("  These roots came with the folder. Compare the fingerprint with one that a member gives you.")
+            out.print(
+                "  These roots came with the folder. Compare the fingerprint with one that a member gives you."
+            )
         out.print(f"Signed by {statement.member} at {when(statement.made)}. No file was changed since.")
         if checked is None:
-            out.print(f"It states usage in {counted(len(lines), 'line')}. A member can check them: comity usage --compare")
+            out.print(
+                f"It states usage in {counted(len(lines), 'line')}. A member can check them: comity usage --compare"
+            )
         else:
-            out.print(f"Rows that follow from the records: {checked.proved} of {_rows(checked.audit.totals)}.")
+            out.print(
+                f"Rows that follow from the records: {checked.proved} of {_rows(checked.audit.totals)}."
+            )
             if checked.bundles:
                 judged = counted(checked.votes_rejudged, "vote")
-                out.print(f"Level: {checked.level}, with {counted(checked.records, 'record')} and {judged} judged again.")
+                out.print(
+                    f"Level: {checked.level}, with {counted(checked.records, 'record')} and {judged} judged again."
+                )
             out.print(f"By the word of {statement.member}:")
             _say_coverage(out, checked.audit.coverage)
             for name in sorted(checked.reworded):
-                out.print(f"Note: the sentences in {name} are not those that this version writes. Rely on the fields.")
+                out.print(
+                    f"Note: the sentences in {name} are not those that this version writes. Rely on the fields."
+                )
             for note in checked.notes:
                 out.print(f"Note: {note}.")
         for name in unlisted[:SAID_MAX]:

@@ -348,7 +348,9 @@ def verify(
 
     path = roots or bundle / "roots.toml"
     if roots is None and not path.exists():
-        raise ConfigError(f"{bundle} is no folder of a report: to verify a bundle, name the roots with --roots FILE")
+        raise ConfigError(
+            f"{bundle} is no folder of a report: to verify a bundle, name the roots with --roots FILE"
+        )
     # The limit is that of a bundle, so that the parser of roots can say that a longer file has none.
     pinned = parse_roots(read_file(path, BUNDLE_BYTES_MAX)[0], str(path))
     if fingerprint is not None:

@@ -15,8 +15,8 @@ from comity.node.core.core import Core
 from comity.node.core.heads import standing
 from comity.node.core.lost_records import lost_records
 from comity.node.core.statements import statement_for_peer
-from comity.node.store.head_names import filed_as
 from comity.node.core.votes_cast import votes_cast
+from comity.node.store.head_names import filed_as
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError
 from comity.protocol.frames import (

@@ -58,7 +58,9 @@ async def check_votes(service: Service, member: str, wanted: Lost) -> VotesCheck
     core = service.core
     said = await _answer(service, member, AskVotesFrame(wanted))
     if not isinstance(said, VotesFrame):
-        problem = "its node does not answer" if said is None else "its node runs a release that names no votes"
+        problem = (
+            "its node does not answer" if said is None else "its node runs a release that names no votes"
+        )
         return {"votes": 0, "missing": [], "next": "", "problem": problem}
     lacking = set(said.intents) - await service.call(partial(core.store.holds, said.intents))
     missing: list[MissingIntent] = []

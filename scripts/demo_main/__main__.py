@@ -19,6 +19,7 @@ from comity.protocol.errors import ComityError
 from demo_main import (
     phases_absence,
     phases_agent,
+    phases_audit,
     phases_dbt,
     phases_faults,
     phases_governing,
@@ -68,6 +69,7 @@ PHASES_AFTER: Final = (
     phases_governing.introduce_ballots,
     phases_governing.change_policy,
     phases_governing.dismiss,
+    phases_audit.audit,
 )
 
 

@@ -48,6 +48,7 @@ CLAIMS: Final = (
     "descendant_marked",
     "policy_changed",
     "member_dismissed",
+    "audit_verified",
 )
 """Claims that the demo has to observe to succeed."""
 

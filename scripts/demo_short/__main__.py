@@ -36,7 +36,7 @@ RUNNING: Final[list[Child]] = []
 MAKE: Final = "dagster asset materialize -f definitions.py --select"
 NEXT: Final = """\
 scripts/demo --keep DIR     leaves both projects, their nodes' homes and the proof in DIR
-scripts/demo-audit DIR      verifies that proof again, without a node
+scripts/demo-audit DIR      verifies that proof and the report again, without a node
 scripts/demo --all          tells the whole story: four organizations, faults, an agent, a new rule
 docs/dagster.md             governs a Dagster project of your own, in ten minutes"""
 
@@ -199,12 +199,20 @@ def tell(place: Path) -> None:
     stranger = Folder(place / "results")
     institute.run("comity lineage export survival --out ../results/survival.bundle")
     shutil.copy(institute.path / "node/roots.toml", stranger.path)
+    report = clinic.ask(
+        "comity audit --class released --out ../results/audit", "Wrote", "The node lacks none"
+    )
+    say("An auditor asks the clinic what was decided about the data that it released:", report)
     end_processes(RUNNING)
     proof = stranger.ask(
         "comity verify survival.bundle --roots roots.toml",
         *("Level: re-judged", "Verified:", "Target: promoted actuation institute.example/survival"),
     )
     say("Both nodes have ended. A stranger verifies how `survival` was made, with two files alone:", proof)
+    checked = stranger.ask(
+        "comity verify audit --roots roots.toml", "Signed by", "Rows that follow", "Level: re-judged"
+    )
+    say("The auditor verifies the clinic's report, with the institute's roots:", checked)
 
 
 def wanted_place() -> Path | None:

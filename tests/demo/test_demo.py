@@ -80,12 +80,18 @@ def test_two_organizations_run_a_pipeline_and_a_stranger_verifies_it(place: Path
         "because Columns that name a patient stay in the clinic. [names-stay-home] [names_a_patient]",
         "needs an approval by somebody who holds data-protection-officer",
         "Level: re-judged",
+        "Rows that follow from the records: 2 of 2 rows",
     ):
         assert said in done.stdout
     assert processes_naming(str(place)) == []
     audit = [SCRIPTS / "demo-audit", "--json", place]
     verified = json.loads(subprocess.run(audit, capture_output=True, check=True).stdout)
     assert [target["asset"] for target in verified["targets"]] == ["institute.example/survival"]
+    table = place / "results/audit/decisions.csv"
+    rows = table.read_bytes()
+    table.write_bytes(rows.replace(b'"restrict"', b'"execute"'))
+    assert b"decisions.csv was changed" in subprocess.run(audit, capture_output=True, check=False).stderr
+    table.write_bytes(rows)
     bundle = place / "results/survival.bundle"
     data = bytearray(bundle.read_bytes())
     data[len(data) // 2] ^= 1

@@ -139,12 +139,13 @@ READER = [
         "/v1/uses/x",
         "/v1/made-from/x",
         "/v1/agents",
+        "/v1/members/x/votes",
         "/v1/agents/x",
     )
 ]
 READER += [
     ("POST", f"/v1/{name}")
-    for name in ("page-links", "policy-trials/explanations", "policy-trials/decisions")
+    for name in ("fetches", "page-links", "policy-trials/explanations", "policy-trials/decisions")
 ]
 OPERATOR = [
     ("POST", f"/v1/{name}")
@@ -181,6 +182,7 @@ FORMS = {
     "/v1/proposals": ProposalForm(""),
     "/v1/proposals/withdrawals": DeclineForm(CODE),
     "/v1/page-links": {},
+    "/v1/fetches": {"ids": []},
     "/v1/agent-calls": {},
     "/v1/policy-trials/explanations": StepTrialForm(DraftForm([]), step("patients")),
     "/v1/policy-trials/decisions": DecisionTrialForm(DraftForm([])),

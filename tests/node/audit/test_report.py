@@ -1,0 +1,269 @@
+"""`comity audit`, and `comity verify` on its folder."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+import shutil
+import time
+from pathlib import Path
+
+import msgspec
+import pytest
+import trio
+from hypothesis import given
+from hypothesis import strategies as st
+
+from api_calls import make
+from audited import REASON, month, remove, rows_of, run
+from comity.node.audit import bundling, sources
+from comity.node.audit.page import Audit
+from comity.node.audit.rows import OUTCOMES, Row
+from comity.node.audit.sheets import line_of
+from comity.node.audit.templates import templates
+from comity.node.core import votes_cast
+from comity.node.maintenance.pruning import carry_out, open_store, plan
+from command_line import comity
+from houses import hand_of
+from world import NORTH, SOUTH
+
+
+def brief(folder: Path) -> list[tuple[str, str]]:
+    return sorted((row["asset"].partition("/")[2], row["outcome"]) for row in rows_of(folder))
+
+
+def signed_again(folder: Path, house, name: str, old: str, new: str) -> Path:
+    """A copy of a report in which the node itself has changed a file."""
+    copy = Path(shutil.copytree(folder, folder.with_name(f"{folder.name}-{time.monotonic_ns()}")))
+    text = (copy / name).read_bytes()
+    assert old.encode() in text
+    (copy / name).write_bytes(text.replace(old.encode(), new.encode(), 1))
+    statement = msgspec.json.decode((copy / "statement.json").read_bytes(), type=Audit)
+    for each in copy.glob("statement.*"):
+        each.unlink()
+    with sources.sources(hand_of(house.home), names=False) as given:
+        given.sign(copy, statement)
+    return copy
+
+
+async def test_a_report_tells_every_outcome_and_a_stranger_checks_it(place: Path, monkeypatch) -> None:
+    async with month(place) as m:
+        folder, said = await m.audit()
+        assert (said["complete"], said["rows_unproved"], list(said["votes"])) == (True, 0, [SOUTH])
+        assert brief(folder) == [
+            ("forbidden/x", "refuse"),
+            ("patients", "execute"),
+            ("plain/a", "execute"),
+            ("plain/a", "execute"),
+            ("plain/own", "voted"),
+            ("plain/theirs", "execute"),
+            ("pooled", "declined"),
+            ("pooled", "defer"),
+            ("pooled", "execute"),
+            ("pooled", "withdrawn"),
+            ("released", "copied"),
+            ("released", "copy_approved"),
+            ("released", "restrict"),
+        ]
+        rows = {(row["asset"].partition("/")[2], row["outcome"]): row for row in rows_of(folder)}
+        part = rows["released", "restrict"]
+        assert part["columns_withheld"] == ["inst", "age", "meal_cal"]
+        assert (part["inputs"], part["input_classes"]) == ([f"{NORTH}/patients"], ["health"])
+        assert (part["own_word"], len(part["votes"]), len(part["versions"])) == ("", 2, 1)
+        assert re.fullmatch(
+            rf"person \w{{8}} of {NORTH} \(data-protection-officer\)",
+            *rows["pooled", "execute"]["approved_by"],
+        )
+        assert rows["released", "copied"]["recipient"] == SOUTH
+        assert all("Only" in rows[key]["own_word"] for key in (("pooled", "defer"), ("released", "copied")))
+        assert sum(bool(row["taken_back"]) for row in rows_of(folder)) == 1
+        assert '@id("dpo")' in "".join(each.read_text() for each in folder.glob("policies/*.cedar"))
+        # The partner lacks the ancestors of what it read, and fetches them.
+        theirs, said = await m.audit("--asset", "plain/theirs", at=m.south)
+        assert (said["rows"], said["rows_unproved"]) == (1, 0)
+        later = sources.now() + 8 * 86_400
+        monkeypatch.setattr(sources, "now", lambda: later)
+        expired, _ = await m.audit("--outcome", "expired")
+        assert [row["record"] for row in rows_of(expired)] == [m.intents["waiting"]]
+    roots = shutil.copy(m.south.home.roots, place / "known.toml")
+    for house in (m.north, m.south):
+        shutil.rmtree(house.home.path)
+    for each, count in ((folder, 13), (theirs, 1), (expired, 1)):
+        checked = comity("verify", each, "--roots", roots, "--json").json
+        assert (checked["rows"], checked["rows_unproved"], checked["level"]) == (count, 0, "re-judged")
+        assert (checked["reworded"], checked["roots_pinned"]) == ([], True)
+    assert "These roots came with the folder" in comity("verify", folder).output
+
+
+async def test_conditions_names_and_templates(place: Path) -> None:
+    async with month(place) as m:
+        for words, expected in (
+            (("--class", "quasi_identifier", "--outcome", "restrict"), [("released", "restrict")]),
+            (("--class", "health", "--outcome", "execute"), [("patients", "execute"), ("pooled", "execute")]),
+            (("--asset", "forbidden/**"), [("forbidden/x", "refuse")]),
+            (("--purpose", "care"), [("plain/a", "execute")] * 2),
+            (
+                ("--person", "anna"),
+                [("pooled", "declined"), ("pooled", "execute"), ("released", "copy_approved")],
+            ),
+            (
+                ("--partner", SOUTH, "--asset", "released"),
+                [("plain/theirs", "execute"), ("released", "copied"), ("released", "copy_approved")],
+            ),
+            (("--agent", "agent/a1"), []),
+            (("--until", "2020-01-31"), []),
+        ):
+            folder, _ = await m.audit(*words)
+            assert brief(folder) == expected, words
+            comity("verify", folder)
+        unnamed, _ = await m.audit("--no-bundles")
+        assert not any(
+            b"anna" in each.read_bytes() or b"Ada" in each.read_bytes() for each in unnamed.rglob("*.*")
+        )
+        assert comity("verify", unnamed, "--json").json["rows_unproved"] == 13
+        named, _ = await m.audit("--names", "--template", "hipaa")
+        page = (named / "report.html").read_text()
+        assert "person/anna" in page
+        assert "&lt;script&gt;no" in page
+        assert "<script" not in page
+        assert templates()["hipaa"].demands[0].at in page
+        with (named / "decisions.csv").open(encoding="utf-8-sig", newline="") as file:
+            assert sum(REASON.replace("; @", "; '@") in row["text"] for row in csv.DictReader(file)) == 1
+        assert comity("verify", named, "--json").json["reworded"] == []
+        mistyped = await run(m.north, "audit", "--class", "helth", "--out", place / "typo")
+        assert "no epoch knows --class helth; the nearest are: health" in mistyped.errors
+        for words in (
+            ("--outcome", "ok"),
+            ("--template", "sox"),
+            ("--since", "2999-01-01"),
+            ("--since", "May"),
+        ):
+            await run(m.north, "audit", *words, "--out", place / "none", status=2)
+        assert "exists already" in (await run(m.north, "audit", "--out", named, status=2)).errors
+        assert not list(await trio.Path(place).glob("*none*"))
+
+
+async def test_nobody_changes_a_report_unseen_and_neither_does_its_node(place: Path) -> None:
+    async with month(place) as m:
+        folder, _ = await m.audit()
+    for path in sorted(folder.rglob("*.*")):
+        data = path.read_bytes()
+        path.write_bytes(data[: len(data) // 2] + b"0" + data[len(data) // 2 :])
+        assert comity("verify", folder, status=None).status, path
+        path.write_bytes(data)
+    (rules,) = folder.glob("policies/*.cedar")
+    first = (folder / "decisions.jsonl").read_text().splitlines(keepends=True)[0]
+    for name, old, new, found in (
+        (
+            "decisions.jsonl",
+            '"outcome":"refuse"',
+            '"outcome":"execute"',
+            "differs from its records in: outcome",
+        ),
+        ("decisions.jsonl", '["inst","age",', '["inst",', "differs from its records in: columns_withheld"),
+        ("decisions.jsonl", '"bundle":"0001"', '"bundle":""', "has no bundle, and does not say so"),
+        ("decisions.jsonl", first, first * 2, "differs from its records"),
+        ("decisions.jsonl", first, "", "has other rows"),
+        ("decisions.csv", '"refuse"', '"execute"', "has other rows"),
+        ("statement.json", '"refuse": 1', '"refuse": 0', "the totals"),
+        ("statement.json", f'"member": "{NORTH}"', f'"member": "{SOUTH}"', f"no node of {SOUTH}"),
+        (f"policies/{rules.name}", "forbid", "permit", "is not the text"),
+    ):
+        assert found in comity("verify", signed_again(folder, m.north, name, old, new), status=1).errors
+    reworded = signed_again(folder, m.north, "report.html", "was refused", "was welcome")
+    (reworded / "added.html").write_text("All is well.")
+    said = comity("verify", reworded, "--json").json
+    assert (said["reworded"], said["unlisted"]) == (["report.html"], ["added.html"])
+
+
+async def test_a_deleted_decision_is_found_and_named(place: Path, monkeypatch) -> None:
+    monkeypatch.setattr(votes_cast, "VOTED_MAX", 2)
+    async with month(place, busy=False) as m:
+        for name in "abcde":
+            await make(m.north, await m.ask(name, f"plain/{name}"), b"x")
+        assert (await m.audit())[1]["votes"] == {SOUTH: 5}
+        rows = "(SELECT row FROM records WHERE id = ?)"
+        # The newest records leave no gap.
+        remove(m.north, f"row >= {rows} AND log = 'execution'", bytes.fromhex(m.intents["e"]))
+        folder, said = await m.audit(status=1)
+        (finding,) = said["missing"]
+        assert f"intent {m.intents['e']} of {NORTH}" in finding
+        assert f"{NORTH}/plain/e for the purpose survival_study. Voted on by {SOUTH}" in finding
+        assert finding in (folder / "report.html").read_text()
+        assert comity("verify", folder, "--json").json["missing"] == [finding]
+        about = "row IN (SELECT row FROM subjects WHERE subject = ?)"
+        remove(m.north, f"kind = 'permit' AND {about}", bytes.fromhex(m.intents["b"]))
+        await m.south.end()
+        _, said = await m.audit(status=1)
+        (finding,) = said["missing"]
+        assert f"(intent {m.intents['b'][:16]}, {NORTH}/plain/b)" in finding
+        assert said["unasked"] == {SOUTH: "its node does not answer"}
+
+
+async def test_pruned_and_restored_times_are_said_and_are_no_finding(place: Path) -> None:
+    async with month(place, busy=False) as m:
+        for number in range(5):
+            await make(m.north, await m.ask(f"run-{number}", "plain/a"), b"x")
+        await m.north.end()
+    with open_store(m.north.home.store) as store:
+        carry_out(store, plan(store, int(time.time()) + 1))
+    folder, said = await m.audit()
+    assert (said["missing"], said["rows"]) == ([], 2)
+    assert "`comity node prune` removed records" in (folder / "report.html").read_text()
+    shutil.copy(m.north.home.store, place / "copy").replace(m.north.home.store)
+    with open_store(m.north.home.store):
+        assert "restored or copied" in "".join((await m.audit())[1]["uncovered"])
+
+
+async def test_long_and_broken_lineages_leave_the_other_rows_proved(place: Path, monkeypatch) -> None:
+    async with month(place, busy=False) as m:
+        for number in range(8):
+            await make(m.north, await m.ask(f"run-{number}", "plain/a", *["plain/a"][:number]), b"x")
+        await make(m.north, await m.ask("apart", "plain/b"), b"x")
+    monkeypatch.setattr(bundling, "BUNDLE_TARGETS_MAX", 3)
+    folder, _ = await m.audit()
+    assert len(list(folder.glob("bundles/*"))) == 7
+    assert comity("verify", folder, "--json").json["rows_unproved"] == 0
+    monkeypatch.setattr(bundling, "BUNDLE_RECORDS_MAX", 70)
+    folder, said = await m.audit()
+    assert 0 < said["rows_unproved"] == comity("verify", folder, "--json").json["rows_unproved"] < 8
+    monkeypatch.undo()
+    remove(
+        m.north,
+        "kind = 'ask' AND row IN (SELECT row FROM subjects WHERE subject = ?)",
+        bytes.fromhex(m.intents["run-5"]),
+    )
+    folder, _ = await m.audit(status=1)
+    assert sorted(row["run"] for row in rows_of(folder) if "No bundle" in row["own_word"]) == [
+        "run-5",
+        "run-6",
+        "run-7",
+    ]
+    assert comity("verify", folder, "--json").json["rows_unproved"] == 3
+
+
+@given(st.lists(st.text('=+-@\uff1d \t\r\n,;"a1', max_size=8), min_size=1, max_size=4))
+def test_no_cell_runs_as_a_formula(values) -> None:
+    line = line_of(values)
+    (cells,) = csv.reader(io.StringIO(line, newline=""))
+    assert [cell.replace("'", "") for cell in cells] == values
+    for sign in ",;\t":
+        for row in csv.reader(io.StringIO(line, newline=""), delimiter=sign):
+            assert not any(cell.lstrip().startswith(tuple("=+-@\uff1d")) for cell in row)
+
+
+@pytest.mark.parametrize("name", templates())
+def test_a_template_counts_known_fields_and_says_what_is_not_answered(name) -> None:
+    demands = templates()[name].demands
+    assert all(each.answer or each.cannot for each in demands)
+    assert any(each.cannot for each in demands)
+    assert {field for each in demands for field in each.by} <= {"day", "month", *Row.__struct_fields__}
+    assert {outcome for each in demands for outcome in each.outcomes} <= OUTCOMES.keys()
+
+
+def test_the_page_for_auditors_explains_every_field_outcome_and_template() -> None:
+    page = (Path(__file__).parents[3] / "docs/audit.md").read_text()
+    assert [
+        each for each in (*Row.__struct_fields__, *OUTCOMES, *templates()) if f"`{each}`" not in page
+    ] == []

@@ -1,0 +1,69 @@
+"""`comity usage`: a signed count, and its comparison at the payer's node."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import msgspec
+
+from api_calls import make, step, submit
+from audited import CONTEXT, month, run
+from comity.node.audit.sources import sources
+from comity.node.audit.usage import Line, Usage, write_lines
+from command_line import comity
+from houses import hand_of
+from world import NORTH, SOUTH
+
+
+def restated(folder: Path, house, change) -> Path:
+    """The statement again, after its node has changed the lines."""
+    lines = msgspec.json.Decoder(Line).decode_lines((folder / "usage.jsonl").read_bytes())
+    change({line.asset.partition("/plain/")[2]: line for line in lines})
+    for line in lines:
+        line.materializations = len(line.records)
+    other = folder.with_name("restated")
+    shutil.rmtree(other, ignore_errors=True)
+    other.mkdir()
+    write_lines(other, lines)
+    with sources(hand_of(house.home), names=False) as given:
+        given.sign(other, msgspec.json.decode((folder / "statement.json").read_bytes(), type=Usage))
+    return other
+
+
+async def test_the_payer_disputes_a_line_and_names_its_records(place: Path) -> None:
+    async with month(place, busy=False) as m:
+        for name, asset in (("1", "a"), ("2", "a"), ("3", "b")):
+            await make(m.north, await m.ask(name, f"plain/{asset}"), b"xy")
+        await m.ask("refused", "forbidden/x")
+        await make(
+            m.south,
+            await submit(m.south, step("plain/c", f"{NORTH}/plain/b", purpose="care", context=CONTEXT)),
+            b"z",
+        )
+        await run(m.north, "lineage", "show", f"{SOUTH}/plain/c")
+        folder = place / "usage"
+        said = (await run(m.north, "usage", "--since", "2020-01-01", "--out", folder, "--json")).json
+        counted = [(each["asset"], each["materializations"], each["size"]) for each in said["lines"]]
+        assert counted == [(f"{NORTH}/plain/a", 2, 4), (f"{NORTH}/plain/b", 1, 2), (f"{SOUTH}/plain/c", 1, 1)]
+        assert comity("verify", folder, "--roots", m.south.home.roots, "--json").json["claim"] == "usage"
+        agreed = (await run(m.south, "usage", "--compare", folder, "--json")).json
+        assert (agreed["disputed"], agreed["materializations"], agreed["only_requested"]) == ([], 4, 2)
+        made_up = "ab" * 32
+        for change, reason in (
+            (
+                lambda lines: lines["a"].records.append((made_up, "cd" * 32)),
+                "neither the version nor its intent",
+            ),
+            (lambda lines: lines["a"].records.append((made_up, m.intents["1"])), "does not ask for it"),
+            (lambda lines: lines["a"].records.append((made_up, m.intents["refused"])), "does not ask for it"),
+            (lambda lines: lines["a"].records.append(lines["b"].records.pop()), "of another line"),
+            (lambda lines: lines["b"].records.clear(), "leaves it out"),
+            (lambda lines: setattr(lines["b"], "size", 2_000), "1 rows and 2 bytes"),
+            (lambda lines: setattr(lines["a"], "member", SOUTH), "no such version of its own"),
+        ):
+            other = restated(folder, m.north, change)
+            disputed = (await run(m.south, "usage", "--compare", other, "--json", status=1)).json["disputed"]
+            assert any(reason in why for each in disputed for why in each["records"].values()), disputed
+        (folder / "usage.csv").write_text("less")
+        assert "was changed" in (await run(m.south, "usage", "--compare", folder, status=1)).errors

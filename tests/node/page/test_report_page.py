@@ -1,0 +1,40 @@
+"""The page of `comity audit` in a browser. `scripts/pictures` keeps the pictures for docs/audit.md."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+from PIL import Image
+
+from audited import month
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
+
+
+async def test_a_report_is_one_file_that_fits_a_page_and_runs_nothing(
+    place: Path, tmp_path: Path, at
+) -> None:
+    async with month(place) as m:
+        folder, _ = await m.audit("--names", "--template", "gdpr-30")
+        plain, _ = await m.audit()
+    pictures, asked = Path(os.environ.get("COMITY_PICTURES") or tmp_path), []
+
+    def look(page) -> None:
+        page.on("request", lambda request: asked.append(request.url))
+        page.goto((folder / "report.html").as_uri())
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+        assert page.locator("script").count() == 0
+        assert page.locator("table").last.locator("tbody tr").count() == 13
+        assert "<script>no</script>" in page.inner_text("body")
+        assert page.pdf().startswith(b"%PDF")
+        page.goto((plain / "report.html").as_uri())
+        for name, top in (("totals", 0), ("decisions", page.locator("h2").last.bounding_box()["y"] - 10)):
+            file = pictures / f"audit-{name}.png"
+            page.screenshot(path=file, full_page=True, clip={"x": 0, "y": top, "width": 900, "height": 1_000})
+            Image.open(file).convert("RGB").quantize(64).save(file, optimize=True)
+
+    with at.screen(viewport={"width": 900, "height": 600}) as screen:
+        await screen.do(look)
+    assert (len(asked), screen.errors) == (2, [])

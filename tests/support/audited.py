@@ -1,0 +1,101 @@
+"""A month of two clinics, with every outcome that a report knows."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from api_calls import approver, equip, found_wrong, make, released, step, submit
+from comity.node.client import ContextForm, ReleaseForm, WithdrawalForm
+from comity.protocol.governance import Release
+from comity.protocol.identifiers import sha256
+from command_line import Said, comity
+from houses import RunningHouse, found, inhabited
+from world import NORTH, SOUTH, policy_body
+
+DIGEST = sha256(b"measured").hex()
+CONTEXT = ContextForm("cpython-3.11.7", "linux-x86_64", DIGEST, 3, DIGEST, 1)
+REASON = "=HYPERLINK(1); @Ada says <script>no</script>"
+POLICY = policy_body(releases=(Release("released", (SOUTH,), ("data-protection-officer",)),))
+
+
+async def run(house: RunningHouse, *words: object, status: int | None = 0) -> Said:
+    return await trio.to_thread.run_sync(lambda: comity(*words, "--home", house.home.path, status=status))
+
+
+def rows_of(folder: Path) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in (folder / "decisions.jsonl").read_text().splitlines()]
+
+
+def remove(house: RunningHouse, where: str, *values: object) -> None:
+    """Delete records from a store, as somebody with its file can."""
+    with closing(sqlite3.connect(house.home.store)) as store, store:
+        assert store.execute(f"DELETE FROM records WHERE {where}", values).rowcount
+
+
+@dataclass
+class Month:
+    place: Path
+    north: RunningHouse
+    south: RunningHouse
+    intents: dict[str, str] = field(default_factory=dict)
+    reports: int = 0
+
+    async def audit(
+        self, *words: object, at: RunningHouse | None = None, status: int = 0
+    ) -> tuple[Path, Any]:
+        """A new report, and what the command said of it."""
+        self.reports += 1
+        folder = self.place / f"report-{self.reports}"
+        return folder, (
+            await run(at or self.north, "audit", *words, "--out", folder, "--json", status=status)
+        ).json
+
+    async def ask(self, name: str, asset: str, *inputs: str, **changes: Any) -> Any:
+        form = step(
+            asset, *inputs, **{"run": name, "purpose": "survival_study", "context": CONTEXT, **changes}
+        )
+        answer = await submit(self.north, form)
+        self.intents[name] = answer.intent
+        return answer
+
+
+@asynccontextmanager
+async def month(place: Path, *, busy: bool = True) -> AsyncGenerator[Month]:
+    async with inhabited(found(place, (NORTH, SOUTH), policy=POLICY)) as houses:
+        made = Month(place, houses[NORTH], houses[SOUTH])
+        await equip(made.north)
+        await equip(made.south)
+        if busy:
+            await _work(made)
+        yield made
+
+
+async def _work(made: Month) -> None:
+    north, key = made.north, made.place / "anna.pem"
+    await released(north)
+    await found_wrong(north)
+    officer = ("--key", key, "--credential", await approver(north, key, "data-protection-officer"))
+    await made.ask("refused", "forbidden/x")
+    for name in ("approved", "declined", "withdrawn", "waiting"):
+        await made.ask(name, "pooled", "patients", code=sha256(name.encode()).hex(), wait_s=0.3)
+    await run(north, "approve", made.intents["declined"], *officer, "--yes", "--decline", REASON)
+    await north.ask(
+        lambda client: client.withdraw_intent(WithdrawalForm(made.intents["withdrawn"])), "operator"
+    )
+    await run(north, "approve", made.intents["approved"], *officer, "--yes")
+    answer = await made.ask("approved", "pooled", "patients", code=sha256(b"approved").hex())
+    await make(north, answer, b"pooled")
+    await run(north, "release", "approve", "released", "--to", SOUTH, *officer)
+    version = (await run(north, "lineage", "show", "released", "--json")).json["target"]
+    await north.ask(lambda client: client.releasable(ReleaseForm(version, SOUTH, copying=True)))
+    theirs = await submit(made.south, step("plain/theirs", f"{NORTH}/released", purpose="survival_study"))
+    await make(made.south, theirs, b"theirs")
+    await submit(made.south, step("plain/own", purpose="survival_study"))
