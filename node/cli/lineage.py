@@ -7,6 +7,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
+from comity.node.cli.lineage_formats import Format, export_as
 from comity.node.cli.listing import say_left_out, selection_of
 from comity.node.cli.progress import work
 from comity.node.cli.terminal import (
@@ -218,6 +219,7 @@ def _say_far(out: Console, far: list[MadeVersion], near: int) -> None:
     "comity lineage export survival --out survival.bundle",
     "comity lineage export orders_by_day --partition 2026-01-02 --out orders.bundle",
     "comity lineage export DECISION --out d.bundle",
+    "comity lineage export survival --format in-toto --out survival.intoto.jsonl",
 )
 def export(
     at: Here,
@@ -227,14 +229,20 @@ def export(
             "ASSET", "An asset; or the id of an actuation, a permit, a refusal or a proof of misbehaviour."
         ),
     ],
-    out: Annotated[Path, option("FILE", "The bundle file to write.", "--out")],
+    out: Annotated[Path, option("FILE", "The file to write.", "--out")],
     partition: VersionPartitionOption = None,
     force: ForceOption = False,
+    form: Annotated[
+        Format, option("FORMAT", "Write a bundle, or its records as dsse, in-toto or prov.", "--format")
+    ] = Format.BUNDLE,
 ) -> None:
     """Write a bundle with which anybody can verify an asset: all that it depends on, and nothing else.
 
     The node fetches from partners' nodes what it does not hold. Send the bundle on its own, and send the roots file
     through a different channel. If the asset has several partitions, name one.
+
+    Other tools read the other formats. dsse has the records as envelopes in JSON. in-toto has SLSA provenance of the
+    files that your organization made, signed with the node's key. prov has the lineage as W3C PROV in JSON-LD.
     """
     from comity.node.home.owner_files import PUBLIC, write_file
     from comity.protocol.bundle import decode_bundle
@@ -244,6 +252,9 @@ def export(
     with work(_FETCHES, as_json=at.as_json):
         data = hand.reader().bundle(name, partition)
     bundle = decode_bundle(data)
+    if form is not Format.BUNDLE:
+        export_as(form, bundle, hand, out, force=force, as_json=at.as_json)
+        return
     write_file(out, data, mode=PUBLIC, replace=force)
     value = {
         "file": str(out),

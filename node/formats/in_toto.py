@@ -1,0 +1,106 @@
+"""Statements of in-toto v1 with SLSA provenance v1 as their predicate, each in a DSSE envelope.
+
+The node's key signs statements and records. DSSE signs the payload type with the payload, so the signature of a
+statement is never valid for a record.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from comity.attestation.authority.signing import Signer
+from comity.node.client.plain_values import plain
+from comity.node.formats.dsse import envelope
+from comity.node.formats.facts import (
+    URN,
+    Json,
+    Records,
+    Version,
+    file_digest,
+    governance,
+    name_of,
+    versions_in,
+)
+from comity.protocol.bundle import Bundle
+from comity.protocol.envelope import Signature, pre_authentication_encoding
+from comity.protocol.execution import Actuation
+from comity.protocol.toml_values import date_of
+
+PAYLOAD_TYPE: Final = "application/vnd.in-toto+json"
+
+
+def statements(bundle: Bundle, member: str, signer: Signer) -> tuple[list[Json], list[dict[str, str]]]:
+    """A signed statement for each file in a lineage that `member` made, and the other versions, each with the reason.
+
+    Raises:
+        ConfigError: the target of the bundle is not a version.
+    """
+    records = Records.of(bundle)
+    signed: list[Json] = []
+    left_out: list[dict[str, str]] = []
+    for version in versions_in(bundle, records):
+        if why := _why_left_out(version, member):
+            left_out.append({"name": name_of(version.made), "actuation": version.id.hex(), "why": why})
+            continue
+        payload = msgspec.json.encode(_statement(records, version))
+        value = signer.sign(pre_authentication_encoding(PAYLOAD_TYPE, payload))
+        signed.append(envelope(PAYLOAD_TYPE, payload, [Signature(signer.key_id, signer.public.suite, value)]))
+    return signed, left_out
+
+
+def _why_left_out(version: Version, member: str) -> str:
+    content = version.made.content
+    if version.header.member != member:
+        return f"{version.header.member} made it, and only that member can sign its provenance"
+    if version.header.outcome != "promoted":
+        return f"it is not promoted, but {version.header.outcome}"
+    if version.is_adopted:
+        return "it was adopted, so its origin is not known"
+    if content.bound_by == "nothing":
+        return "its record has no digest of its content"
+    if not file_digest(content):
+        return "its digest is of a table, a value or a folder, and is not the SHA-256 of a file"
+    return ""
+
+
+def _described(record: bytes, made: Actuation) -> Json:
+    """The resource descriptor of a version."""
+    named = {"name": name_of(made), "uri": f"{URN}record:{record.hex()}"}
+    digest = file_digest(made.content)
+    return {**named, "digest": {"sha256": digest}} if digest else named
+
+
+def _statement(records: Records, version: Version) -> Json:
+    made, intent = version.made, version.intent
+    node = records.body(version.header.authority or b"").node
+    return {
+        "_type": "https://in-toto.io/Statement/v1",
+        "subject": [_described(version.id, made)],
+        "predicateType": "https://slsa.dev/provenance/v1",
+        "predicate": {
+            "buildDefinition": {
+                "buildType": f"{URN}step:v1",
+                "externalParameters": {
+                    "asset": made.asset,
+                    "partition": made.partition,
+                    "purpose": intent.purpose,
+                    "code": plain(intent.code),
+                },
+                "internalParameters": {"governance": governance(records, made.permit, version.index, {})},
+                "resolvedDependencies": [
+                    *(_described(each, records.body(each)) for each in made.inputs),
+                    *({"uri": f"{URN}crossing:{each.origin.hex()}"} for each in version.group.crossings),
+                ],
+            },
+            "runDetails": {
+                "builder": {"id": node},
+                "metadata": {
+                    "invocationId": made.start.hex(),
+                    "startedOn": date_of(records.header(made.start).at),
+                    "finishedOn": date_of(version.header.at),
+                },
+            },
+        },
+    }
