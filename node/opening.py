@@ -25,7 +25,7 @@ from comity.node.home.config import Config, read_config
 from comity.node.home.home import NODE_KEY, TRANSPORT_KEY, Home
 from comity.node.home.keystore import load_seed, salt_key_of
 from comity.node.home.owner_files import write_file
-from comity.node.home.tokens import read_secret, read_tokens
+from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
 from comity.node.maintenance.kept_proposals import resume_proposals
 from comity.node.store.port import Store
 from comity.node.telemetry.metrics import Metrics
@@ -59,6 +59,7 @@ class HomeContents:
     transport_seed: bytes = field(repr=False)
     tokens: dict[str, bytes] = field(repr=False)
     notify_secret: bytes = field(default=b"", repr=False)
+    openlineage_token: bytes = field(default=b"", repr=False)
     ballot_seeds: tuple[bytes, ...] = field(default=(), repr=False)
     further: tuple[HomeContents, ...] = ()
     is_past: bool = False
@@ -85,6 +86,7 @@ def read_home_contents(home: Home) -> HomeContents:
         transport_seed=load_seed(home.key(TRANSPORT_KEY)),
         tokens=read_tokens(home),
         notify_secret=read_secret(home.path, config.notify_secret_file),
+        openlineage_token=read_bearer_token(home.path, config.openlineage_token_file),
         ballot_seeds=tuple(load_seed(path) for path in home.ballot_keys()),
     )
     if not home.has_several:

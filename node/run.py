@@ -270,6 +270,10 @@ class _Node:
         notifier = self._notifier(service) if config.notify_webhook else None
         if notifier is not None:
             await notifier.begin()
+        if config.openlineage_url:
+            from comity.node.notify.lineage_sender import LineageSender
+
+            await nursery.start(LineageSender(service, config.openlineage_url, house.openlineage_token).run)
         await part.upkeep.refresh()
         await nursery.start(transport.run)
         await nursery.start(service.run, transport)

@@ -103,6 +103,7 @@ class HeldModels:
                 sorted(withheld.columns),
                 withheld.rows,
                 set_aside=self._set_aside.get(model.id, ""),
+                dataset=model.dataset,
             )
         )
 

@@ -16,6 +16,8 @@ from inspect import signature
 from string import ascii_lowercase, ascii_uppercase
 from typing import Any, Final, Protocol
 
+from comity.dagster_bridge.storage.dataset_names import table_dataset
+from comity.node.client.lineage_forms import DatasetForm
 from comity.protocol.errors import ConfigError
 
 VERSIONS: Final = ("1.9", "1.12")
@@ -251,6 +253,19 @@ class Model:
     def name(self) -> str:
         """The quoted name of the table or view that the model makes."""
         return str(self._adapter.Relation.create_from(self._adapter.config, self._node))
+
+    @property
+    def dataset(self) -> DatasetForm | None:
+        """The name that OpenLineage's dbt integration gives the relation."""
+        profile, node = self._adapter.config.credentials, self._node
+        if profile.type == "postgres":
+            namespace = f"postgres://{profile.host}:{profile.port}"
+        elif profile.type == "duckdb":
+            # The options of a path may hold a token.
+            namespace = f"duckdb://{profile.path.partition('?')[0]}"
+        else:
+            return None
+        return table_dataset(namespace, node.database, node.schema, node.alias)
 
     def relation(self) -> Any:
         """The table or view of the model, or None if the database has none."""

@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 
 from comity.node.client import TermForm
+from comity.node.client.lineage_forms import DatasetForm
 from comity.protocol.errors import ConfigError
 
 
@@ -60,6 +61,7 @@ class Built:
         rows_withheld: the rows that the obligations of the permit removed.
         problem: why the model was refused.
         set_aside: the new name of an older table that had more than the permit allows. Its permitted part was kept.
+        dataset: the place of the relation.
     """
 
     model: str
@@ -73,6 +75,7 @@ class Built:
     rows_withheld: int
     problem: TermForm | None = None
     set_aside: str = ""
+    dataset: DatasetForm | None = None
 
 
 def write_plan(path: Path, plan: Plan) -> None:

@@ -88,9 +88,11 @@ def dbt_models(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> Db
 def content_of(built: Built, partition: str) -> Measured:
     """The content of a model. Its table has all partitions, so digest and rows are not those of one partition."""
     if partition:
-        return replace(UNBOUND, columns=tuple(built.columns))
+        return replace(UNBOUND, columns=tuple(built.columns), dataset=built.dataset)
     bound_by: Any = built.bound_by
-    return Measured(built.digest, built.size, built.media_type, built.rows, tuple(built.columns), bound_by)
+    return Measured(
+        built.digest, built.size, built.media_type, built.rows, tuple(built.columns), bound_by, built.dataset
+    )
 
 
 def restriction_of(built: Built, permitted: PermittedOutput) -> Restricted:

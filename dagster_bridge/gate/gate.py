@@ -51,7 +51,7 @@ from comity.dagster_bridge.node_access.governed_assets import read_governed_asse
 from comity.dagster_bridge.node_access.measurement import CodeMeasurement, measure_context
 from comity.dagster_bridge.node_access.node_place import NO_NODE, NodePlace, client_of
 from comity.dagster_bridge.node_access.patient_client import PatientClient
-from comity.dagster_bridge.node_access.permitted_work import DENIED, WAIT_SLICE_S, decided
+from comity.dagster_bridge.node_access.permitted_work import DENIED, WAIT_SLICE_S, decided, say_failed
 from comity.dagster_bridge.node_access.preview_choice import (
     PREVIEW,
     authority,
@@ -172,8 +172,12 @@ class Gate:
         # A fault here must not hide the error of the step.
         with contextlib.suppress(Exception):
             _lower_outcome(context, _outcome_of(error))
+        step = self._entry(context).step
+        with contextlib.suppress(Exception):
+            if step is not None:
+                said: Any = error.metadata[CAUSES].value if isinstance(error, GovernanceFailure) else ()
+                say_failed(self.client(), step.answer, context.run_id, [str(each["code"]) for each in said])
         if not isinstance(error, GovernanceFailure):
-            step = self._entry(context).step
             if step is not None and step.dbt is not None:
                 with contextlib.suppress(Exception):
                     self._say_problems(context, step.dbt)

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.project_managers import AnyPath, files_below, files_of, partitions_in
+from comity.dagster_bridge.storage.dataset_names import file_dataset
 from comity.dagster_bridge.storage.input_asset import Found, words_of
 from comity.dagster_bridge.storage.loaded_content import UNBOUND, value_content
 from comity.dagster_bridge.storage.port import Measured
@@ -228,9 +229,10 @@ def file_content(path: AnyPath) -> Measured:
             file.seek(0)
             found[name] = [hashlib.file_digest(file, "sha256").digest(), file.tell()]
     size = sum(size for _, size in found.values())
+    place = file_dataset(path)
     if list(found) == [""]:
-        return Measured(found[""][0].hex(), size, PICKLE if begins == pickle.PROTO else FILE)
-    return Measured(hashlib.sha256(pack(found)).hexdigest(), size, FOLDER)
+        return Measured(found[""][0].hex(), size, PICKLE if begins == pickle.PROTO else FILE, dataset=place)
+    return Measured(hashlib.sha256(pack(found)).hexdigest(), size, FOLDER, dataset=place)
 
 
 def place_of(name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, DataPlace]) -> DataPlace | None:

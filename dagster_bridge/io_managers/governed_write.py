@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Generic, TypeVar
 
 from comity.dagster_bridge.gate.failures import (
@@ -131,7 +131,7 @@ def _found(
         step.checks.require_none_bars(new.slot.name)
     except UnwritableError as exc:
         return exc
-    return measured
+    return replace(measured, dataset=storage.dataset(new.slot))
 
 
 def _settled(

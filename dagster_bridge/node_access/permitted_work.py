@@ -35,6 +35,7 @@ from comity.node.client import (
     TermForm,
     WithheldForm,
 )
+from comity.node.client.lineage_forms import FailureForm
 from comity.protocol.errors import ComityError
 
 WAIT_SLICE_S: Final = 20.0
@@ -192,6 +193,14 @@ def _is_same(old: StepAnswer, new: StepAnswer, outputs: Sequence[PermittedOutput
     )
 
 
+def say_failed(client: NodeClient, answer: StepAnswer, run: str, codes: Sequence[str] = ()) -> None:
+    """Tell the node that the work of a run has failed, for OpenLineage. Nobody waits for a node that is away."""
+    if answer.permit:
+        # An earlier release of the node does not know this request.
+        with contextlib.suppress(NodeError):
+            PatientClient(client, 0.0).failed(FailureForm(answer.intent, run, list(codes)))
+
+
 def fitting_together(forms: Iterable[ActuationForm]) -> list[ActuationForm]:
     """The first forms that fit into one request. The others are not even made, if `forms` makes them on demand."""
     some: list[ActuationForm] = []
@@ -262,7 +271,11 @@ class BegunOutput:
         """The request to record a version that can be promoted."""
         fields = self._fields(found)
         return ActuationForm(
-            **fields, duration_ms=duration_ms, withheld=list(withheld), bound_by=found.bound_by
+            **fields,
+            duration_ms=duration_ms,
+            withheld=list(withheld),
+            bound_by=found.bound_by,
+            dataset=found.dataset,
         )
 
     def discard(self, measured: Measured, cause: TermForm, *, passed: bool = False) -> str:

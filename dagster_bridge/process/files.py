@@ -21,6 +21,7 @@ from typing import ClassVar, Final
 
 from comity.dagster_bridge.process.plan import VERSIONS_MAX, PlannedInput, PlannedOutput
 from comity.dagster_bridge.storage import input_asset
+from comity.dagster_bridge.storage.dataset_names import file_dataset
 from comity.dagster_bridge.storage.declared import Declared
 from comity.dagster_bridge.storage.exchange import FolderExchange
 from comity.dagster_bridge.storage.files import (
@@ -40,6 +41,7 @@ from comity.dagster_bridge.storage.port import Measured, Slot
 from comity.dagster_bridge.storage.unpromoted import is_kept_apart
 from comity.dagster_bridge.tables.formats import FORMATS, MEDIA_TYPES, Format, UnwritableError
 from comity.node.client import NodeClient, PermittedOutput, ReadAnswer, ReadForm, TermForm
+from comity.node.client.lineage_forms import DatasetForm
 
 _WORK: Final = "work-"
 _LOCK: Final = "lock"
@@ -57,6 +59,9 @@ class NamedTable(FilesStorage):
     def path(self, slot: Slot) -> Path:
         del slot
         return self.file
+
+    def dataset(self, slot: Slot) -> DatasetForm | None:
+        return file_dataset(self.path(slot))
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,6 +28,7 @@ from comity.dagster_bridge.node_access.permitted_work import (
     NotBegunError,
     begin_work,
     decided,
+    say_failed,
 )
 from comity.dagster_bridge.node_access.preview_choice import authority, is_branch_deployment, preview_of
 from comity.dagster_bridge.process.assets import not_ours, require_assets
@@ -164,6 +165,7 @@ class _Process:
             )
             report.status = ended.status
             if report.status != 0:
+                say_failed(self.client, answer, form.run)
                 return report
             duration_ms = int((time.monotonic() - began) * 1_000)
             same = self._same_code(measured)
@@ -187,6 +189,8 @@ class _Process:
                 except (FileError, NodeError) as exc:
                     # The other outputs are still settled and reported.
                     made.causes.append(_cause_of(exc))
+        if codes := [cause.code for made in report.outputs.values() for cause in made.causes]:
+            say_failed(self.client, answer, form.run, codes)
         return report
 
     def _same_code(self, measured: ProcessMeasurement) -> bool:
@@ -377,7 +381,7 @@ class _Output:
             return
         found: Measured | UnwritableError
         try:
-            found = storage.verify(staged, permitted, NOTHING)
+            found = replace(storage.verify(staged, permitted, NOTHING), dataset=storage.dataset(slot))
             if not self.same:
                 message = "files of the code were changed while it ran"
                 raise UnwritableError(TermForm("context_drifted", message=message))

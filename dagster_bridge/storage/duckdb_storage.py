@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.dagster_bridge.storage import duckdb_large, duckdb_versions
+from comity.dagster_bridge.storage.dataset_names import table_dataset
 from comity.dagster_bridge.storage.declared import Declared
 from comity.dagster_bridge.storage.duckdb_connection import (
     BUSY_MAX_S,
@@ -41,6 +42,7 @@ from comity.dagster_bridge.storage.port import TOGETHER_BYTES, TOGETHER_MAX, Mea
 from comity.dagster_bridge.tables.duckdb_types import require_whole_in_arrow
 from comity.dagster_bridge.tables.formats import UnwritableError
 from comity.node.client import TermForm
+from comity.node.client.lineage_forms import DatasetForm
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -160,6 +162,10 @@ class DuckDBStorage:
         """The database for results of another way, in a folder next to this database. It keeps no earlier versions."""
         path = self.path.parent / APART_FOLDER / way / self.path.name
         return replace(self, path=path, versions=0, group=False, ahead=None)
+
+    def dataset(self, slot: Slot) -> DatasetForm | None:
+        view = shown_as(slot.path)
+        return table_dataset(f"duckdb://{self.path.absolute()}", self.path.stem, view.schema, view.name)
 
     def expecting(self, slots: Sequence[Slot]) -> DuckDBStorage:
         """This store, prepared for reading the current versions of these slots in this order."""

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, ClassVar, cast
 
+from comity.dagster_bridge.storage.dataset_names import file_dataset
 from comity.dagster_bridge.storage.declared import Declared
 from comity.dagster_bridge.storage.files import AssetFolder, FileError, holds, read_file, read_own
 from comity.dagster_bridge.storage.held_to_permit import (
@@ -26,6 +27,7 @@ from comity.dagster_bridge.storage.port import TOGETHER_BYTES, Measured, Reversi
 from comity.dagster_bridge.tables.formats import MEDIA_TYPES, Format, UnwritableError
 from comity.dagster_bridge.tables.open_file import OpenFile
 from comity.node.client import TermForm
+from comity.node.client.lineage_forms import DatasetForm
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.tables.arrow import Table
@@ -112,6 +114,10 @@ class FilesStorage:
             ConfigError: the names do not make a file below the folder.
         """
         return self.place.path(slot.path, slot.partition, self.form)
+
+    def dataset(self, slot: Slot) -> DatasetForm | None:
+        """The file of an asset, or the folder of its partitions."""
+        return file_dataset(self.place.root.joinpath(*slot.path) if slot.partition else self.path(slot))
 
     def together(self) -> AbstractContextManager[FilesStorage]:
         return nullcontext(self)

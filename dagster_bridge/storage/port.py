@@ -10,11 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypeVar
 
 from comity.dagster_bridge.tables.formats import CsvSettings
+from comity.node.client.lineage_forms import DatasetForm
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.storage.declared import Declared
@@ -72,6 +73,8 @@ class Measured:
     columns: Sequence[str] = ()
     bound_by: Literal["", "nothing", "table", "value"] = ""
     """As in `ActuationForm`."""
+    dataset: DatasetForm | None = field(default=None, compare=False)
+    """The place of the version, if it is known."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +124,10 @@ class Storage(Protocol[P, S]):
             ConfigError: a name cannot be used.
             FileError: the disk refuses.
         """
+        ...
+
+    def dataset(self, slot: Slot) -> DatasetForm | None:
+        """The place in which readers find a slot, as OpenLineage names it."""
         ...
 
     def prepare(self, table: Table | Batches) -> P:

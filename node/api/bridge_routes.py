@@ -14,6 +14,7 @@ from comity.node.api import step_requests as api_steps
 from comity.node.api.context import At, RecordId, RequestContext, id_of, json_answer, routes_for
 from comity.node.api.openapi import answer_named, list_named
 from comity.node.client.forms import (
+    ActuationAnswer,
     ActuationForm,
     CheckForm,
     DiscardForm,
@@ -26,10 +27,12 @@ from comity.node.client.forms import (
     StepForm,
 )
 from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.lineage_forms import FailureAnswer, FailureForm
 from comity.node.intents import joint_decisions, joint_work, refusals
 from comity.node.intents.explanations import perhaps_read
 from comity.node.intents.joint_forecasts import explain_jointly, observed_shares
 from comity.node.maintenance import published
+from comity.node.notify import lineage_outbox
 from comity.node.views import node_state, published_assets, verifications
 from comity.protocol.errors import StoreError
 
@@ -92,7 +95,22 @@ async def start(at: At, form: StartForm) -> Response:
 @routes.post("/actuations", responses=answer_named("ActuationAnswer"), summary="Record a result")
 async def actuate(at: At, form: ActuationForm) -> Response:
     await at.admit(form)
-    return await at.answer(partial(joint_work.actuate, at.core, form, repeats=at.repeats_s is not None))
+
+    def recorded() -> ActuationAnswer:
+        answer = joint_work.actuate(at.core, form, repeats=at.repeats_s is not None)
+        if at.surroundings.config.openlineage_url:
+            lineage_outbox.note_places(at.core, form, answer)
+        return answer
+
+    return await at.answer(recorded)
+
+
+@routes.post("/failures", responses=answer_named("FailureAnswer"), summary="Say that work has failed")
+async def failure(at: At, form: FailureForm) -> Response:
+    await at.admit(form)
+    if not at.surroundings.config.openlineage_url:
+        return json_answer(FailureAnswer(0))
+    return await at.answer(partial(lineage_outbox.note_failure, at.core, form))
 
 
 @routes.post(

@@ -34,6 +34,7 @@ _TYPES: Final = tuple(
         "forms",
         "governance_forms",
         "launch_forms",
+        "lineage_forms",
         "problems",
         "answers",
         "governance_answers",

@@ -22,6 +22,7 @@ from comity.node.client.forms import (
 )
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.launch_forms import EndedRunForm, LaunchForm
+from comity.node.client.lineage_forms import FailureForm
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import Core
 from comity.node.home.workers import WorkerToken
@@ -98,6 +99,11 @@ def _(asked: ActuationForm, core: Core, worker: WorkerToken) -> None:
     for each in (asked, *asked.also):
         _check(id_in_form(each.intent, "intent"), core, worker)
         _require_assets(core, worker, (each.asset,))
+
+
+@_check.register
+def _(asked: FailureForm, core: Core, worker: WorkerToken) -> None:
+    _check(id_in_form(asked.intent, "intent"), core, worker)
 
 
 @_check.register

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
+from comity.node.client.lineage_forms import DatasetForm
 from comity.protocol.column_classes import names_without
 from comity.protocol.ways import Way
 
@@ -356,6 +357,8 @@ class ActuationForm:
     """The part that `digest` covers: the bytes if empty, otherwise as `Content.bound_by` in docs/spec/execution.md."""
     also: list[ActuationForm] = field(default_factory=list["ActuationForm"])
     """Further versions of the asset that are recorded with it, at most `STARTED_TOGETHER_MAX`."""
+    dataset: DatasetForm | None = None
+    """The place of the version, for OpenLineage. It stays on this node and enters no record."""
 
 
 @dataclass(frozen=True, slots=True)

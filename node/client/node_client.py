@@ -73,6 +73,7 @@ from comity.node.client.launch_forms import (
     RunStanding,
     StandingsForm,
 )
+from comity.node.client.lineage_forms import FailureAnswer, FailureForm
 from comity.node.client.local_node import LocalNode, local_node_at
 from comity.node.client.node_errors import (
     HINTS,
@@ -287,6 +288,10 @@ class NodeClient:
     def refused(self, form: RefusalForm) -> RefusalAnswer:
         """Say why the bridge has refused a step by itself, for `why`."""
         return self._post("/v1/refusals", form, RefusalAnswer)
+
+    def failed(self, form: FailureForm) -> FailureAnswer:
+        """Say that work has failed without a result, for OpenLineage."""
+        return self._post("/v1/failures", form, FailureAnswer)
 
     def releasable(self, form: ReleaseForm) -> ReleaseAnswer:
         """Whether policy lets a member get a copy of a version of this organization."""

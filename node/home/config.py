@@ -134,8 +134,8 @@ _PeerAddresses: TypeAlias = Annotated[
 class Config:
     """The settings of one node, in the order of the file. The text in each annotation is the comment in the file.
 
-    The file has the settings whose names begin with `wait_`, `page_`, `notify_`, `workers_` or `agents_` in tables
-    of these names. An empty text turns something off.
+    The file has the settings whose names begin with `wait_`, `page_`, `notify_`, `openlineage_`, `workers_` or
+    `agents_` in tables of these names. An empty text turns something off.
 
     Raises:
         ConfigError: a value is not what it has to be.
@@ -241,6 +241,17 @@ class Config:
         "The file of the secret that signs requests to the webhook, relative to this folder. 32 bytes or more.",
         _Example("webhook.secret"),
     ] = ""
+    openlineage_url: Annotated[
+        str,
+        Written(WEBHOOK_FORM, _or_empty(webhook_url)),
+        "The URL that gets OpenLineage events about the steps of this node. Off if it is not set.",
+        _Example("https://lineage.clinic-north.example/api/v1/lineage"),
+    ] = ""
+    openlineage_token_file: Annotated[
+        _PathText,
+        "The file of the bearer token for that URL, relative to this folder.",
+        _Example("openlineage.token"),
+    ] = ""
     workers_listen: Annotated[
         str,
         Written(BIND_FORM, _or_empty(bind_address)),
@@ -323,7 +334,8 @@ class Config:
         return home / self.store
 
 
-_TABLES: Final = ("agents", "notify", "page", "wait", "workers")
+_TABLES: Final = ("agents", "notify", "openlineage", "page", "wait", "workers")
+_NEWER_TABLES: Final = ("agents", "openlineage", "workers")
 _HEADING: Final = """\
 # Settings of a Comity node. The node ignores text after a #. Remove the # to set a key.
 # Check the file after a change with `comity config check`.
@@ -420,7 +432,7 @@ def format_config(config: Config) -> str:
                 getattr(config, f.name) != f.default for f in fields(config) if _key(f.name)[0] == table
             )
             # An earlier release does not read a file with a table that it does not know.
-            lines.append(f"[{table}]" if is_set or table not in ("agents", "workers") else f"# [{table}]")
+            lines.append(f"[{table}]" if is_set or table not in _NEWER_TABLES else f"# [{table}]")
         lines += [f"# {note}" for note in notes if isinstance(note, str)]
         example = next((note.value for note in notes if isinstance(note, _Example)), None)
         shown = example is not None and value == each.default

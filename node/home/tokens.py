@@ -5,6 +5,7 @@ A token authorises a call, never a statement.
 
 from __future__ import annotations
 
+import re
 import secrets
 from pathlib import Path
 from typing import Final
@@ -64,7 +65,19 @@ def read_tokens(home: Home) -> dict[str, bytes]:
     return {role: read_token(home.token(role)) for role in ROLES}
 
 
-def read_secret(home: Path, file: str) -> bytes:
+def read_bearer_token(home: Path, file: str) -> bytes:
+    """Read the token for an OpenLineage endpoint, as `read_secret` reads a secret. The endpoint chooses its length.
+
+    Raises:
+        ConfigError: the file is missing or is not one line of ASCII, or others may read it.
+    """
+    token = read_secret(home, file, 0)
+    if file and not re.fullmatch(rb"[ -~]+", token):
+        raise ConfigError(f"{home / file}: this is not a token: write it as one line of ASCII")
+    return token
+
+
+def read_secret(home: Path, file: str, bytes_min: int = SECRET_BYTES_MIN) -> bytes:
     """Read the secret that this node shares with the receiver of its webhook. Empty if the settings name no file.
 
     Args:
@@ -80,9 +93,9 @@ def read_secret(home: Path, file: str) -> bytes:
     if shared:
         raise ConfigError(f"{path}: other users can read or write this secret: chmod 600 {path}")
     secret = data.strip()
-    if len(secret) < SECRET_BYTES_MIN:
+    if len(secret) < bytes_min:
         raise ConfigError(
-            f"{path}: this secret is too short; it needs at least {SECRET_BYTES_MIN} bytes, e.g. from openssl rand "
+            f"{path}: this secret is too short; it needs at least {bytes_min} bytes, e.g. from openssl rand "
             "-hex 32"
         )
     return secret

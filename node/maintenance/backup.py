@@ -26,7 +26,7 @@ from typing import IO, Final
 import msgspec
 
 from comity import __version__
-from comity.node.home.config import read_config, write_config
+from comity.node.home.config import Config, read_config, write_config
 from comity.node.home.home import ORGANIZATION_KEY, TRANSPORT_KEY, Home
 from comity.node.home.keystore import companion
 from comity.node.home.owner_files import OWNER_ONLY, read_file, require_no_device
@@ -46,14 +46,17 @@ STORE: Final = "store.sqlite3"
 """The name of the store in a backup, wherever the settings keep the store."""
 WEBHOOK: Final = "notify-secret"
 """The name of the webhook's secret in a backup."""
+OPENLINEAGE: Final = "openlineage-token"
+"""The name of the token for the OpenLineage endpoint in a backup."""
 _STORES: Final = re.compile(r"store(-[0-9a-f]{32})?\.sqlite3")
 """The names of the stores of all coalitions."""
 _NAMES: Final = re.compile(
     r"(node|card)\.toml|(signed-successors|observed)\.json"
     r"|(coalitions/[0-9a-f]{32}/)?((coalition|roots)\.toml|roots/epoch-[0-9]{1,9}\.toml|left)"
     rf"|keys/({TRANSPORT_KEY}\.pem|({TRANSPORT_KEY}|{ORGANIZATION_KEY})\.pub\.json)|{_STORES.pattern}|{WEBHOOK}"
+    rf"|{OPENLINEAGE}"
 )
-"""The names of all files that a backup may hold. Keys that sign and tokens are not among them."""
+"""The names of all files that a backup may hold. Keys that sign and tokens of the API are not among them."""
 
 
 class FileEntry(msgspec.Struct, frozen=True):
@@ -106,7 +109,7 @@ def write_backup(home: Home, target: Path, *, force: bool = False, told: Told = 
     require_no_device(target)
     with _folder_beside(target) as folder, _translated(target, "written"):
         # Copy the files first: a running node may change them meanwhile.
-        for name, path in _small_files(home, config.notify_secret_file):
+        for name, path in _small_files(home, config):
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_bytes(read_file(path, FILE_BYTES_MAX)[0])
         for each in home.coalitions():
@@ -131,7 +134,7 @@ def write_backup(home: Home, target: Path, *, force: bool = False, told: Told = 
     return manifest
 
 
-def _small_files(home: Home, secret: str) -> Iterator[tuple[str, Path]]:
+def _small_files(home: Home, config: Config) -> Iterator[tuple[str, Path]]:
     """Yield the name and path of each existing file that a backup includes, except the store."""
     keys = (
         home.key(TRANSPORT_KEY),
@@ -149,8 +152,9 @@ def _small_files(home: Home, secret: str) -> Iterator[tuple[str, Path]]:
     for path in named:
         if path.exists():
             yield path.relative_to(home.path).as_posix(), path
-    if secret:
-        yield WEBHOOK, home.path / secret
+    for name, secret in ((WEBHOOK, config.notify_secret_file), (OPENLINEAGE, config.openlineage_token_file)):
+        if secret:
+            yield name, home.path / secret
 
 
 def _entry(path: Path) -> FileEntry:
@@ -184,7 +188,7 @@ def _add(archive: tarfile.TarFile, name: str, size: int, at: int, source: IO[byt
 def unpack_backup(source: Path, home: Home, told: Told = lambda _: None) -> Manifest:
     """Unpack a backup into a new home. The home then still lacks tokens and a key for its records.
 
-    The store and the webhook's secret are put into the home, wherever the settings had them.
+    The store, the webhook's secret and the token for OpenLineage are put into the home, wherever the settings had them.
 
     Raises:
         ConfigError: the file is not a backup, or it was changed or cut off since it was made.
@@ -205,7 +209,12 @@ def unpack_backup(source: Path, home: Home, told: Told = lambda _: None) -> Mani
             f"{source}: its settings are for {config.node}, but the backup says that it is of {manifest.node}"
         )
     # The backup must not choose these paths: it could make the node write anywhere, or use a key that its author knows.
-    kept = replace(config, store=Path(STORE), notify_secret_file=config.notify_secret_file and WEBHOOK)
+    kept = replace(
+        config,
+        store=Path(STORE),
+        notify_secret_file=config.notify_secret_file and WEBHOOK,
+        openlineage_token_file=config.openlineage_token_file and OPENLINEAGE,
+    )
     if kept != config:
         write_config(home.config, kept, replace=True)
     for name in filter(_STORES.fullmatch, manifest.files):

@@ -17,7 +17,7 @@ from comity.node.home.config import CONFIG_BYTES_MAX, Config, read_config
 from comity.node.home.home import NODE_KEY, ROLES, TRANSPORT_KEY, Home
 from comity.node.home.keystore import load_key
 from comity.node.home.owner_files import read_toml
-from comity.node.home.tokens import read_secret, read_tokens
+from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
 from comity.node.home.worker_certificates import (
     hosts_in,
     load_into,
@@ -58,6 +58,7 @@ def check_home(home: Home) -> Checked:
         load_key(home.key(name))
     read_tokens(home)
     read_secret(home.path, config.notify_secret_file)
+    read_bearer_token(home.path, config.openlineage_token_file)
     worker_warnings = _worker_warnings(home, config, document)
     folder = config.store_path(home.path).parent
     if not folder.is_dir():

@@ -51,18 +51,64 @@ log = structlog.get_logger("comity.node.webhook")
 
 
 @dataclass(frozen=True, slots=True)
-class _Failure:
+class Failure:
     """Why a notification was not accepted, whether it is sent again, and the pause that the receiver asks for."""
 
     why: str
     is_final: bool = False
     pause_s: float = 0.0
+    status: int = 0
+    """0 if no answer came."""
 
 
 def signature(secret: bytes, at: int, body: bytes) -> str:
     """The signature header: the time, and the HMAC-SHA256 by `secret` of the time, a point and the body."""
     code = hmac.new(secret, b"%d." % at + body, hashlib.sha256).hexdigest()
     return f"t={at},v1={code}"
+
+
+class Endpoint:
+    """Posts JSON to an http or https URL that was checked before. `headers` returns further headers for a body."""
+
+    def __init__(self, url: str, headers: Callable[[bytes], dict[str, str]]) -> None:
+        self._url = urlsplit(url)
+        self._headers = headers
+        self._threads = trio.CapacityLimiter(THREADS_MAX)
+        self.host = self._url.hostname or ""
+        """The URL may hold a secret of the receiver's, so only its host is logged."""
+
+    async def attempt(self, body: bytes) -> Failure | None:
+        """Try once. Returns None if the request was accepted."""
+        try:
+            route = route_to(self._url, TIMEOUT_S)
+        except ConfigError as exc:
+            return Failure(str(exc), is_final=True)
+        with trio.move_on_after(TIMEOUT_S):
+            return await trio.to_thread.run_sync(
+                self._post, route, body, abandon_on_cancel=True, limiter=self._threads
+            )
+        _hang_up(route.connection)
+        return Failure(f"no answer in time{route}")
+
+    def _post(self, route: Route, body: bytes) -> Failure | None:
+        """Send one request. Transport errors are failures, too."""
+        headers = {"Content-Type": "application/json", "User-Agent": f"comity/{__version__}"}
+        try:
+            route.connection.request(
+                "POST", route.target, body, {**headers, **self._headers(body), **route.headers}
+            )
+            answer = route.connection.getresponse()
+        except (OSError, http.client.HTTPException, ValueError) as exc:
+            return Failure(f"{type(exc).__name__}: {exc}"[:200] + str(route))
+        finally:
+            route.connection.close()
+        status = answer.status
+        if HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
+            return None
+        if status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in _AGAIN:
+            return Failure(f"refused with status {status}{route}", is_final=True, status=status)
+        pause_s = retry_after_s(answer.getheader("Retry-After", ""))
+        return Failure(f"status {status}{route}", pause_s=pause_s, status=status)
 
 
 class Webhook:
@@ -75,12 +121,11 @@ class Webhook:
     """
 
     def __init__(self, url: str, secret: bytes, count: Callable[[str], None]) -> None:
-        self._url = urlsplit(url)
+        self._endpoint = Endpoint(url, self._headers)
         self._secret = secret
         self._count = count
         self._queue: deque[tuple[str, bytes]] = deque()
         self._filled = trio.Event()
-        self._threads = trio.CapacityLimiter(THREADS_MAX)
 
     def put(self, value: Any, member: str = "") -> None:
         """Queue a notification about something that `member` asked for. Never waits."""
@@ -104,7 +149,7 @@ class Webhook:
         pause = PAUSE_S_MIN
         why = ""
         for attempt in range(1, ATTEMPTS_MAX + 1):
-            failure = await self._attempt(body)
+            failure = await self._endpoint.attempt(body)
             if failure is None:
                 self._count("sent")
                 log.debug("notification_sent", attempt=attempt)
@@ -117,43 +162,10 @@ class Webhook:
                 await trio.sleep(max(pause, failure.pause_s))
                 pause = min(2 * pause, PAUSE_S_MAX)
         self._count("failed")
-        # The URL may hold a secret of the receiver's, so only its host is logged.
-        log.warning("notification_failed", host=self._url.hostname or "", detail=why)
-
-    async def _attempt(self, body: bytes) -> _Failure | None:
-        """Try once. Returns None if the notification was accepted."""
-        try:
-            route = route_to(self._url, TIMEOUT_S)
-        except ConfigError as exc:
-            return _Failure(str(exc), is_final=True)
-        with trio.move_on_after(TIMEOUT_S):
-            return await trio.to_thread.run_sync(
-                self._post, route, body, abandon_on_cancel=True, limiter=self._threads
-            )
-        _hang_up(route.connection)
-        return _Failure(f"no answer in time{route}")
-
-    def _post(self, route: Route, body: bytes) -> _Failure | None:
-        """Send one request. Transport errors are failures, too."""
-        try:
-            route.connection.request("POST", route.target, body, {**self._headers(body), **route.headers})
-            answer = route.connection.getresponse()
-        except (OSError, http.client.HTTPException, ValueError) as exc:
-            return _Failure(f"{type(exc).__name__}: {exc}"[:200] + str(route))
-        finally:
-            route.connection.close()
-        status = answer.status
-        if HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
-            return None
-        if status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in _AGAIN:
-            return _Failure(f"refused with status {status}{route}", is_final=True)
-        return _Failure(f"status {status}{route}", pause_s=retry_after_s(answer.getheader("Retry-After", "")))
+        log.warning("notification_failed", host=self._endpoint.host, detail=why)
 
     def _headers(self, body: bytes) -> dict[str, str]:
-        headers = {"Content-Type": "application/json", "User-Agent": f"comity/{__version__}"}
-        if self._secret:
-            headers[SIGNATURE_HEADER] = signature(self._secret, int(time.time()), body)
-        return headers
+        return {SIGNATURE_HEADER: signature(self._secret, int(time.time()), body)} if self._secret else {}
 
 
 def retry_after_s(text: str) -> float:

@@ -210,6 +210,19 @@ def test_a_model_that_is_permitted_whole_has_the_digest_that_pandas_loads(wareho
     assert built.problem is None
 
 
+def test_a_model_has_the_name_that_openlineage_gives_it(warehouse: Warehouse) -> None:
+    place = warehouse.first.built["model.shop.visits"].dataset
+    cursor = warehouse.connection.cursor()
+    cursor.execute("select current_database()")
+    assert place.name == f"{cursor.fetchone()[0]}.main.visits"
+    if hasattr(cursor, "sql"):
+        (path,) = cursor.execute("select path from duckdb_databases() where not internal").fetchone()
+        assert place.namespace == f"duckdb://{path}"
+    else:
+        server = warehouse.connection.info
+        assert place.namespace == f"postgres://{server.host}:{server.port}"
+
+
 def test_withheld_columns_are_never_built(warehouse: Warehouse) -> None:
     built = warehouse.first.built["model.shop.named"]
     assert warehouse.columns("main.named") == built.columns == ["id", 'the "region"']

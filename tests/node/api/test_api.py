@@ -56,6 +56,7 @@ from comity.node.client.governance_forms import (
     ProposalForm,
     StepTrialForm,
 )
+from comity.node.client.lineage_forms import FailureForm
 from comity.node.home.home import Home
 from comity.node.telemetry.log_lines import configure_log
 
@@ -96,6 +97,7 @@ BRIDGE = [
     ("POST", "/v1/discards"),
     ("POST", "/v1/publications"),
     ("POST", "/v1/refusals"),
+    ("POST", "/v1/failures"),
     ("POST", "/v1/releases"),
     ("POST", "/v1/checks"),
     ("POST", "/v1/launches"),
@@ -166,6 +168,7 @@ FORMS = {
     "/v1/starts": StartForm(CODE, "patients"),
     "/v1/publications": PublishedForm(CODE, "/exchange/a.csv", "/exchange"),
     "/v1/refusals": RefusalForm("run-1", "patients", ["patients"], "refused"),
+    "/v1/failures": FailureForm(CODE, "run-1"),
     "/v1/releases": ReleaseForm(CODE, "clinic-north.example"),
     "/v1/discards": DiscardForm(CODE, CODE, "patients", CODE, 1, "text/csv", [TermForm("x")]),
     "/v1/launches": LaunchForm(

@@ -41,6 +41,7 @@ from comity.node.client import (
 )
 from comity.node.client.forms import InputRead, RefusalForm
 from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.lineage_forms import FailureForm
 from comity.node.home.config import read_config
 from comity.node.home.home import Home
 from comity.node.home.worker_certificates import server_files, trusted_by_workers
@@ -144,6 +145,7 @@ def outside(intent: str, start: str, actuation: str) -> dict[str, Callable[[Node
         "/v1/refusals": lambda its: its.refused(
             RefusalForm("run-1", "plain/b", ["plain/b"], "said by nobody")
         ),
+        "/v1/failures": lambda its: its.failed(FailureForm(intent, "run-1")),
         "/v1/publications": lambda its: its.published(PublishedForm(actuation, "/copy", "/exchange")),
         "/v1/releases": lambda its: its.releasable(ReleaseForm(actuation, NORTH)),
         "/v1/launches": lambda its: its.launch(launch),

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import base64
-import contextlib
 import hashlib
 import hmac
 import json
-import queue
 import socket
-import threading
 import time
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +40,7 @@ from comity.protocol.errors import ConfigError
 from houses import DEADLINE_S, found, hand_of, inhabited
 from page_visits import CONTEXT, issue, pooled, with_page
 from proxies import proxy, secure, through
+from receivers import receiver
 from world import NORTH, SOUTH, policy_body
 
 SECRET = b"s" * 40
@@ -133,64 +129,6 @@ def test_what_is_remembered_is_bounded() -> None:
 
 
 # A receiver
-
-
-@dataclass
-class Receiver:
-    """A program that is told things, and answers with what it is set to: a status, or what a function says."""
-
-    url: str
-    told: queue.Queue[tuple[dict[str, str], bytes]] = field(
-        default_factory=queue.Queue[tuple[dict[str, str], bytes]]
-    )
-    statuses: list[int] = field(default_factory=list[int])
-    asked: int = 0
-
-    async def next(self) -> Any:
-        """What it is told next."""
-        return (await self.raw())[1]
-
-    async def raw(self) -> tuple[dict[str, str], Any]:
-        headers, body = await trio.to_thread.run_sync(lambda: self.told.get(timeout=DEADLINE_S))
-        return headers, json.loads(body)
-
-
-@contextmanager
-def receiver(
-    *statuses: int, retry_after: str = "", prepare: Callable[[ThreadingHTTPServer], object] = id
-) -> Generator[Receiver]:
-    class Handler(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            body = self.rfile.read(int(self.headers["content-length"]))
-            status = mine.statuses.pop(0) if mine.statuses else 200
-            mine.asked += 1
-            with contextlib.suppress(OSError):
-                while status == 100:
-                    self.wfile.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-            self.send_response(status)
-            if status == 302:
-                self.send_header("location", mine.url + "/elsewhere")
-            if retry_after:
-                self.send_header("retry-after", retry_after)
-            self.send_header("content-length", "0")
-            self.end_headers()
-            if status == 200:
-                mine.told.put((dict(self.headers.items()), body))
-
-        def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
-            del code, size
-
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-    prepare(server)
-    mine = Receiver(f"http://127.0.0.1:{server.server_port}", statuses=list(statuses))
-    thread = threading.Thread(target=server.serve_forever)
-    thread.start()
-    try:
-        yield mine
-    finally:
-        server.shutdown()
-        thread.join()
-        server.server_close()
 
 
 @dataclass

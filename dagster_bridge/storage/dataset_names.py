@@ -1,0 +1,27 @@
+"""The names that OpenLineage and its dbt integration give to the places of data. Only the own node learns them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from comity.node.client.lineage_forms import DatasetForm
+
+
+def file_dataset(path: object) -> DatasetForm | None:
+    """The name of a local file or folder, or of an object in S3 or Google Cloud Storage; None for other stores."""
+    scheme, is_url, rest = str(path).partition("://")
+    if not is_url or scheme in ("file", "local"):
+        return _named("file", str(Path(rest if is_url else scheme).absolute()))
+    bucket, _, key = rest.partition("/")
+    known = {"s3": "s3", "s3a": "s3", "gs": "gs", "gcs": "gs"}.get(scheme)
+    return _named(f"{known}://{bucket}", key) if known else None
+
+
+def table_dataset(namespace: str, *parts: str | None) -> DatasetForm | None:
+    """The name of a table, from its database, its schema and its own name."""
+    return _named(namespace, ".".join(part for part in parts if part))
+
+
+def _named(namespace: str, name: str) -> DatasetForm | None:
+    # A path may have bytes that JSON cannot hold.
+    return DatasetForm(namespace, name) if (namespace + name).isprintable() else None

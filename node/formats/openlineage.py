@@ -1,0 +1,192 @@
+"""Run events of OpenLineage, made from a node's own records. `notify/lineage_outbox.py` says which records are due.
+
+A job makes one asset. A run is one attempt at one partition, or one refusal. The same record always gives the same run
+id, so a receiver can take an event twice.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Final
+
+from comity import __version__
+from comity.node.client.lineage_forms import DatasetForm
+from comity.node.core.intent_state import decode_state
+from comity.node.formats.facts import URN, Json, Records, claim_of, class_of, governance, told
+from comity.node.store.port import Store
+from comity.protocol.execution import Actuation, Intent, Permit, Refusal, Start
+from comity.protocol.identifiers import PRODUCTION
+from comity.protocol.outcome import Cause
+from comity.protocol.toml_values import date_of
+
+PRODUCER: Final = f"{URN}producer:{__version__}"
+FACET: Final = "comity_governance"
+FACET_SCHEMA: Final = f"{URN}openlineage:governance-facet:1"
+"""The `$id` of docs/governance-facet.schema.json."""
+_SPEC: Final = "https://openlineage.io/spec"
+
+
+def _facet(version: str, name: str, **fields: Json) -> Json:
+    """One of OpenLineage's own facets."""
+    return {
+        "_producer": PRODUCER,
+        "_schemaURL": f"{_SPEC}/facets/{version}/{name}.json#/$defs/{name}",
+        **fields,
+    }
+
+
+@dataclass(frozen=True, slots=True)
+class _Run:
+    """The decision and the class that a run is under. `key` gives the run its id."""
+
+    key: str
+    decision: bytes
+    index: int
+    about: Mapping[str, Json]
+
+
+@dataclass
+class RunEvents:
+    """Makes the events of one coalition. It only reads the store, so it may work beside the node's worker thread.
+
+    Attributes:
+        place: finds the place of the data by realm, asset and partition.
+        sentences: what the rules say to people, by their ids.
+
+    Raises:
+        DecodeError: any method may raise it, if a record was pruned or erased.
+    """
+
+    store: Store
+    job_namespace: str
+    place: Callable[[str, str, str], DatasetForm | None]
+    sentences: Mapping[str, str]
+    _results: dict[bytes, set[tuple[bytes, str]]] = field(default_factory=dict[bytes, set[tuple[bytes, str]]])
+
+    @cached_property
+    def _records(self) -> Records:
+        return Records(lambda record: next(iter(self.store.get([record])), None))
+
+    def of_record(self, record: bytes) -> Iterator[Json]:
+        """The events of one record. Most kinds have none."""
+        header = self._records.header(record)
+        if header.kind == "start":
+            for run in self._runs(record).values():
+                yield self._event("START", header.at, run)
+        elif header.kind == "actuation":
+            yield self._ended(record)
+        elif header.kind in ("permit", "refusal"):
+            yield from self._refused(record)
+
+    def of_failure(self, start: bytes, at: int, codes: Sequence[str]) -> Iterator[Json]:
+        """The events for the partitions of a start that have no result."""
+        permit = self._records.body(start).permit
+        if permit not in self._results:
+            self._results[permit] = set(self._made_under(permit))
+        for partition, run in self._runs(start).items():
+            if (start, partition) not in self._results[permit]:
+                yield self._event("FAIL", at, run, error=", ".join(codes) or "the step failed")
+
+    def _made_under(self, permit: bytes) -> Iterator[tuple[bytes, str]]:
+        """The start and the partition of each result under a permit."""
+        after, member = b"", self._records.header(permit).member
+        while found := self.store.about(permit, "actuation", member=member, execution=True, after=after):
+            yield from ((made.start, made.partition) for made in (self._records.body(r.id) for r in found))
+            after = found[-1].id
+
+    def _runs(self, start: bytes) -> dict[str, _Run]:
+        """The runs that a start begins, by partition."""
+        begun: Start = self._records.body(start)
+        intent: Intent = self._records.body(begun.intent)
+        items = (item for group in intent.classes if group.asset == begun.asset for item in group.items)
+        return {
+            each.partition: self._run(start, each.partition) for each in items if begun.covers(each.partition)
+        }
+
+    def _run(self, start: bytes, partition: str) -> _Run:
+        begun: Start = self._records.body(start)
+        index = class_of(self._records.body(begun.intent), begun.asset, partition)
+        about = {"partition": partition, "attempt": begun.attempt, "run": begun.run.run}
+        return _Run(f"{start.hex()}:{partition}", begun.permit, index, about)
+
+    def _refused(self, decision: bytes) -> Iterator[Json]:
+        """A run that begins and ends at once for each class that is refused. A permit may refuse some classes."""
+        decided: Permit | Refusal = self._records.body(decision)
+        intent: Intent = self._records.body(decided.intent)
+        at = self._records.header(decision).at
+        for index in range(len(intent.classes)):
+            if claim_of(decided, index) is not None:
+                continue
+            if governance(self._records, decision, index, {})["outcome"] == "refuse":
+                run = _Run(f"{decided.intent.hex()}:{index}", decision, index, {"run": intent.run.run})
+                yield self._event("START", at, run)
+                yield self._event("ABORT", at, run)
+
+    def _ended(self, actuation: bytes) -> Json:
+        header = self._records.header(actuation)
+        made: Actuation = self._records.body(actuation)
+        run = self._run(made.start, made.partition)
+        if header.outcome == "promoted":
+            event = self._event("COMPLETE", header.at, run, inputs=made.inputs)
+            return event | {"outputs": [self._output(header.realm, actuation, made)]}
+        verdicts = self.store.about(actuation, "verification", member=header.member)
+        checks: list[Cause] = [each for v in verdicts for each in self._records.body(v.id).checks]
+        if verdicts and all(each.header.outcome == "passed" for each in verdicts):
+            # A dry run, or an agent's extract: the work was right, and left no version.
+            return self._event("COMPLETE", header.at, run)
+        why = "; ".join(told(each, self.sentences)["message"] for each in checks)
+        return self._event("FAIL", header.at, run, error=f"the result was discarded: {why}")
+
+    def _event(self, kind: str, at: int, run: _Run, *, inputs: Iterable[bytes] = (), error: str = "") -> Json:
+        said = governance(self._records, run.decision, run.index, self.sentences)
+        facets = {FACET: {"_producer": PRODUCER, "_schemaURL": FACET_SCHEMA, **said, **run.about}}
+        if error:
+            facets["errorMessage"] = _facet(
+                "1-0-1", "ErrorMessageRunFacet", message=error, programmingLanguage="python"
+            )
+        return {
+            "eventType": kind,
+            "eventTime": date_of(at),
+            "producer": PRODUCER,
+            "schemaURL": f"{_SPEC}/2-0-2/OpenLineage.json#/$defs/RunEvent",
+            "run": {"runId": str(uuid.uuid5(uuid.NAMESPACE_URL, f"{URN}run:{run.key}")), "facets": facets},
+            "job": {"namespace": self.job_namespace, "name": _by_name(said["realm"], said["asset"]).name},
+            "inputs": self._inputs(bytes.fromhex(said["intent"]), run, inputs),
+            # The place of an output is known when it is written. An earlier name would be a second dataset.
+            "outputs": [],
+        }
+
+    def _inputs(self, intent: bytes, run: _Run, more: Iterable[bytes]) -> list[Json]:
+        group = self._records.body(intent).classes[run.index]
+        item = group.index_of(run.about.get("partition", ""))
+        read = dict.fromkeys((*group.inputs, *(group.items[item].inputs if item is not None else ()), *more))
+        versions = ((self._records.header(each).realm, self._records.body(each)) for each in read)
+        slots = [(realm, made.asset, made.partition) for realm, made in versions]
+        if group.crossings and (row := self.store.intent(intent)) is not None:
+            crossed = decode_state(row.state).crossed
+            behind = (slot for each in group.crossings for slot in crossed.get(each.origin.hex(), ()))
+            slots += [(PRODUCTION, asset, partition) for _, asset, partition, _ in behind]
+        names = dict.fromkeys(self.place(*slot) or _by_name(*slot[:2]) for slot in slots)
+        return [{"namespace": each.namespace, "name": each.name} for each in names]
+
+    def _output(self, realm: str, actuation: bytes, made: Actuation) -> Json:
+        content, asset = made.content, _by_name(realm, made.asset)
+        facets = {"version": _facet("1-0-1", "DatasetVersionDatasetFacet", datasetVersion=actuation.hex())}
+        if content.columns:
+            fields = [{"name": name} for name in content.columns]
+            facets["schema"] = _facet("1-2-0", "SchemaDatasetFacet", fields=fields)
+        place = self.place(realm, made.asset, made.partition)
+        if place is not None:
+            # Partners know the data by the asset's name.
+            same = [{"namespace": asset.namespace, "name": asset.name, "type": "TABLE"}]
+            facets["symlinks"] = _facet("1-0-1", "SymlinksDatasetFacet", identifiers=same)
+        return {"namespace": (place or asset).namespace, "name": (place or asset).name, "facets": facets}
+
+
+def _by_name(realm: str, asset: str) -> DatasetForm:
+    """The dataset of an asset whose place is unknown. A preview never has the name of production's data."""
+    domain, _, name = asset.partition("/")
+    return DatasetForm(f"comity://{domain}", name if realm == PRODUCTION else f"{realm}:{name}")

@@ -1,0 +1,89 @@
+"""Sends the events of one coalition's outbox to an OpenLineage endpoint: in order, and each at least once.
+
+Events are made and sent in threads of their own. The worker thread only reads and stores the position.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from http import HTTPStatus
+from typing import Final
+
+import msgspec
+import structlog
+import trio
+
+from comity.node.core.service import Service
+from comity.node.formats.facts import Json
+from comity.node.formats.openlineage import RunEvents
+from comity.node.notify import lineage_outbox as outbox
+from comity.node.notify.webhook import PAUSE_S_MAX, PAUSE_S_MIN, Endpoint
+from comity.protocol.errors import StoreError
+
+LOOK_EVERY_S: Final = 1.0
+"""Time between two looks at an empty outbox."""
+REFUSALS_MAX: Final = 720
+"""Refusals after which an event is dropped, if they may be about the settings and not the event: a day of pauses."""
+_OF_THE_EVENT: Final = frozenset({400, 409, 413, 422})
+"""Statuses that refuse the event itself. It is dropped at once. A wrong token or URL must not empty the outbox."""
+
+log = structlog.get_logger("comity.node.openlineage")
+
+
+class LineageSender:
+    """Empties the outbox of one coalition. `token` is sent as a bearer token, unless it is empty."""
+
+    def __init__(self, service: Service, url: str, token: bytes) -> None:
+        self._service = service
+        self._endpoint = Endpoint(
+            url, lambda _: {"Authorization": f"Bearer {token.decode()}"} if token else {}
+        )
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Send until cancelled. The task has started when the outbox exists."""
+        core, call = self._service.core, self._service.call
+        sent = await call(partial(outbox.begin, core))
+        task_status.started()
+        while True:
+            # The worker notes a place in the same call as its version, so all places up to `last` are stored.
+            last = await call(partial(outbox.end, core))
+            if sent.records >= last.records and sent.failures >= last.failures:
+                await trio.sleep(LOOK_EVERY_S)
+                continue
+            due, after = await trio.to_thread.run_sync(outbox.unsent, core, sent, last)
+            namespace = f"{core.identity.member}/{core.name}"
+            maker = RunEvents(
+                core.store, namespace, partial(outbox.place_of, core), await call(core.sentences)
+            )
+            events = _encoded(maker, due)
+            while body := await trio.to_thread.run_sync(next, events, b""):
+                await self._deliver(body)
+            await call(partial(outbox.mark_sent, core, sent := after))
+
+    async def _deliver(self, body: bytes) -> None:
+        """Try until the endpoint accepts an event, or refuses it for good."""
+        pause, refusals, host = PAUSE_S_MIN, 0, self._endpoint.host
+        while (failure := await self._endpoint.attempt(body)) is not None:
+            refusals += 0 < failure.status <= HTTPStatus.INTERNAL_SERVER_ERROR
+            if failure.status in _OF_THE_EVENT or refusals >= REFUSALS_MAX:
+                log.warning("lineage_event_dropped", host=host, detail=failure.why)
+                return
+            log.warning("lineage_event_waits", host=host, detail=failure.why)
+            await trio.sleep(max(pause, failure.pause_s))
+            pause = min(2 * pause, PAUSE_S_MAX)
+
+
+def _encoded(maker: RunEvents, due: list[bytes] | outbox.Failure) -> Iterator[bytes]:
+    sources: dict[bytes, Iterator[Json]]
+    if isinstance(due, outbox.Failure):
+        sources = {start: maker.of_failure(start, due.at, due.codes) for start in due.starts}
+    else:
+        sources = {record: maker.of_record(record) for record in due}
+    for record, events in sources.items():
+        try:
+            yield from map(msgspec.json.encode, events)
+        except StoreError:
+            raise
+        except Exception as exc:  # noqa: BLE001  # a pruned record, or a defect, must stop neither node nor outbox
+            log.warning("lineage_event_unmade", record=record.hex(), detail=str(exc))

@@ -1,0 +1,127 @@
+"""The bridge tells a real node where data lie and which work has failed, and an OpenLineage endpoint learns both."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import dagster as dg
+import pandas as pd
+import pytest
+import trio
+from openlineage.client.naming import dataset as official
+
+from api_calls import equip
+from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
+from comity.dagster_bridge.dbt.plan import Built
+from comity.dagster_bridge.gate.dbt_models import content_of
+from comity.dagster_bridge.storage.dataset_names import file_dataset
+from comity.node.client.lineage_forms import DatasetForm
+from dagster_runs import run_beside
+from exec_runs import Bench
+from houses import RunningHouse, found, inhabited
+from lineage_events import events, kinds, names, with_endpoint
+from receivers import Receiver, receiver
+from world import NORTH
+
+pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+
+INTENT = """
+step = "report"
+code = ["work.py"]
+[outputs.report]
+asset = "plain/report"
+file = "own/report.csv"
+format = "csv"
+"""
+
+
+@asynccontextmanager
+async def sending(place: Path) -> AsyncGenerator[tuple[RunningHouse, Receiver]]:
+    homes = found(place, (NORTH,))
+    with receiver() as endpoint:
+        with_endpoint(homes[NORTH], endpoint.url)
+        async with inhabited(homes) as houses:
+            await equip(houses[NORTH])
+            yield houses[NORTH], endpoint
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comity.node.notify.lineage_sender.LOOK_EVERY_S", 0.05)
+
+
+async def test_steps_of_dagster_name_their_places_and_their_failure(place: Path) -> None:
+    @dg.asset(key=["plain", "a"], io_manager_key="files")
+    def a() -> pd.DataFrame:
+        return pd.DataFrame({"n": [1]})
+
+    @dg.asset(key=["plain", "b"], ins={"a": dg.AssetIn(key=["plain", "a"])}, io_manager_key="tables")
+    def b(a: pd.DataFrame) -> pd.DataFrame:
+        return a
+
+    @dg.asset(key=["plain", "c"], deps=[b])
+    def c() -> int:
+        return 1
+
+    @dg.asset(key=["plain", "d"], deps=[c])
+    def d() -> int:
+        raise ValueError("patient 4711")
+
+    async with sending(place) as (house, endpoint):
+        home = str(house.home.path)
+        assets: list[Any] = [a, b, c, d]
+        resources = {
+            "files": GovernedFilesIOManager(base=str(place / "files"), home=home),
+            "tables": GovernedDuckDBIOManager(database=str(place / "study.duckdb"), home=home),
+            "io_manager": dg.FilesystemIOManager(base_dir=str(place / "pickled")),
+        }
+        govern(dg.Definitions(assets=assets, resources=resources), home=home, wait_max_s=20.0)
+        assert not (await run_beside(assets, resources=resources)).success
+        got = await events(endpoint, 8)
+    assert kinds(got[1::2]) == ["COMPLETE plain/a", "COMPLETE plain/b", "COMPLETE plain/c", "FAIL plain/d"]
+    (file,) = (place / "files").rglob("a.parquet")
+    assert [names(each["outputs"]) for each in got[1:6:2]] == [
+        [("file", str(file))],
+        [(f"duckdb://{place}/study.duckdb", "study.plain.b")],
+        [("file", f"{place}/pickled/plain/c")],
+    ]
+    assert names(got[3]["inputs"]) == names(got[1]["outputs"])
+    assert "patient 4711" not in str(got)
+
+
+async def test_a_command_names_its_file_and_its_failure(place: Path) -> None:
+    async with sending(place) as (house, endpoint):
+        bench = Bench(place / "work", house.home.path)
+        bench.intent.write_text(INTENT)
+        for script in ('printf "n\\n1\\n" > "$COMITY_OUTPUT_REPORT"', "exit 3", "true"):
+            await trio.to_thread.run_sync(lambda script=script: bench.run(command=("sh", "-c", script)))
+        got = await events(endpoint, 6)
+    assert [each["eventType"] for each in got[1::2]] == ["COMPLETE", "FAIL", "FAIL"]
+    assert names(got[1]["outputs"]) == [("file", str(bench.own / "report.csv"))]
+    assert got[5]["run"]["facets"]["errorMessage"]["message"] == "file_missing"
+
+
+@pytest.mark.parametrize(
+    ("path", "naming"),
+    [
+        ("/data/a.csv", official.LocalFileSystem("/data/a.csv")),
+        ("s3://lake/data/a.csv", official.S3("lake", "data/a.csv")),
+        ("gcs://lake/data/a.csv", official.GCS("lake", "data/a.csv")),
+    ],
+)
+def test_files_are_named_as_the_official_client_names_them(path: str, naming: Any) -> None:
+    assert file_dataset(path) == DatasetForm(naming.get_namespace(), naming.get_name())
+
+
+@pytest.mark.parametrize("path", ["sftp://user:password@host/a.csv", "/data/\udcff.csv"])
+def test_other_places_are_unknown(path: str) -> None:
+    assert file_dataset(path) is None
+
+
+@pytest.mark.parametrize("partition", ["", "2026-01-02"])
+def test_the_place_of_a_model_reaches_its_content(partition: str) -> None:
+    table = DatasetForm("postgres://db:5432", "shop.main.a")
+    assert content_of(Built("m", "", 0, "", 0, [], "table", [], 0, dataset=table), partition).dataset == table

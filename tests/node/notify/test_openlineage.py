@@ -1,0 +1,229 @@
+"""The events that an OpenLineage endpoint gets from a real node, also if the endpoint is down or refuses them."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from api_calls import CODE, equip, make, released, step, submit
+from comity.node.client import ActuationForm, DiscardForm, OutputForm, StartForm, TermForm
+from comity.node.client.lineage_forms import DatasetForm, FailureForm
+from comity.node.home.config import read_config
+from comity.node.home.home import Home
+from comity.node.maintenance.backup import unpack_backup, write_backup
+from comity.node.run import read_home_contents
+from comity.protocol.errors import ConfigError
+from houses import RunningHouse, found, inhabited
+from lineage_events import checked, events, governance, kinds, names, with_endpoint
+from receivers import receiver
+from studies import clinic_and_institute, studies
+from world import NORTH, SOUTH, policy_body
+
+SENDER = "comity.node.notify.lineage_sender"
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("LOOK_EVERY_S", "PAUSE_S_MIN", "PAUSE_S_MAX"):
+        monkeypatch.setattr(f"{SENDER}.{name}", 0.01)
+
+
+def alone(place: Path, url: str, token: str = "") -> dict[str, Home]:
+    homes = found(place, (NORTH,))
+    with_endpoint(homes[NORTH], url, token)
+    return homes
+
+
+async def plain(house: RunningHouse, *assets: str) -> None:
+    for asset in assets:
+        await make(house, await submit(house, step(f"plain/{asset}")), b"x")
+
+
+def whole(*assets: str) -> list[str]:
+    return [f"{kind} plain/{asset}" for asset in assets for kind in ("START", "COMPLETE")]
+
+
+async def test_own_steps_are_sent_with_their_decision(place: Path) -> None:
+    homes = found(place, (NORTH, SOUTH), policy=policy_body(sentences={"never": "Nobody makes lists."}))
+    with receiver() as endpoint:
+        with_endpoint(homes[NORTH], f"{endpoint.url}/api/v1/lineage", "short")
+        async with inhabited(homes) as houses:
+            north = houses[NORTH]
+            await equip(north)
+            await equip(houses[SOUTH])
+            await plain(houses[SOUTH], "theirs")
+            await released(north)
+            refused = await submit(north, step("forbidden/a"))
+            headers, _ = await endpoint.raw()
+            assert headers["Authorization"] == "Bearer short"
+            _, begun, made, *ended = await events(endpoint, 5)
+            shown: Any = await north.ask(lambda client: client.lineage("released"), "reader")
+    assert kinds([begun, made, *ended]) == [
+        *("START released", "COMPLETE released", "START forbidden/a", "ABORT forbidden/a")
+    ]
+    assert (
+        begun["run"]["runId"] == made["run"]["runId"] != ended[0]["run"]["runId"] == ended[1]["run"]["runId"]
+    )
+    assert names(begun["inputs"]) == names(made["inputs"]) == [(f"comity://{NORTH}", "patients")]
+    assert names(made["outputs"]) == [(f"comity://{NORTH}", "released")]
+    assert made["outputs"][0]["facets"]["version"]["datasetVersion"] == shown["target"]
+    said, version = governance(made), shown["actuations"][0]
+    assert (said["outcome"], said["purpose"], said["epoch"]) == ("restrict", "survival_study", 0)
+    assert (said["permit"], said["requester"]) == (version["permit"], f"spiffe://{NORTH}/node/n1")
+    assert said["votes"] == {NORTH: "restrict", SOUTH: "restrict"}
+    assert said["columnsWithheld"] == version["columns_withheld"] != []
+    said = governance(ended[1])
+    assert (said["outcome"], said["intent"]) == ("refuse", refused.intent)
+    assert "Nobody makes lists." in [cause["message"] for cause in said["causes"]]
+
+
+async def test_each_output_of_a_step_ends_once(place: Path) -> None:
+    outputs = [*(OutputForm("plain/a", key) for key in "wxyz"), OutputForm("forbidden/a")]
+    with receiver() as endpoint:
+        async with inhabited(alone(place, endpoint.url)) as houses:
+            house = houses[NORTH]
+            await equip(house)
+            intent = (await submit(house, step("plain/a", outputs=outputs))).intent
+            begun = await house.ask(lambda its: its.start(StartForm(intent, "plain/a", "w", also=[*"xyz"])))
+            w, x, y = (each.start for each in (begun, *begun.also[:2]))
+            result, wrong = (CODE, 1, "text/csv"), [TermForm("row_count_wrong")]
+            await house.ask(lambda its: its.actuate(ActuationForm(intent, w, "plain/a", *result, "w")))
+            await house.ask(lambda its: its.discard(DiscardForm(intent, x, "plain/a", *result, wrong, "x")))
+            await house.ask(
+                lambda its: its.discard(DiscardForm(intent, y, "plain/a", *result, [], "y", passed=True))
+            )
+            await house.ask(lambda its: its.failed(FailureForm(intent, "another run")))
+            await house.ask(lambda its: its.failed(FailureForm(intent, "run-1", ["context_drifted"])))
+            await plain(house, "b")
+            got = await events(endpoint, 12)
+    assert kinds(got[:2] + got[10:]) == ["START forbidden/a", "ABORT forbidden/a", *whole("b")]
+    starts, ends = got[2:6], got[6:10]
+    assert [each["eventType"] for each in ends] == ["COMPLETE", "FAIL", "COMPLETE", "FAIL"]
+    assert [len(each["outputs"]) for each in ends] == [1, 0, 0, 0]
+    runs = [each["run"]["runId"] for each in starts]
+    assert [each["run"]["runId"] for each in ends] == runs == list(dict.fromkeys(runs))
+    assert ends[3]["run"]["facets"]["errorMessage"]["message"] == "context_drifted"
+
+
+async def test_a_place_names_the_dataset_and_enters_no_record(place: Path) -> None:
+    table = ("postgres://warehouse:5432", "shop.public.orders")
+    with receiver() as endpoint:
+        async with inhabited(alone(place, endpoint.url)) as houses:
+            house = houses[NORTH]
+            await equip(house)
+            intent = (await submit(house, step("plain/a"))).intent
+            start = (await house.ask(lambda its: its.start(StartForm(intent, "plain/a")))).start
+            form = ActuationForm(intent, start, "plain/a", CODE, 1, "text/csv")
+            await house.ask(lambda its: its.actuate(replace(form, dataset=DatasetForm(*table))))
+            await make(house, await submit(house, step("plain/b", "plain/a")), b"b")
+            _, made, read, _ = await events(endpoint, 4)
+            assert b"warehouse" not in await house.ask(lambda its: its.bundle("plain/b"), "reader")
+    assert names(made["outputs"]) == names(read["inputs"]) == [table]
+    assert names(made["outputs"][0]["facets"]["symlinks"]["identifiers"]) == [
+        (f"comity://{NORTH}", "plain/a")
+    ]
+
+
+async def test_events_wait_in_the_store_while_the_endpoint_is_down(place: Path) -> None:
+    homes = found(place, (NORTH,))
+    async with inhabited(homes) as houses:
+        await equip(houses[NORTH])
+        await plain(houses[NORTH], "old")
+    with receiver() as gone:
+        with_endpoint(homes[NORTH], gone.url)
+    async with inhabited(homes) as houses:
+        house = houses[NORTH]
+        await plain(house, "a")
+        intent = (await submit(house, step("plain/fails"))).intent
+        await house.ask(lambda its: its.start(StartForm(intent, "plain/fails")))
+        await house.ask(lambda its: its.failed(FailureForm(intent, "run-1")))
+        await plain(house, *"bcdefgh")
+    with receiver(503, 429, 401, 404, 500) as endpoint:
+        with_endpoint(homes[NORTH], endpoint.url)
+        async with inhabited(homes) as houses:
+            wanted = [*whole("a"), "START plain/fails", "FAIL plain/fails", *whole(*"bcdefgh")]
+            assert kinds(await events(endpoint, len(wanted))) == wanted
+            # Once a later event has arrived, the position after the earlier events is stored.
+            await submit(houses[NORTH], step("forbidden/a"))
+            await events(endpoint, 2)
+        async with inhabited(homes) as houses:
+            await plain(houses[NORTH], "i")
+            while (kind := kinds(await events(endpoint, 1))[0]) != "START plain/i":
+                assert "forbidden" in kind
+
+
+@pytest.mark.parametrize("statuses", [(400,), (403, 403, 403)])
+async def test_a_refused_event_does_not_block_the_others(
+    place: Path, statuses: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(f"{SENDER}.REFUSALS_MAX", 3)
+    with receiver(503, 503, 503, *statuses) as endpoint:
+        async with inhabited(alone(place, endpoint.url)) as houses:
+            await equip(houses[NORTH])
+            await plain(houses[NORTH], "a", "b")
+            assert kinds(await events(endpoint, 3)) == whole("a", "b")[1:]
+        assert endpoint.asked == 6 + len(statuses)
+
+
+async def test_pruned_records_are_passed_over(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comity.node.notify.lineage_outbox.RECORDS_TOGETHER", 4)
+    with receiver() as gone:
+        homes = alone(place, gone.url)
+    async with inhabited(homes) as houses:
+        await equip(houses[NORTH])
+        for name in "abc":
+            await submit(houses[NORTH], step(f"forbidden/{name}"))
+        await plain(houses[NORTH], "a", "b")
+    with closing(sqlite3.connect(homes[NORTH].store)) as store, store:
+        # The last refusal stays without its intent.
+        store.execute(
+            "DELETE FROM records WHERE log = 'execution'"
+            " AND row < (SELECT max(row) FROM records WHERE kind = 'refusal')"
+        )
+    with receiver() as endpoint:
+        with_endpoint(homes[NORTH], endpoint.url)
+        async with inhabited(homes) as houses:
+            await plain(houses[NORTH], "c")
+            assert kinds(await events(endpoint, 6)) == whole(*"abc")
+
+
+def test_each_coalition_sends_its_own_decision() -> None:
+    with receiver() as endpoint, studies() as here:
+        north, _ = clinic_and_institute(here)
+        north.stop()
+        with_endpoint(Home(north.home), endpoint.url)
+        here.start(north)
+        north.make("patients")
+        north.make("released", "patients")
+        got = [checked(trio.run(endpoint.next)) for _ in range(6)]
+    made = {each["job"]["namespace"]: each for each in got if kinds([each]) == ["COMPLETE released"]}
+    assert {name: len(governance(each)["votes"]) for name, each in made.items()} == {
+        f"{north.name}/home": 1,
+        f"{north.name}/study": 2,
+    }
+    assert {tuple(names(each["inputs"])) for each in made.values()} == {
+        ((f"comity://{north.name}", "patients"),)
+    }
+
+
+def test_a_token_is_private_and_one_line_and_is_restored_into_the_home(place: Path) -> None:
+    home = alone(place, "https://lineage.example/api", "secret-token")[NORTH]
+    assert "secret-token" not in repr(read_home_contents(home))
+    write_backup(home, place / "backup")
+    new = Home(place / "new")
+    new.path.mkdir(0o700)
+    unpack_backup(place / "backup", new)
+    assert read_config(new.config).openlineage_token_file == "openlineage-token"
+    assert (new.path / "openlineage-token").read_text() == "secret-token\n"
+    (home.path / "token").write_text("two\nlines")
+    with pytest.raises(ConfigError, match="one line"):
+        read_home_contents(home)
+    (home.path / "token").chmod(0o644)
+    with pytest.raises(ConfigError, match="chmod 600"):
+        read_home_contents(home)

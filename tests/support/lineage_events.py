@@ -1,0 +1,79 @@
+"""OpenLineage events as an endpoint gets them, checked by the official client's types and by the facet's schema."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import jsonschema
+from openlineage.client import event_v2 as official
+from openlineage.client import facet_v2 as facets
+from openlineage.client.serde import Serde
+
+from comity.node.home.config import read_config, write_config
+from comity.node.home.home import Home
+from receivers import Receiver
+
+SCHEMA = json.loads((Path(__file__).parents[2] / "docs/governance-facet.schema.json").read_text())
+FACETS = {
+    "errorMessage": facets.error_message_run.ErrorMessageRunFacet,
+    "version": facets.dataset_version_dataset.DatasetVersionDatasetFacet,
+    "schema": facets.schema_dataset.SchemaDatasetFacet,
+    "symlinks": facets.symlinks_dataset.SymlinksDatasetFacet,
+}
+
+
+def with_endpoint(home: Home, url: str, token: str = "") -> None:
+    config = replace(read_config(home.config), openlineage_url=url)
+    if token:
+        (home.path / "token").touch(0o600)
+        (home.path / "token").write_text(f"{token}\n")
+        config = replace(config, openlineage_token_file="token")
+    write_config(home.config, config, replace=True)
+
+
+def checked(event: Any) -> Any:
+    """The same event, if the official client builds it from its parts."""
+    built = official.RunEvent(
+        eventType=official.RunState(event["eventType"]),
+        eventTime=event["eventTime"],
+        producer=event["producer"],
+        run=official.Run(**event["run"]),
+        job=official.Job(**event["job"]),
+        inputs=[official.InputDataset(**each) for each in event["inputs"]],
+        outputs=[official.OutputDataset(**each) for each in event["outputs"]],
+    )
+    assert Serde.to_dict(built).keys() == event.keys()
+    assert _unversioned(built.schemaURL) == _unversioned(event["schemaURL"])
+    for holder in (event["run"], *event["outputs"]):
+        for name, facet in holder["facets"].items():
+            if name == "comity_governance":
+                jsonschema.validate(facet, {**SCHEMA, "additionalProperties": False})
+                continue
+            fields = {key: value for key, value in facet.items() if not key.startswith("_")}
+            made = FACETS[name](**fields, producer=facet["_producer"])
+            assert _unversioned(made._schemaURL) == _unversioned(facet["_schemaURL"])
+    return event
+
+
+def _unversioned(url: str) -> list[str]:
+    """A later client may name a later version of a schema."""
+    return [part for part in url.split("/") if not part[:1].isdigit()]
+
+
+async def events(endpoint: Receiver, count: int) -> list[Any]:
+    return [checked(await endpoint.next()) for _ in range(count)]
+
+
+def kinds(some: list[Any]) -> list[str]:
+    return [f"{each['eventType']} {each['job']['name']}" for each in some]
+
+
+def names(datasets: list[Any]) -> list[tuple[str, str]]:
+    return [(each["namespace"], each["name"]) for each in datasets]
+
+
+def governance(event: Any) -> Any:
+    return event["run"]["facets"]["comity_governance"]
