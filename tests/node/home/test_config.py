@@ -100,14 +100,14 @@ def test_a_newcomer_finds_every_key_explained() -> None:
         table = next(
             (
                 each
-                for each in ("wait", "page", "notify", "workers", "agents")
+                for each in ("wait", "page", "notify", "openlineage", "workers", "agents")
                 if field.name.startswith(f"{each}_")
             ),
             "",
         )
         name = field.name.removeprefix(f"{table}_")
         # The first release reads no file with a table that it does not know.
-        heading = f"# [{table}]" if table in ("workers", "agents") else f"[{table}]"
+        heading = f"# [{table}]" if table in ("openlineage", "workers", "agents") else f"[{table}]"
         begin = lines.index(heading) if table else 0
         number = next(
             i

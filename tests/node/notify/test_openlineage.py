@@ -130,6 +130,17 @@ async def test_a_place_names_the_dataset_and_enters_no_record(place: Path) -> No
     ]
 
 
+async def test_a_preview_does_not_pass_for_production(place: Path) -> None:
+    with receiver() as endpoint:
+        async with inhabited(alone(place, endpoint.url)) as houses:
+            house = houses[NORTH]
+            credential = await equip(house, realms=("preview/pr-1",))
+            await make(house, await submit(house, step("plain/a", credential=credential.id.hex())), b"a")
+            _, made = await events(endpoint, 2)
+    assert names(made["outputs"]) == [(f"comity://{NORTH}", "preview/pr-1:plain/a")]
+    assert made["job"]["name"] == "preview/pr-1:plain/a"
+
+
 async def test_events_wait_in_the_store_while_the_endpoint_is_down(place: Path) -> None:
     homes = found(place, (NORTH,))
     async with inhabited(homes) as houses:
