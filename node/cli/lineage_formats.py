@@ -41,17 +41,18 @@ def export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: boo
     from comity.protocol.errors import ConfigError
 
     lines: list[Any]
-    keys: dict[str, str] = {}
+    keys: list[dict[str, str]] = []
     left_out: list[dict[str, str]] = []
     if form is Format.IN_TOTO:
-        key = load_key(hand.home.key(NODE_KEY))
-        lines, left_out = in_toto.statements(bundle, hand.config().member, key)
+        key, member = load_key(hand.home.key(NODE_KEY)), hand.config().member
+        lines, left_out = in_toto.statements(bundle, member, key)
         if not lines:
             raise ConfigError(
                 f"no version in this lineage gets a statement. {_why(left_out[0])}. Export a bundle instead, or use"
                 " --format prov"
             )
-        keys, written = {key.key_id.hex(): key.public.value.hex()}, counted(len(lines), "signed statement")
+        keys = [dsse.described_key(key.public, member, "node_certificate")]
+        written = counted(len(lines), "signed statement")
     elif form is Format.DSSE:
         lines, keys = dsse.envelopes(bundle), dsse.public_keys(bundle)
         written = counted(len(lines), "envelope")
@@ -62,8 +63,8 @@ def export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: boo
 
     def say(console: Console) -> None:
         console.print(f"Wrote {out}: {written}.")
-        for key_id, public in keys.items():
-            console.print(f"Key {key_id} is the Ed25519 key {public}")
+        for each in keys if form is Format.IN_TOTO else ():
+            console.print(f"Public key (Ed25519): {each['public']}\nKey id: {each['id']}")
         for each in left_out[:LEFT_OUT_MAX]:
             console.print(f"{_why(each)}.")
         if len(left_out) > LEFT_OUT_MAX:

@@ -12,7 +12,7 @@ from comity.attestation.authority.signing import key_id
 from comity.node.formats.facts import Json
 from comity.protocol.bundle import Bundle
 from comity.protocol.envelope import PAYLOAD_TYPE, Signature
-from comity.protocol.governance import PublicKey
+from comity.protocol.governance import Epoch, PublicKey
 from comity.protocol.records import decode_body
 
 
@@ -35,11 +35,24 @@ def envelopes(bundle: Bundle) -> list[Json]:
     ]
 
 
-def public_keys(bundle: Bundle) -> dict[str, str]:
-    """The keys that the epochs, node certificates and credentials of a bundle name, by their ids, all in hex."""
-    naming = (each for each in bundle.records if each.header.kind in ("node_certificate", "credential"))
-    keys = _keys_in(tuple(map(decode_body, (*bundle.epochs, *naming))))
-    return {key_id(key).hex(): key.value.hex() for key in keys}
+def described_key(key: PublicKey, member: str, kind: str) -> dict[str, str]:
+    """A key in hex, with the member that answers for it, and the kind of record that says so."""
+    return {"id": key_id(key).hex(), "public": key.value.hex(), "member": member, "kind": kind}
+
+
+def public_keys(bundle: Bundle) -> list[dict[str, str]]:
+    """The keys that the epochs, node certificates and credentials of a bundle name."""
+    found: list[tuple[PublicKey, str, str]] = []
+    for record in (*bundle.epochs, *bundle.records):
+        if (kind := record.header.kind) in ("epoch", "node_certificate", "credential"):
+            body = decode_body(record)
+            naming = (
+                [(m.id, m) for m in body.members]
+                if isinstance(body, Epoch)
+                else [(record.header.member, body)]
+            )
+            found += [(key, member, kind) for member, part in naming for key in _keys_in(part)]
+    return [described_key(*each) for each in dict.fromkeys(found)]
 
 
 def _keys_in(value: object) -> Iterator[PublicKey]:

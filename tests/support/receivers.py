@@ -49,6 +49,9 @@ def receiver(
             with contextlib.suppress(OSError):
                 while status == 100:
                     self.wfile.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            if status == 200:
+                # This comes before the answer, so that the next request cannot overtake it.
+                mine.told.put((dict(self.headers.items()), body))
             self.send_response(status)
             if status == 302:
                 self.send_header("location", mine.url + "/elsewhere")
@@ -56,8 +59,6 @@ def receiver(
                 self.send_header("retry-after", retry_after)
             self.send_header("content-length", "0")
             self.end_headers()
-            if status == 200:
-                mine.told.put((dict(self.headers.items()), body))
 
         def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
             del code, size

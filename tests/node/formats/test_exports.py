@@ -36,7 +36,7 @@ PAGE = Path(__file__).parents[3] / "docs/formats.md"
 TABLE = "application/vnd.comity.table.v1"
 
 
-def verified(text: str, keys: dict[str, str]) -> list[Any]:
+def verified(text: str, keys: list[dict[str, str]]) -> list[Any]:
     """The envelopes of a file, by the function that the page shows."""
     names: dict[str, Any] = {}
     exec(re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[0], names)  # noqa: S102  our own page
@@ -148,7 +148,13 @@ def test_in_toto_reads_the_provenance_of_a_file(exports: dict[str, Any]) -> None
 
 
 def test_a_partner_finds_the_key_of_statements_in_its_own_records(exports: dict[str, Any]) -> None:
-    assert len(verified(exports["in-toto"].text, exports["keys at a partner"])) == 2
+    nodes = {
+        key["member"]: [key] for key in exports["keys at a partner"] if key["kind"] == "node_certificate"
+    }
+    assert len(verified(exports["in-toto"].text, nodes[NORTH])) == 2
+    assert nodes[NORTH][0]["public"] in exports["words"]
+    with pytest.raises(VerificationError):
+        verified(exports["in-toto"].text, nodes[SOUTH])
 
 
 def test_a_statement_does_not_pass_for_a_record(exports: dict[str, Any]) -> None:
