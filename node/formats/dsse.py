@@ -46,7 +46,7 @@ def public_keys(bundle: Bundle) -> list[dict[str, str]]:
     for record in (*bundle.epochs, *bundle.records):
         if (kind := record.header.kind) in ("epoch", "node_certificate", "credential"):
             body = decode_body(record)
-            naming = (
+            naming: list[tuple[str, object]] = (
                 [(m.id, m) for m in body.members]
                 if isinstance(body, Epoch)
                 else [(record.header.member, body)]
