@@ -24,7 +24,7 @@ GROUPS_MAX: Final = 50
 DAYS_MAX: Final = 93
 """A longer time is drawn by months."""
 _USUAL: Final = ("execute", "voted")
-_TOTALS: Final = (Demand("", "", by=("purpose",)), Demand("", "", by=("requester",)))
+_TOTALS: Final = (Demand("", "", by=("purpose",)), Demand("", "", by=("member", "requester")))
 _POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
 
 
@@ -114,8 +114,8 @@ def page_of(audit: Audit, tally: Tally) -> bytes:
         f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">',
         '<meta name="viewport" content="width=device-width, initial-scale=1">',
         f"<title>{title}</title><style>\n{style}</style></head><body><h1>{title}</h1>",
-        f'<p class="by">Signed by {_text(audit.member)} at {_time(date_of(audit.made))}, for the coalition',
-        f"{_text(audit.coalition)}. All times are UTC.</p>",
+        f'<p class="by">Signed by {_text(audit.member)} at {_time(date_of(audit.made))}, in the coalition',
+        f"<i>{_text(audit.coalition)}</i>. All times are UTC.</p>",
         f"<p>The report has the requests and copies {begin} to {_time(date_of(question.before - 1))}.</p>",
         _list(f"Only with the {name}: {values}" for name, values in question.conditions()),
         f'<p class="verdict{"" if audit.coverage.is_complete else " open"}">{_text(audit.coverage.in_words())}</p>',
@@ -135,9 +135,10 @@ def _totals(audit: Audit, tally: Tally) -> Iterator[str]:
         return
     lines = [(_outcome(name), OUTCOMES[name], f"{count:,}") for name, count in audit.totals.items()]
     yield _table(("outcome", "meaning", "rows"), [*lines, ("<b>all</b>", "", f"<b>{tally.rows:,}</b>")])
-    yield from (_counted(tally, each) for each in _TOTALS)
     yield "<h2>Outcomes over time</h2>"
     yield from _chart(tally)
+    yield "<h2>Purposes and requesters</h2>"
+    yield from (_counted(tally, each) for each in _TOTALS)
 
 
 def _counted(tally: Tally, demand: Demand) -> str:

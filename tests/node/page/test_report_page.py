@@ -33,7 +33,7 @@ async def test_a_report_is_one_file_that_fits_a_page_and_runs_nothing(
         for name, top in (("totals", 0), ("decisions", page.locator("h2").last.bounding_box()["y"] - 10)):
             file = pictures / f"audit-{name}.png"
             page.screenshot(path=file, full_page=True, clip={"x": 0, "y": top, "width": 900, "height": 1_000})
-            Image.open(file).convert("RGB").quantize(64).save(file, optimize=True)
+            Image.open(file).convert("RGB").quantize(256, Image.Quantize.FASTOCTREE).save(file, optimize=True)
 
     with at.screen(viewport={"width": 900, "height": 600}) as screen:
         await screen.do(look)
