@@ -438,7 +438,8 @@ class Actuation(Form, frozen=True):
     """The result of the work on one output. The next consumer names this record as its input.
 
     The header's outcome is the state of the output: `staged`, `promoted`, `rolled_back` or `quarantined`. The
-    governance state of the data is in the header, so it remains when the body is erased.
+    governance state of the data is in the header, so it remains when the body is erased. `subjects` is the digest of an
+    index of the people about whom the data hold decisions. Only the writer has the index, and no judgement reads it.
     """
 
     salt: Salt
@@ -455,6 +456,7 @@ class Actuation(Form, frozen=True):
     previous: Digest | None = None
     attestation: Digest | None = None
     transitions: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=64)] = ()
+    subjects: Digest | None = None
     critical: tuple[ShortText, ...] = ()
 
 

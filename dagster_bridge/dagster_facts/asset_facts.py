@@ -12,11 +12,17 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID, column_notes, schema_columns
+from comity.dagster_bridge.dagster_facts.column_facts import (
+    DBT_ID,
+    DBT_MANIFEST,
+    column_notes,
+    schema_columns,
+)
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, partition_loading_context
 from comity.dagster_bridge.dagster_facts.stores import Stores
 from comity.dagster_bridge.storage.declared import Declared
 from comity.node.client import InputForm, OutputForm
+from comity.node.client.dbt_manifest import dbt_subject
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ITEMS_MAX
 from comity.protocol.spelling import asset_spelled
@@ -31,6 +37,8 @@ SET_APART: Final = "comity/set_apart"
 """Metadata of an asset that a trial only reads. Its `ASSET_KEY` is a name that no policy covers, and no partner's."""
 EXTERNAL_EFFECT: Final = "comity/external_effect"
 """Metadata of an asset: True if making it has an outside effect that cannot be undone, such as sending a message."""
+SUBJECT: Final = "comity/subject"
+"""Metadata of an asset whose rows are decisions about single people: the column that names the person."""
 PARTITION_EXPR: Final = "partition_expr"
 """Dagster's own metadata: the column that says to which partition a row belongs, or one column for each dimension."""
 UNTYPED: Final = "string"
@@ -103,12 +111,15 @@ def outputs_made(
         stores: whether the store of each asset can put back the version before a wrong one.
 
     Raises:
-        ConfigError: the metadata of an asset does not say clearly whether it has an outside effect.
+        ConfigError: the metadata of an asset does not say clearly whether it has an outside effect, or which column
+            names its subjects.
     """
     for asset in made:
         name, metadata = asset.name, asset.metadata
         columns, notes = _declared_columns(metadata), column_notes(metadata)
         external_effect = _has_external_effect(name, metadata)
+        # A wrong value stops the step before it asks.
+        subject_column(metadata)
         for partition in partitions if asset.partitioned and partitions else ("",):
             yield OutputForm(
                 name,
@@ -182,6 +193,22 @@ def _has_external_effect(name: str, metadata: Mapping[str, Any]) -> bool:
     return declared
 
 
+def subject_column(metadata: Mapping[str, Any]) -> str:
+    """The column that names the subjects of an asset's decisions; empty if the asset has none.
+
+    Raises:
+        ConfigError: the metadata is not the name of a column.
+    """
+    said = metadata.get(SUBJECT)
+    manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
+    if said is None and manifest is not None:
+        said = dbt_subject(manifest, str(metadata.get(DBT_ID)))
+    column = said.value if isinstance(said, dg.TextMetadataValue) else said
+    if said is not None and not (isinstance(column, str) and column):
+        raise ConfigError(f"{SUBJECT} is {column!r:.80}, not the name of a column")
+    return column or ""
+
+
 def _declared_columns(metadata: Mapping[str, Any]) -> list[str] | None:
     if DBT_ID in metadata:
         # A dbt project describes the columns that somebody wanted to explain, and not all that a model has.
@@ -198,7 +225,8 @@ def declared_of(context: StepExecutionContext, key: dg.AssetKey, partition: str)
     """
     node = context.job_def.asset_layer.get(key)
     types = {column.name: column.type for column in schema_columns(node.metadata) if column.type != UNTYPED}
-    return Declared(types, _belongs(node.partitions_def, node.metadata.get(PARTITION_EXPR), partition, key))
+    belongs = _belongs(node.partitions_def, node.metadata.get(PARTITION_EXPR), partition, key)
+    return Declared(types, belongs, subject_column(node.metadata))
 
 
 def _belongs(

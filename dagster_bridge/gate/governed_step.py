@@ -51,6 +51,7 @@ from comity.dagster_bridge.gate.output_stores import (
     writer_of,
 )
 from comity.dagster_bridge.gate.preview_writes import written_in_place
+from comity.dagster_bridge.gate.subject_columns import require_tables
 from comity.dagster_bridge.gate.verified_read import Reader
 from comity.dagster_bridge.gate.watched_results import WatchedResults, value_of
 from comity.dagster_bridge.gate.withheld_metadata import without_metadata
@@ -475,6 +476,7 @@ class GovernedStep:
         """Have the node record the start of everything that this op may make."""
         begins: list[PermittedOutput] = []
         own = list(self.outputs_of(context))
+        require_tables(context, own, self.answer)
         self.dbt = dbt_models(context, [key for _, key in own])
         if self.dbt is not None:
             begins = self._permitted_models(context, [key for _, key in own])

@@ -48,6 +48,7 @@ from comity.dagster_bridge.gate.kept_content import (
     shaped,
 )
 from comity.dagster_bridge.gate.output_stores import BindsContent, manager_of
+from comity.dagster_bridge.gate.subject_columns import require_no_subjects, say_not_indexed, subjects_of
 from comity.dagster_bridge.gate.verified_read import Reader
 from comity.dagster_bridge.gate.written import Written, say_left_out, written_metadata
 from comity.dagster_bridge.node_access.permitted_work import record_kept
@@ -58,6 +59,7 @@ from comity.node.client import NodeError, PermittedOutput
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.tables.restriction import Restricted
+    from comity.node.client.subject_index import Subjects
 
 
 class ProjectStores:
@@ -66,10 +68,13 @@ class ProjectStores:
     def __init__(self) -> None:
         self._opened: dict[tuple[str, str], ExitStack] = {}
         """The databases that stay open while an output is stored, by run and step."""
+        self._subjects: dict[tuple[str, str], Mapping[str, Subjects]] = {}
+        """The subjects in each partition of the output that is being stored, by run and step."""
 
     def left(self, context: StepExecutionContext) -> None:
         """Close the database that a step has kept open."""
         self._opened.pop((context.run_id, context.step.key), ExitStack()).close()
+        self._subjects.pop((context.run_id, context.step.key), None)
 
     def load(self, gate: ComputeGate, manager: Any, context: dg.InputContext) -> object:
         """Load an input. Its record must vouch for what the IO manager loads.
@@ -128,11 +133,13 @@ class ProjectStores:
             WriteRefused: the value cannot be brought within its permit, or does not fit into the table that exists.
         """
         step, key = _judged(gate, context, output)
-        if step is None or key is None or output.value is NoValueSentinel:
+        if step is None or key is None:
+            say_not_indexed(context, output.output_name)
             return output
         manager = _keeper(context, key, output)
         if manager is None:
-            if step.dbt is None:
+            require_no_subjects(context, key, step.answer)
+            if step.dbt is None and output.value is not NoValueSentinel:
                 step.require_storable(context, output.output_name, key, has_value=False)
             return output
         if isinstance(manager, BindsContent):
@@ -147,6 +154,7 @@ class ProjectStores:
             permitted = [step.permitted(name, partition) for partition in partitions_of(context, key)]
             self._opened[context.run_id, context.step.key] = keep_open(manager, context, output)
             value, restricted = narrowed(context, manager, output, permitted)
+            value, self._subjects[context.run_id, context.step.key] = subjects_of(context, key, value)
         except UnwritableError as exc:
             text = f"{name} is not written: {exc}; what was there before stays"
             raise refused_locally(WriteRefused, text, [exc.cause], step.answer) from exc
@@ -202,6 +210,8 @@ class ProjectStores:
         except UnwritableError as exc:
             text = f"{name} was stored and is not recorded: {exc}"
             raise refused_locally(WriteRefused, text, [exc.cause], step.answer) from exc
+        if subjects := self._subjects.get((step_context.run_id, step_context.step.key)):
+            found = [replace(each, subjects=subjects[p]) for p, each in zip(partitions, found, strict=True)]
         # Other processes must not wait for the database while the node is asked.
         self.left(step_context)
         permitted = {partition: step.permitted(name, partition) for partition in partitions}
@@ -209,6 +219,7 @@ class ProjectStores:
         if unbound:
             step.require_recordable(permitted[partitions[0]], step_context, output.output_name)
         if unbound and not step.answer.records_unbound:
+            require_no_subjects(step_context, key, step.answer)
             unrecorded: Metadata = {CONTENT: dg.MetadataValue.text(NOT_BOUND)}
             said = {each: {**step.output_metadata(permitted[each]), **unrecorded} for each in partitions}
         else:

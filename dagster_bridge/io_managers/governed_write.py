@@ -26,6 +26,7 @@ from comity.node.client import (
     NodeError,
     NodeNotRunningError,
     PermittedOutput,
+    TermForm,
     WithheldForm,
 )
 
@@ -94,6 +95,7 @@ def write_versions(
             for each in versions:
                 staged.append(store.stage(each.slot, each.prepared))  # noqa: PERF401  # an error leaves those before it
         found = _looked_at(storage, step, versions, staged, worked=worked)
+        found = list(map(_indexed, outputs, found))
         return _settled(storage, step, list(map(_Staged, versions, outputs, staged, found)))
     finally:
         for lies in staged:
@@ -132,6 +134,15 @@ def _found(
     except UnwritableError as exc:
         return exc
     return replace(measured, dataset=storage.dataset(new.slot))
+
+
+def _indexed(output: BegunOutput, found: Measured | UnwritableError) -> Measured | UnwritableError:
+    """Have the node keep the index of a version's subjects. A version without its index cannot be promoted."""
+    try:
+        return found if isinstance(found, UnwritableError) else output.indexed(found)
+    except NodeError as exc:
+        message = f"the node has not taken its index of subjects: {exc}"
+        return UnwritableError(TermForm("subjects_not_indexed", message=message))
 
 
 def _settled(

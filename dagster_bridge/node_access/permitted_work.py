@@ -36,6 +36,7 @@ from comity.node.client import (
     WithheldForm,
 )
 from comity.node.client.lineage_forms import FailureForm
+from comity.node.client.subject_client import send_index
 from comity.protocol.errors import ComityError
 
 WAIT_SLICE_S: Final = 20.0
@@ -265,6 +266,17 @@ class BegunOutput:
                 self.discard(found, TermForm(exc.code, message=exc.message))
             raise
 
+    def indexed(self, found: Measured) -> Measured:
+        """Have the node keep the index of a version's subjects, if it has any. The record then names its digest.
+
+        Raises:
+            NodeError: the node does not keep it.
+        """
+        if found.subjects is None or self.answer.way == "dry_run":
+            return found
+        index = send_index(self.client, self.start.start, self.permitted.partition, found.subjects)
+        return replace(found, subjects=None, index=index)
+
     def actuation(
         self, found: Measured, duration_ms: int, withheld: Sequence[WithheldForm] = ()
     ) -> ActuationForm:
@@ -276,6 +288,7 @@ class BegunOutput:
             withheld=list(withheld),
             bound_by=found.bound_by,
             dataset=found.dataset,
+            subjects=found.index,
         )
 
     def discard(self, measured: Measured, cause: TermForm, *, passed: bool = False) -> str:
@@ -313,6 +326,7 @@ def record_kept(
     Raises:
         NodeError: a version is not recorded. Those before it may be.
     """
+    found = [output.indexed(each) for output, each in zip(begun, found, strict=True)]
     made: list[str] = []
     while len(made) < len(begun):
         left = range(len(made), len(begun))

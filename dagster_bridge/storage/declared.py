@@ -26,10 +26,12 @@ class Declared:
         types: the declared type of each column, by any common name (`int64`, `BIGINT`, `timestamp[us]`).
         belongs: the value that a column must have in every row of this partition: a key, or a time from the first to
             before the second.
+        subject: the column that names the person about whom a row holds a decision; empty if there is none.
     """
 
     types: Mapping[str, str] = field(default_factory=dict[str, str])
     belongs: Mapping[str, str | Window] = field(default_factory=dict[str, "str | Window"])
+    subject: str = ""
 
 
 NOTHING: Final = Declared()

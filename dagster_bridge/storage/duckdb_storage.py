@@ -274,8 +274,8 @@ class DuckDBStorage:
                 # The next reader finds out whether somebody else has changed the table since it was written.
                 stored = StoredTable(connection, table_of(staged.name))
                 schema = stored.schema
-                require_within(schema.names, schema, stored.tables, permitted, declared)
-                return _measured(staged, len(stored), schema.names)
+                subjects = require_within(schema.names, schema, stored.tables, permitted, declared)
+                return replace(_measured(staged, len(stored), schema.names), subjects=subjects)
             table = rows_of(connection, table_of(staged.name))
         if table_digest(table) != staged.digest:
             # Somebody else has changed the table since it was written.
@@ -283,8 +283,8 @@ class DuckDBStorage:
                 TermForm("staged_bytes_changed", message="what was staged is not what was written")
             )
         names: list[str] = table.column_names
-        require_within(names, table.schema, lambda some: [table.select(some)], permitted, declared)
-        return _measured(staged, int(table.num_rows), names)
+        subjects = require_within(names, table.schema, lambda some: [table.select(some)], permitted, declared)
+        return replace(_measured(staged, int(table.num_rows), names), subjects=subjects)
 
     def describe(self, staged: StagedTable) -> Measured:
         return _measured(staged, 0, [])

@@ -196,9 +196,12 @@ class FilesStorage:
         if staged.prepared.beyond is not None:
             raise staged.prepared.beyond
         if self.form == "csv":
-            texts = described(data, {*obliged_columns(permitted), *declared.belongs}, adopted=adopted)
+            wanted = {*obliged_columns(permitted), *declared.belongs, declared.subject}
+            texts = described(data, wanted, adopted=adopted)
             names, rows = list(texts.names), texts.rows
-            require_within(names, None, lambda some: [texts.some.select(some)], permitted, declared)
+            subjects = require_within(
+                names, None, lambda some: [texts.some.select(some)], permitted, declared
+            )
         else:
             table = ParquetTable(large.opened if large is not None else data)
             names, rows = table.columns, len(table)
@@ -206,8 +209,8 @@ class FilesStorage:
             for _ in table.tables() if adopted else ():
                 # All of it can be read.
                 pass
-            require_within(names, table.schema, table.rows_of, permitted, declared)
-        return Measured(staged.digest, staged.size, MEDIA_TYPES[self.form], rows, names)
+            subjects = require_within(names, table.schema, table.rows_of, permitted, declared)
+        return Measured(staged.digest, staged.size, MEDIA_TYPES[self.form], rows, names, subjects=subjects)
 
     def describe(self, staged: StagedFile) -> Measured:
         return Measured(staged.digest, staged.size, MEDIA_TYPES[self.form], 0, ())

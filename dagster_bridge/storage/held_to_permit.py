@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from comity.dagster_bridge.tables.batches import Batches
     from comity.dagster_bridge.tables.open_file import OpenFile
     from comity.node.client import PermittedOutput
+    from comity.node.client.subject_index import Subjects
 
 NAMED_MAX: Final = 8
 """Most columns that an error names."""
@@ -62,8 +63,8 @@ def require_within(
     rows_of: Callable[[Sequence[str]], Iterable[Table]],
     permitted: PermittedOutput,
     declared: Declared = NOTHING,
-) -> None:
-    """Check what was written against its permit and its declaration, whoever wrote it.
+) -> Subjects | None:
+    """Check what was written against its permit and its declaration, whoever wrote it. Returns its declared subjects.
 
     If the permit withholds the column of a group obligation, the groups cannot be checked here. They were checked when
     the column was removed. If the permit allows the column, the table has to contain it.
@@ -78,6 +79,7 @@ def require_within(
             groups, has a group with too few rows, or breaks its declaration.
     """
     from comity.dagster_bridge.tables.restriction import all_obliged, counted
+    from comity.dagster_bridge.tables.subjects import subjects_in
 
     here, obliged_to = set(names), obliged_columns(permitted)
     if permitted.columns or not permitted.all_columns:
@@ -102,3 +104,4 @@ def require_within(
             raise UnwritableError(TermForm("staged_rows_not_permitted", message=message))
     belongs = [name for name in names if name in declared.belongs]
     require_declared(schema, rows_of(belongs) if belongs else [], declared)
+    return subjects_in(declared.subject, names, rows_of) if declared.subject else None

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from comity.dagster_bridge.tables.arrow import Table
     from comity.dagster_bridge.tables.batches import Batches
     from comity.node.client import PermittedOutput
+    from comity.node.client.subject_index import Subjects
 
 Reversibility: TypeAlias = Literal["versioned", "swap"]
 """Whether a store can undo a version that was found wrong. `versioned`: it keeps the version before, and puts it back.
@@ -75,6 +76,10 @@ class Measured:
     """As in `ActuationForm`."""
     dataset: DatasetForm | None = field(default=None, compare=False)
     """The place of the version, if it is known."""
+    subjects: Subjects | None = field(default=None, repr=False)
+    """The people about whom the version holds decisions, if its asset names their column."""
+    index: str = ""
+    """The digest of their index, once the node has it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,6 +28,7 @@ from comity.node.client.forms import (
 )
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.lineage_forms import FailureAnswer, FailureForm
+from comity.node.home.subject_indexes import require_kept, salt_of
 from comity.node.intents import joint_decisions, joint_work, refusals
 from comity.node.intents.explanations import perhaps_read
 from comity.node.intents.joint_forecasts import explain_jointly, observed_shares
@@ -95,6 +96,9 @@ async def start(at: At, form: StartForm) -> Response:
 @routes.post("/actuations", responses=answer_named("ActuationAnswer"), summary="Record a result")
 async def actuate(at: At, form: ActuationForm) -> Response:
     await at.admit(form)
+    for each in (form, *form.also):
+        if each.subjects:
+            require_kept(at.surroundings.home, each.subjects, salt_of(each.start, each.partition))
 
     def recorded() -> ActuationAnswer:
         answer = joint_work.actuate(at.core, form, repeats=at.repeats_s is not None)

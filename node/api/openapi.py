@@ -42,6 +42,7 @@ _TYPES: Final = tuple(
         "version_answers",
         "agent_forms",
         "audit_forms",
+        "subject_forms",
     )
 )
 """The modules with the types of requests and answers."""

@@ -15,6 +15,7 @@ from comity.node.cli import adopt as cli_adopt
 from comity.node.cli import agent as cli_agent
 from comity.node.cli import approve as cli_approve
 from comity.node.cli import audit as cli_audit
+from comity.node.cli import cause as cli_cause
 from comity.node.cli import coalition as cli_coalition
 from comity.node.cli import credential as cli_credential
 from comity.node.cli import custody as cli_custody
@@ -102,6 +103,7 @@ for group in (
     cli_observe.app,
     cli_page.app,
     cli_uses.app,
+    cli_cause.app,
     cli_why.app,
     cli_withheld.app,
     cli_worker.app,

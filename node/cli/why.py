@@ -1,9 +1,10 @@
-"""`comity why` and `comity cause`: the reasons for a state, the meaning of each code, and who can fix it."""
+"""`comity why`: the reasons for a state, and who can fix it. `subjects` has the decisions about one person."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
+from comity.node.cli.cause import plain_page
 from comity.node.cli.intent_words import (
     MODES,
     VOTES,
@@ -14,7 +15,8 @@ from comity.node.cli.intent_words import (
     say_ways,
     slots_of,
 )
-from comity.node.cli.terminal import Here, JsonOption, argument, command, new_app, short, show, slot_of, when
+from comity.node.cli.subjects import about_subject
+from comity.node.cli.terminal import Here, argument, command, new_app, option, short, show, slot_of, when
 from comity.node.messages.escaping import named, visible, word
 from comity.protocol.errors import ConfigError
 
@@ -53,88 +55,6 @@ _OF_DISCARDS: Final[tuple[Family, ...]] = ("bridge", "cause", "node")
 """Families of the codes that say why a staged output was discarded. The bridge or the node gives them."""
 
 
-# Codes
-
-
-@command(app, "cause", "comity cause owner_silent", "comity cause --json")
-def cause(
-    code: Annotated[
-        str | None,
-        argument(
-            "CODE", "The code of a cause, a need, a decline or an error. Without it, all codes are listed."
-        ),
-    ] = None,
-    as_json: JsonOption = False,
-) -> None:
-    """Explain a code: what it means, who can fix it, and with which command.
-
-    The command needs no node and no network. If a code belongs to a policy's own rule, ask the author of the policy,
-    or see comity coalition show --full.
-    """
-    from comity.node.client.problems import Refused
-    from comity.node.messages.catalogue import near, pages
-
-    if code is None:
-        rows = [{"code": each, "families": list(map(_plain, listed))} for each, listed in pages().items()]
-        show(rows, as_json, _say_codes)
-        return
-    listed = pages().get(code, ())
-    if not listed:
-        close = ", ".join(near(code))
-        raise Refused(
-            "not_found",
-            f"Comity itself has no code {code!r:.80}",
-            404,
-            (f"the nearest is {close}; " if close else "")
-            + "the codes of a policy's rules are in `comity coalition show --full`",
-        )
-    value = {"code": code, "families": list(map(_plain, listed))}
-
-    def say(out: Console) -> None:
-        for page in listed:
-            _say_page(out, page)
-
-    show(value, as_json, say)
-
-
-def _plain(page: CausePage) -> dict[str, Any]:
-    return {
-        "family": page.family,
-        "effect": page.effect,
-        "meaning": page.meaning,
-        "who": page.who,
-        "how": page.how,
-        "commands": list(page.commands),
-        "related": list(page.related),
-    }
-
-
-def _say_codes(out: Console) -> None:
-    from comity.node.messages.catalogue import FAMILIES, pages
-
-    for family, what in FAMILIES.items():
-        out.print(f"{family}: {what}")
-        codes = [c for c, listed in pages().items() if any(page.family == family for page in listed)]
-        out.print(f"  {', '.join(codes)}")
-
-
-def _say_page(out: Console, page: CausePage) -> None:
-    from comity.node.messages.catalogue import FAMILIES
-    from comity.node.messages.sentences import example_of
-
-    effect = f"; it {page.effect}" if page.effect in ("refuses", "defers") else ""
-    out.print(f"{page.code} ({FAMILIES[page.family]}{effect})")
-    out.print(f"  {page.meaning}")
-    for line in example_of(page):
-        out.print(f"    e.g. {line}" if not line.startswith(" ") else f"         {line}")
-    out.print(f"  Who can fix it: {page.who}.")
-    out.print(f"  {page.how}")
-    for line in page.commands:
-        out.print(f"    {line}")
-    if page.related:
-        out.print(f"  Related: {', '.join(page.related)}")
-
-
 # Why
 
 
@@ -146,6 +66,7 @@ def _say_page(out: Console, page: CausePage) -> None:
     "comity why clinic-north.example/orders@2026-01-02",
     "comity why 7d0ad2f4-3f6b-4b1e-9d5c-2f2f6d1f9a10",
     "comity why INTENT --json",
+    "comity why --subject 4711",
     in_each=True,
 )
 def why(
@@ -157,19 +78,34 @@ def why(
             "A run; an asset, if needed with .COLUMN or @PARTITION; or the id of an intent, a decision, a vote, a "
             "start or an actuation, or at least its first 6 digits.",
         ),
-    ],
+    ] = "",
+    subject: Annotated[
+        str | None,
+        option(
+            "ID",
+            "List the automated decisions about this person instead. WHAT is then an asset, or left out.",
+        ),
+    ] = None,
 ) -> None:
     """Explain a run, an asset or an intent: what was wanted, by whom, who voted what, and what is missing.
 
     Each cause has its code, its meaning, who can fix it, and the command for that. For an asset the command explains
     the decision behind its newest actuation, or why there is none. For a run it explains the intent of each step.
+
+    With [bold]--subject[/bold] it searches the assets whose metadata comity/subject names a column. The status is 1 if
+    an index is missing or was changed.
     """
     from comity.node.views.why import NAME_BYTES_MAX
 
     if len(what) > NAME_BYTES_MAX:
         raise ConfigError(f"a name has to have 1 to {NAME_BYTES_MAX} bytes")
+    if subject is not None:
+        about_subject(at, subject, what)
+        return
+    if not what:
+        raise ConfigError("name a run, an asset or an id; or a person, with --subject")
     found = at.hand().reader().why(what)
-    value = found | {"codes": {code: list(map(_plain, listed)) for code, listed in _explained(found)}}
+    value = found | {"codes": {code: list(map(plain_page, listed)) for code, listed in _explained(found)}}
     show(value, at.as_json, lambda out: _say_why(out, found))
 
 

@@ -181,6 +181,14 @@ def dbt_columns(manifest: Mapping[str, Any], unique_id: str) -> DbtColumns:
     return DbtColumns(classes, all_sources(queries), all(query.complete for query in queries))
 
 
+def dbt_subject(manifest: Mapping[str, Any], unique_id: str) -> object:
+    """The column of subjects that `meta.comity` of a model names, or None. Such a model is refused."""
+    raw: Any = manifest["nodes"].get(unique_id) or {}
+    meta: Any = raw.get("config", {}).get("meta") or raw.get("meta") or {}
+    said: Any = meta.get("comity")
+    return cast("dict[str, object]", said).get("subject") if isinstance(said, dict) else None
+
+
 def _meta(described: _Node | _Column) -> dict[str, Any]:
     """The metadata in the configuration, or else that beside it, which dbt wrote alone before 1.10."""
     return (described.config.meta if described.config else None) or described.meta or {}

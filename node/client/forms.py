@@ -359,6 +359,8 @@ class ActuationForm:
     """Further versions of the asset that are recorded with it, at most `STARTED_TOGETHER_MAX`."""
     dataset: DatasetForm | None = None
     """The place of the version, for OpenLineage. It stays on this node and enters no record."""
+    subjects: str = ""
+    """The digest of the version's index of subjects, which the node has got before; empty if there is no index."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -204,6 +204,15 @@ class Home:
         return self.path / "extracts"
 
     @property
+    def subjects_secret(self) -> Path:
+        """The secret from which the key of each index of subjects is derived. The first index makes it."""
+        return self.keys / "subjects.secret"
+
+    def subject_index(self, digest: bytes) -> Path:
+        """The index of the people about whom a version holds decisions."""
+        return self.path / "subjects" / f"{digest.hex()}.index"
+
+    @property
     def logs(self) -> Path:
         return self.path / "logs"
 

@@ -86,7 +86,7 @@ def write_file(path: Path, data: bytes, *, mode: int = OWNER_ONLY, replace: bool
                 path.hardlink_to(draft)
         finally:
             draft.unlink(missing_ok=True)
-        _sync_folder(path.parent)
+        sync_folder(path.parent)
 
 
 def require_no_device(path: Path) -> None:
@@ -113,7 +113,7 @@ def _is_special(path: Path) -> bool:
     return not (stat.S_ISREG(mode) or stat.S_ISDIR(mode))
 
 
-def _sync_folder(folder: Path) -> None:
+def sync_folder(folder: Path) -> None:
     """Make the folder's list of names durable."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:

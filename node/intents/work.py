@@ -518,6 +518,7 @@ def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
         ),
         partition=form.partition,
         previous=item.previous,
+        subjects=id_in_form(form.subjects, "subjects") if form.subjects else None,
     )
     found = excess(body, core.holdings.edition)
     if found is not None:

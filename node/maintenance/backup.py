@@ -51,7 +51,7 @@ OPENLINEAGE: Final = "openlineage-token"
 _STORES: Final = re.compile(r"store(-[0-9a-f]{32})?\.sqlite3")
 """The names of the stores of all coalitions."""
 _NAMES: Final = re.compile(
-    r"(node|card)\.toml|(signed-successors|observed)\.json"
+    r"(node|card)\.toml|(signed-successors|observed)\.json|keys/subjects\.secret"
     r"|(coalitions/[0-9a-f]{32}/)?((coalition|roots)\.toml|roots/epoch-[0-9]{1,9}\.toml|left)"
     rf"|keys/({TRANSPORT_KEY}\.pem|({TRANSPORT_KEY}|{ORGANIZATION_KEY})\.pub\.json)|{_STORES.pattern}|{WEBHOOK}"
     rf"|{OPENLINEAGE}"
@@ -141,7 +141,7 @@ def _small_files(home: Home, config: Config) -> Iterator[tuple[str, Path]]:
         companion(home.key(TRANSPORT_KEY)),
         companion(home.key(ORGANIZATION_KEY)),
     )
-    named = [home.config, home.card, home.signed_successors, home.observed, *keys]
+    named = [home.config, home.card, home.signed_successors, home.observed, home.subjects_secret, *keys]
     for each in home.coalitions():
         named += [
             each.coalition,

@@ -27,6 +27,8 @@ KNOWN_MAX: Final = 65_536
 """Versions whose assets are remembered while records are filed."""
 COPIES: Final = "*"
 """The name under which the copies of all assets are filed together. No asset has it."""
+INDEXED: Final = "*subjects"
+"""The name under which all versions with an index of subjects are filed together."""
 _MARK: Final = "filed by asset"
 """The name of the cursor that says up to which place records were filed. No peer has a space in its name."""
 
@@ -49,6 +51,7 @@ class Made(msgspec.Struct, frozen=True, gc=False):
     metering: Metering
     inputs: tuple[bytes, ...] = ()
     partition: str = ""
+    subjects: bytes = b""
 
 
 class AskedItem(msgspec.Struct, frozen=True, gc=False):
@@ -130,6 +133,11 @@ def records_about(core: Core, asset: str) -> Iterator[list[Filed]]:
     return in_portions(core, _subject(core, asset))
 
 
+def indexed_after(core: Core, after: int, limit: int) -> list[Filed]:
+    """The filed actuations that name an index of subjects, after a place."""
+    return core.store.filed(_subject(core, INDEXED), after, limit)
+
+
 def in_portions(core: Core, subject: bytes) -> Iterator[list[Filed]]:
     """The records under a subject, in the order in which they were stored."""
     after = 0
@@ -156,7 +164,7 @@ def file_records(core: Core) -> Iterator[None]:
             body = made.get(row.id)
             names = {_asset_of(core, each, assets) for each in _versions_in(row, body)}
             if body is not None:
-                names.add(body.asset)
+                names |= {body.asset, INDEXED if body.subjects else ""}
             elif names and row.kind == "observation":
                 names.add(COPIES)
             filed += [(_subject(core, name), row.place) for name in names if name]

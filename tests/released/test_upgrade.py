@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import subprocess
 import sys
 import time
@@ -21,6 +22,7 @@ from comity.node.client import (
     StartForm,
     StepForm,
 )
+from comity.node.client.subject_index import Subjects
 from comity.protocol.editions import BOUNDS, Edition
 from command_line import comity
 from houses import environment
@@ -114,6 +116,23 @@ def make_from_partitions(by: Organization, count: int) -> None:
     sys.stdout.write(f"all: {time.monotonic() - began:.1f} s\n")
 
 
+def read_an_indexed_version(new: Organization, old: Organization) -> None:
+    """The release takes a record that names an index of subjects as an input, and judges the new node's votes alike."""
+    new.make(new.step("plain/decisions"), Subjects("id", ["4711"]))
+    assert len(new.comity("why", "--subject", "4711")["decisions"]) == 1
+    old.make(old.step("plain/letters", f"{new.member}/plain/decisions"))
+    bundle = old.home.parent / "letters.bundle"
+    old.comity("lineage", "export", "plain/letters", "--out", bundle)
+    words = ["verify", str(bundle), "--roots", str(old.home / "roots.toml"), "--json"]
+    verified = subprocess.run(
+        [sys.executable, "-P", "-m", "comity.node.cli", *words],
+        capture_output=True,
+        env=environment(PYTHONPATH=str(Released.source)),
+        check=True,
+    )
+    assert json.loads(verified.stdout)["level"] == "re-judged"
+
+
 def upgrade_one_by_one(members: list[Organization]) -> None:
     """Old nodes and new ones decide together, and read what the others have made."""
     first, *others = members
@@ -129,6 +148,8 @@ def upgrade_one_by_one(members: list[Organization]) -> None:
         each.start()
         assert each.ready()["ready"]
         each.comity("node", "status", "--until", "all", "--within", "60")
+        if number == 0:
+            read_an_indexed_version(first, others[-1])
         # Old nodes ask new ones, and new ones old ones; each reads what the other has made.
         for by in (first, others[-1]):
             answer = by.step(f"plain/after-{number}-{by.member.partition('.')[0]}")

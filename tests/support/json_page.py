@@ -22,6 +22,7 @@ PRINTED = {
     "node status": "NodeStatus",
     "lineage show": "Lineage",
     "uses": "AssetUses",
+    "why --subject": "SubjectReport",
     "adopt": "AdoptionReport",
     "exec": "ExecReport",
     "observe report": "ObservationReport",

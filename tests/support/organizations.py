@@ -22,6 +22,8 @@ from comity.node.client import (
     StepAnswer,
     StepForm,
 )
+from comity.node.client.subject_client import send_index
+from comity.node.client.subject_index import Subjects
 from comity.protocol.identifiers import sha256
 from comity_process import PIPE, ComityProcess
 from command_line import comity
@@ -118,16 +120,14 @@ class Organization:
         )
         return NodeClient.of_home(self.home).submit_step(form)
 
-    def make(self, answer: StepAnswer) -> None:
+    def make(self, answer: StepAnswer, subjects: Subjects | None = None) -> None:
         (output,) = answer.outputs
         client = NodeClient.of_home(self.home)
         started = client.start(StartForm(answer.intent, output.asset))
         content = output.asset.encode()
-        client.actuate(
-            ActuationForm(
-                answer.intent, started.start, output.asset, sha256(content).hex(), len(content), "text/csv"
-            )
-        )
+        index = send_index(client, started.start, "", subjects) if subjects is not None else ""
+        described = sha256(content).hex(), len(content), "text/csv"
+        client.actuate(ActuationForm(answer.intent, started.start, output.asset, *described, subjects=index))
 
 
 @contextlib.contextmanager

@@ -8,6 +8,7 @@ import dagster as dg
 import duckdb
 import pandas as pd
 import pytest
+import trio
 from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 from api_calls import solo
@@ -129,6 +130,19 @@ async def test_models_are_decided_and_recorded_one_by_one(
             assets, selection=dg.AssetSelection.assets(["plain", "summary"]), resources=resources
         )
         assert "survival" in failure(result, "plain__summary")[0]
+
+
+async def test_a_model_that_names_a_column_of_subjects_is_refused(manifest: Path, place: Path) -> None:
+    said = json.loads(await trio.Path(manifest).read_text())
+    said["nodes"]["model.study.released"]["config"]["meta"] = {"comity": {"subject": "time"}}
+    changed = manifest.with_name("subjects.json")
+    changed.write_text(json.dumps(said))
+    defs = definitions(changed)
+    async with solo(place) as house:
+        govern(defs, home=str(house.home.path), purpose="survival_study", wait_max_s=20.0)
+        result = await run_beside(defs.assets, resources=defs.resources, selection=["patients", "released"])
+    assert "released names a column of subjects" in failure(result, "study")[0]
+    assert not materialized(result)
 
 
 @pytest.mark.parametrize("answer", [execute, restricted(["time"])])

@@ -111,6 +111,8 @@ BRIDGE = [
     ("GET", "/v1/partner-assets"),
     ("GET", f"/v1/agent-credentials/{'0' * 64}"),
     ("POST", "/v1/agent-calls"),
+    ("POST", "/v1/subject-keys"),
+    ("POST", "/v1/subject-indexes"),
 ]
 READER = [
     ("GET", path)
@@ -143,6 +145,7 @@ READER = [
         "/v1/agents",
         "/v1/members/x/votes",
         "/v1/agents/x",
+        "/v1/indexed-versions",
     )
 ]
 READER += [
@@ -187,6 +190,8 @@ FORMS = {
     "/v1/page-links": {},
     "/v1/fetches": {"ids": []},
     "/v1/agent-calls": {},
+    "/v1/subject-keys": {},
+    "/v1/subject-indexes": {},
     "/v1/policy-trials/explanations": StepTrialForm(DraftForm([]), step("patients")),
     "/v1/policy-trials/decisions": DecisionTrialForm(DraftForm([])),
 }

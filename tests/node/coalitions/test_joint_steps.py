@@ -9,6 +9,8 @@ import pytest
 
 from comity.node.client import ActuationForm, DiscardForm, NodeError, OutputForm, StartForm, TermForm
 from comity.node.client.launch_forms import EndedRunForm, LaunchedStep, LaunchForm, StandingsForm
+from comity.node.client.subject_client import send_index
+from comity.node.client.subject_index import Subjects
 from comity.node.intents import joint_decisions
 from comity.protocol.envelope import decode_record
 from comity.protocol.sidecar import decode_sidecar
@@ -49,6 +51,24 @@ def test_an_internal_step_is_decided_at_home_while_the_partner_is_down(here: Stu
     north.work(answer)
     assert north.step("secret_cleaned", "secret_patients").outcome == "execute"
     assert north.records("study", "intent") == []
+
+
+def test_decisions_about_a_person_are_found_in_each_coalition_and_not_by_a_partner(here: Studies) -> None:
+    north, institute = clinic_and_institute(here)
+    north.make("secret_patients")
+    answer = north.step("released", "secret_patients")
+    start = north.bridge.start(StartForm(answer.intent, "released")).start
+    index = send_index(north.bridge, start, "", Subjects("id", ["4711"]))
+    north.bridge.actuate(
+        ActuationForm(answer.intent, start, "released", DIGEST, 1, "text/csv", subjects=index)
+    )
+    for coalition in ("home", "study"):
+        (made,) = north.comity("why", "--subject", 4711, "--coalition", coalition)["decisions"]
+        assert [each["asset"] for each in made["inputs"]] == [f"{NORTH}/secret_patients"]
+    assert north.says("why", "--subject", 4711).count("found a decision about this subject in 1") == 2
+    institute.reader("study").lineage(f"{NORTH}/released")
+    nothing = {"searched": 0, "decisions": [], "unchecked": []}
+    assert institute.comity("why", "--subject", 4711, "--coalition", "study") == nothing
 
 
 def test_a_step_gets_what_both_permit_and_both_records_say_so(here: Studies) -> None:

@@ -1,0 +1,108 @@
+"""Assets with decisions about single people: which can be indexed, and their subjects in a project's store.
+
+Comity's own stores find the subjects when they read a staged version back (`storage/held_to_permit.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, cast
+
+import dagster as dg
+
+from comity.dagster_bridge.dagster_facts.asset_facts import SUBJECT, declared_of, subject_column
+from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
+from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
+from comity.dagster_bridge.dagster_facts.step_facts import name_in, partitions_of
+from comity.dagster_bridge.gate.failures import WriteRefused, refused_locally
+from comity.dagster_bridge.gate.output_stores import manager_of
+from comity.node.client import StepAnswer, TermForm
+from comity.node.client.subject_index import Subjects
+
+
+def column_of(context: StepExecutionContext, key: dg.AssetKey | None) -> str:
+    """The column of subjects that an asset names; empty if it names none."""
+    layer = context.job_def.asset_layer
+    return subject_column(layer.get(key).metadata) if key is not None and layer.has(key) else ""
+
+
+def require_tables(
+    context: StepExecutionContext, outputs: Iterable[tuple[str, dg.AssetKey]], answer: StepAnswer
+) -> None:
+    """Refuse a step before its work if Comity will not see the rows of an asset that names a column of subjects.
+
+    Raises:
+        WriteRefused: dbt builds such an asset, or its function returns no value.
+    """
+    for output_name, key in outputs:
+        is_model = DBT_ID in context.job_def.asset_layer.get(key).metadata
+        if is_model or manager_of(context, output_name) is None:
+            require_no_subjects(context, key, answer)
+
+
+def require_no_subjects(context: StepExecutionContext, key: dg.AssetKey, answer: StepAnswer) -> None:
+    """Check that an output whose rows Comity does not see needs no index.
+
+    Raises:
+        WriteRefused: it names a column of subjects.
+    """
+    if column_of(context, key):
+        text = (
+            f"{name_in(context, key)} names a column of subjects, and Comity does not see its rows: name the column"
+            " in an asset whose function returns the table"
+        )
+        raise refused_locally(WriteRefused, text, [TermForm("subjects_not_indexed", message=text)], answer)
+
+
+def say_not_indexed(context: StepExecutionContext, output_name: str) -> None:
+    """Warn if an output that is made without a permit names a column of subjects."""
+    keys = (each.properties.asset_key for each in context.step.step_outputs if each.name == output_name)
+    for key in keys:
+        if key is not None and SUBJECT in context.job_def.asset_layer.get(key).metadata:
+            context.log.warning(
+                "Comity: %s gets no index of subjects, because no policy is enforced for it.",
+                key.to_user_string(),
+            )
+
+
+def subjects_of(
+    context: StepExecutionContext, key: dg.AssetKey, value: object
+) -> tuple[object, dict[str, Subjects]]:
+    """The value to store, and its subjects by partition. A query is executed here, once, so both have the same rows.
+
+    Raises:
+        UnwritableError: the value is not a table, cannot be split into its partitions, or has no subjects.
+    """
+    column, partitions = column_of(context, key), partitions_of(context, key)
+    if not column:
+        return value, {}
+    from comity.dagster_bridge.tables.arrow import arrow_table, gives_table, is_query, is_reader, unwritable
+    from comity.dagster_bridge.tables.columns import split
+    from comity.dagster_bridge.tables.data_frames import in_kind, kind_of
+    from comity.dagster_bridge.tables.duckdb_types import is_relation
+    from comity.dagster_bridge.tables.subjects import NOT_INDEXED
+
+    if not gives_table(value):
+        raise unwritable(NOT_INDEXED, f"{SUBJECT} names a column, and a {type(value).__name__} is no table")
+    if is_query(value) or is_reader(value) or is_relation(value):
+        value = in_kind(arrow_table(value), kind_of(value))
+    tables: Mapping[str, object] = {partitions[0]: value}
+    if len(partitions) > 1:
+        belongs = {each: declared_of(context, key, each).belongs for each in partitions}
+        if not all(belongs.values()):
+            message = "each partition has its own index of subjects: name its column in `partition_expr`"
+            raise unwritable("partitions_not_mapped", message)
+        tables = split(value, belongs)
+    return value, {partition: _subjects(table, column) for partition, table in tables.items()}
+
+
+def _subjects(value: object, column: str) -> Subjects:
+    from comity.dagster_bridge.tables.arrow import arrow_table, column_names, pd
+    from comity.dagster_bridge.tables.subjects import subjects_in
+
+    if isinstance(value, pd.DataFrame):
+        # The store may take an index, or other columns, that Arrow cannot write.
+        frame = cast("Any", value)
+        value = frame.loc[:, frame.columns == column].reset_index(drop=True)
+    table = arrow_table(value)
+    return subjects_in(column, column_names(table), lambda _: [table])

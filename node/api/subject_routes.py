@@ -1,0 +1,77 @@
+"""The routes for indexes of subjects. The node never sees a subject: the bridge hashes, and the command searches."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated
+
+import msgspec
+import trio
+from starlette.responses import Response
+
+from comity.node.api.context import At, In, json_answer, routes_for
+from comity.node.api.openapi import answer_named
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.subject_forms import IndexKeyAnswer, IndexKeyForm, IndexPartAnswer, IndexPartForm
+from comity.node.core.core import Core
+from comity.node.home import subject_indexes
+from comity.node.views.asset_records import file_in_turns
+from comity.node.views.indexed_versions import indexed_page
+from comity.protocol.execution import Start
+from comity.protocol.limits import INT_MAX
+
+routes = routes_for("bridge")
+reader_routes = routes_for("reader")
+
+
+@routes.post(
+    "/subject-keys",
+    responses=answer_named("IndexKeyAnswer"),
+    summary="The key for the index of subjects of one version",
+)
+async def key(at: At, form: IndexKeyForm) -> Response:
+    await at.admit(await at.service.call(partial(_intent_of, at.core, form.start)))
+    home, salt = at.surroundings.home, subject_indexes.salt_of(form.start, form.partition)
+
+    def derived() -> IndexKeyAnswer:
+        subject_indexes.make_secret(home)
+        return IndexKeyAnswer(salt, subject_indexes.index_key(home, salt).hex())
+
+    # The worker's thread runs one call at a time, so two steps never make two secrets.
+    return await at.answer(derived)
+
+
+@routes.post(
+    "/subject-indexes",
+    responses=answer_named("IndexPartAnswer"),
+    summary="Keep a part of the index of subjects of one version",
+)
+async def part(at: At, form: IndexPartForm) -> Response:
+    await at.admit(await at.service.call(partial(_intent_of, at.core, form.start)))
+    complete = await trio.to_thread.run_sync(subject_indexes.keep_part, at.surroundings.home, form)
+    return json_answer(IndexPartAnswer(complete))
+
+
+@reader_routes.get(
+    "/indexed-versions",
+    responses=answer_named("IndexedPage"),
+    summary="The versions of this organization that have an index of subjects",
+)
+async def versions(
+    at: In, asset: str = "", after: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)] = 0
+) -> Response:
+    await file_in_turns(at.service)
+    return await at.answer(partial(indexed_page, at.core, asset, after))
+
+
+def _intent_of(core: Core, start: str) -> bytes:
+    """The intent of a start of this organization.
+
+    Raises:
+        Refused: `start_unknown`.
+    """
+    start_id = id_in_form(start, "start")
+    started = core.coalitions.holder(start_id, core).holdings.get(start_id)
+    if started is None or not isinstance(started.body, Start) or started.member != core.identity.member:
+        raise Refused("start_unknown", "no such start of this organization", 404)
+    return started.body.intent

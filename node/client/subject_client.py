@@ -1,0 +1,50 @@
+"""The requests about indexes of subjects, for any client of a node."""
+# ruff: noqa: SLF001  # `NodeClient` has no room for them, and a subclass would lose the patience of the bridge's client
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+import hashlib
+import urllib.parse
+from collections.abc import Iterator
+from typing import Final
+
+from comity.node.client.node_client import NodeClient
+from comity.node.client.subject_forms import (
+    IndexedPage,
+    IndexedVersion,
+    IndexKeyAnswer,
+    IndexKeyForm,
+    IndexPartAnswer,
+    IndexPartForm,
+)
+from comity.node.client.subject_index import Subjects, index_of
+
+PART_BYTES: Final = 2 * 1_048_576
+"""Bytes of an index in one request. In base64 they are less than the node takes."""
+
+
+def send_index(client: NodeClient, start: str, partition: str, subjects: Subjects) -> str:
+    """Make the index of a version, and have the node keep it. Returns its digest.
+
+    Raises:
+        NodeError: the node does not keep it.
+    """
+    given = client._post("/v1/subject-keys", IndexKeyForm(start, partition), IndexKeyAnswer)
+    index = index_of(subjects, given.salt, bytes.fromhex(given.key))
+    digest = hashlib.sha256(index).hexdigest()
+    for offset in range(0, len(index), PART_BYTES):
+        part = IndexPartForm(start, digest, len(index), offset, index[offset : offset + PART_BYTES])
+        client._post("/v1/subject-indexes", part, IndexPartAnswer)
+    return digest
+
+
+def indexed_versions(client: NodeClient, asset: str = "") -> Iterator[IndexedVersion]:
+    """The versions of this organization that have an index of subjects, of one asset or of all."""
+    after = 0
+    while True:
+        query = urllib.parse.urlencode({"asset": asset, "after": after}, errors="replace")
+        page = client._get(f"/v1/indexed-versions?{query}", IndexedPage)
+        yield from page["versions"]
+        if not (after := page["next"]):
+            return

@@ -1,0 +1,94 @@
+"""The index of the people about whom a version holds decisions: how it is made, and how it is searched.
+
+An index is one line of JSON, followed by the keyed hash of each subject in ascending order. The bridge makes it, and
+the node keeps it (`comity.node.home.subject_indexes`).
+
+Spec: docs/spec/execution.md section 12.1.
+"""
+
+from __future__ import annotations
+
+import bisect
+import hmac
+import mmap
+import re
+import unicodedata
+from collections.abc import Collection
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Final
+from uuid import UUID
+
+import msgspec
+
+HASH_BYTES: Final = 32
+SUBJECTS_MAX: Final = 10_000_000
+"""Subjects of one version. The step has all of them in memory."""
+HEADING_BYTES_MAX: Final = 4_096
+"""The first line of an index, with the longest name of a column."""
+INDEX_BYTES_MAX: Final = HEADING_BYTES_MAX + SUBJECTS_MAX * HASH_BYTES
+_EXACT: Final = 2**53
+"""From this value on, a float no longer tells one whole number from the next."""
+_WHOLE: Final = re.compile(r"-?[0-9]+\.0+|-?[0-9](\.[0-9]+)?e\+[0-9]{1,2}")
+"""The ways in which a CSV file writes a whole number of a column of floats."""
+
+
+@dataclass(frozen=True, slots=True)
+class Subjects:
+    """The distinct subjects of one version, as canonical texts, and the column that names them."""
+
+    column: str
+    texts: Collection[str]
+
+
+class Heading(msgspec.Struct, frozen=True):
+    """The first line of an index. `salt` and `check` are in hex."""
+
+    column: str
+    salt: str
+    check: str
+
+
+def subject_text(value: object) -> str | None:
+    """The canonical text of a subject: 4711, "4711" and 4711.0 have the same.
+
+    The text is empty for a missing value. It is None for a value that cannot name anybody, such as a fraction.
+    """
+    if isinstance(value, str):
+        text = unicodedata.normalize("NFC", value.strip())
+        return (subject_text(Decimal(text)) or text) if _WHOLE.fullmatch(text) else text
+    if isinstance(value, (int, UUID)):
+        return None if isinstance(value, bool) else str(value)
+    if isinstance(value, (float, Decimal)):
+        number = Decimal(value)
+        if number.is_nan():
+            return ""
+        is_exact = number.is_finite() and (isinstance(value, Decimal) or abs(value) < _EXACT)
+        return str(int(number)) if is_exact and number == int(number) else None
+    return "" if value is None else None
+
+
+def keyed(key: bytes, text: str) -> bytes:
+    """The hash of a subject under the key of one version. That of the empty text identifies the key."""
+    return hmac.digest(key, text.encode(errors="surrogatepass"), "sha256")
+
+
+def index_of(subjects: Subjects, salt: str, key: bytes) -> bytes:
+    """The index of a version, under the key that the node has derived from `salt`."""
+    heading = msgspec.json.encode(Heading(subjects.column, salt, keyed(key, "").hex()))
+    return heading + b"\n" + b"".join(sorted(keyed(key, text) for text in subjects.texts))
+
+
+def heading_of(begins: bytes) -> Heading | None:
+    """The heading in the first bytes of an index; None if they have none."""
+    try:
+        return msgspec.json.decode(begins.partition(b"\n")[0], type=Heading)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
+
+
+def has_subject(index: mmap.mmap, key: bytes, text: str) -> bool:
+    """Whether an index has a subject, by a binary search."""
+    places, wanted = range(index.find(b"\n") + 1, len(index), HASH_BYTES), keyed(key, text)
+    found = bisect.bisect_left(places, wanted, key=lambda at: index[at : at + HASH_BYTES])
+    return any(index[at : at + HASH_BYTES] == wanted for at in places[found : found + 1])

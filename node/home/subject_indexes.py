@@ -1,0 +1,130 @@
+"""The indexes of subjects in a home, and the secret from which their keys are derived.
+
+A file is named by its digest, and never changes. `comity.node.client.subject_index` has the format.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import hmac
+import mmap
+import os
+import secrets
+from typing import Final, Literal
+
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.client.subject_forms import IndexPartForm
+from comity.node.client.subject_index import (
+    HEADING_BYTES_MAX,
+    INDEX_BYTES_MAX,
+    has_subject,
+    heading_of,
+    keyed,
+)
+from comity.node.home.home import Home
+from comity.node.home.owner_files import OWNER_ONLY, read_file, sync_folder, write_file
+from comity.protocol.errors import ConfigError
+from comity.protocol.identifiers import sha256
+
+SECRET_BYTES: Final = 32
+
+
+def salt_of(start: str, partition: str) -> str:
+    """The salt of the version that is made under a start. No other version has it."""
+    return sha256(id_in_form(start, "start") + partition.encode()).hex()
+
+
+def index_key(home: Home, salt: str) -> bytes:
+    """The key of one index.
+
+    Raises:
+        ConfigError: the secret is missing or damaged.
+    """
+    secret, _ = read_file(home.subjects_secret, SECRET_BYTES)
+    if len(secret) != SECRET_BYTES:
+        raise ConfigError(f"{home.subjects_secret} is damaged: take it from a backup of the node")
+    return hmac.digest(secret, salt.encode(), "sha256")
+
+
+def make_secret(home: Home) -> None:
+    """Make the secret of a home that has none yet.
+
+    Raises:
+        ConfigError: it cannot be written.
+    """
+    if not home.subjects_secret.exists():
+        write_file(home.subjects_secret, secrets.token_bytes(SECRET_BYTES), replace=False)
+
+
+def keep_part(home: Home, form: IndexPartForm) -> bool:
+    """Write a part of an index. Returns whether the whole index is on disk. A part may be sent again.
+
+    Raises:
+        Refused: `form_invalid`: the part does not follow the one before, or the index has another digest.
+        ConfigError: the disk refuses.
+    """
+    digest = id_in_form(form.digest, "digest")
+    path, end = home.subject_index(digest), form.offset + len(form.data)
+    if not 0 <= form.offset < end <= form.size <= INDEX_BYTES_MAX:
+        raise Refused("form_invalid", f"a part lies within an index of at most {INDEX_BYTES_MAX} bytes", 422)
+    if path.exists():
+        return True
+    draft = path.with_suffix(".part")
+    try:
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        with os.fdopen(os.open(draft, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, OWNER_ONLY), "r+b") as file:
+            if form.offset > file.seek(0, os.SEEK_END):
+                raise Refused("form_invalid", "offset: the part before this one is missing", 422)
+            file.seek(form.offset)
+            file.write(form.data)
+            if end < form.size:
+                return False
+            file.seek(0)
+            if hashlib.file_digest(file, "sha256").digest() != digest:
+                draft.unlink()
+                raise Refused("form_invalid", "digest: the parts are not an index with this digest", 422)
+            os.fsync(file.fileno())
+        draft.replace(path)
+        sync_folder(path.parent)
+    except OSError as exc:
+        raise ConfigError(f"{path}: cannot be written: {exc.strerror}") from exc
+    return True
+
+
+def require_kept(home: Home, digest: str, salt: str) -> None:
+    """Check that the home has the index of a version, before a record names it.
+
+    Raises:
+        Refused: `form_invalid`: it has not, or the index is that of another version.
+    """
+    heading = None
+    with contextlib.suppress(OSError), home.subject_index(id_in_form(digest, "subjects")).open("rb") as file:
+        heading = heading_of(file.read(HEADING_BYTES_MAX))
+    if heading is None or heading.salt != salt:
+        raise Refused("form_invalid", "subjects: the node has no such index of this version", 422)
+
+
+def search(
+    home: Home, digest: bytes, subject: str
+) -> tuple[str, bool] | Literal["missing", "changed", "key_missing"]:
+    """The column of an index, and whether the index has a subject; or why it cannot be searched."""
+    try:
+        with (
+            home.subject_index(digest).open("rb") as file,
+            mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as index,
+        ):
+            heading = heading_of(index[:HEADING_BYTES_MAX])
+            if heading is None or hashlib.sha256(index).digest() != digest:
+                return "changed"
+            key = index_key(home, heading.salt)
+            if keyed(key, "").hex() != heading.check:
+                return "key_missing"
+            return heading.column, has_subject(index, key, subject)
+    except ConfigError:
+        return "key_missing"
+    except OSError:
+        return "missing"
+    except ValueError:
+        # An empty file cannot be mapped.
+        return "changed"

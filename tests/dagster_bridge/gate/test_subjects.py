@@ -1,0 +1,327 @@
+"""Decisions about single people: real Dagster makes indexes, a real node keeps them, `comity why` searches them."""
+
+from __future__ import annotations
+
+import hashlib
+import shlex
+import shutil
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import dagster as dg
+import pandas as pd
+import pyarrow as pa
+import pytest
+import trio
+from dagster_duckdb_pandas import DuckDBPandasIOManager
+from structlog.testing import capture_logs
+
+from api_calls import CODE, solo, step, submit
+from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
+from comity.node.client import (
+    ActuationForm,
+    FormInvalidError,
+    NodeClient,
+    NotFoundError,
+    NotPermittedError,
+    StartForm,
+    subject_client,
+)
+from comity.node.client.connections import WORKER_VARIABLES
+from comity.node.client.problems import Refused
+from comity.node.client.subject_client import send_index
+from comity.node.client.subject_forms import IndexPartForm
+from comity.node.client.subject_index import Subjects, subject_text
+from comity.node.home.home import Home
+from comity.node.home.subject_indexes import keep_part
+from comity.node.maintenance.backup import unpack_backup, write_backup
+from comity.node.views import indexed_versions
+from command_line import comity
+from dagster_runs import failure, stripped
+from houses import street
+from released_pipeline import Pipeline
+from serving_workers import serving
+from transcripts import Written, steps_of
+from world import COLUMNS, NORTH
+
+pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+
+PAGE = Path(__file__).parents[3] / "docs" / "subjects.md"
+SOMEBODY = "patient-4711-x"
+in_thread = trio.to_thread.run_sync
+
+
+@pytest.fixture(autouse=True)
+def log() -> Iterator[list[Any]]:
+    """The lines that nodes log in this process. They must not be in the output of commands."""
+    with capture_logs() as lines:
+        yield lines
+
+
+def deciding(name: str, value: Any, column: Any = "id", metadata: Any = None, **options: Any) -> Any:
+    """An asset of decisions. `value` is its table, or a function that returns it."""
+
+    @dg.asset(key=name.split("/"), metadata={"comity/subject": column, **(metadata or {})}, **options)
+    def decided() -> Any:
+        return value() if callable(value) else value
+
+    return decided
+
+
+def run(home: Home | None, assets: list[Any], store: Any, **options: Any) -> dg.ExecuteInProcessResult:
+    govern(dg.Definitions(assets), home=home and home.path, purpose="survival_study", wait_max_s=20.0)
+    return dg.materialize(assets, resources={"io_manager": store}, raise_on_error=False, **options)
+
+
+def why(home: Home, subject: object, *words: str, status: int = 0) -> Any:
+    return comity("why", "--subject", subject, *words, "--home", home.path, "--json", status=status).json
+
+
+def found(home: Home, subject: object, *words: str) -> list[tuple[str, str, int]]:
+    decisions = why(home, subject, *words)["decisions"]
+    return sorted((d["asset"].partition("/")[2], d["partition"], d["generation"]) for d in decisions)
+
+
+def files(home: Home, base: Path, **options: Any) -> GovernedFilesIOManager:
+    return GovernedFilesIOManager(base=str(base), home=str(home.path), **options)
+
+
+def files_with(folder: Path, text: str) -> list[Path]:
+    return [path for path in folder.rglob("*") if path.is_file() and text.encode() in path.read_bytes()]
+
+
+async def beside_a_node(place: Path, test: Callable[[Home], None]) -> None:
+    async with solo(place) as house:
+        await in_thread(test, house.home)
+
+
+def test_one_subject_has_one_text() -> None:
+    same = (4711, "4711", 4711.0, " 4711 ", "4711.0", "4.711e+3", Decimal("4711.00"))
+    assert set(map(subject_text, same)) == {"4711"}
+    assert [subject_text(each) for each in ("04711", "4711.5", "1.5e+0")] == ["04711", "4711.5", "1.5e+0"]
+    assert subject_text("Jose\u0301") == subject_text("Jos\u00e9") != subject_text("jos\u00e9")
+    assert subject_text(UUID(int=1)) == subject_text(str(UUID(int=1)))
+    assert {subject_text(each) for each in (None, float("nan"), " ")} == {""}
+    assert {subject_text(each) for each in (0.5, 2.0**53, float("inf"), True, b"4711", [4711])} == {None}
+
+
+async def test_the_page_is_typed_as_it_stands(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def typed(command: str) -> str:
+        if command.startswith("comity "):
+            return comity(*shlex.split(command)[1:], "--home", "node").output
+        assert command == "dagster asset materialize -f definitions.py --select '*'"
+        result = Pipeline(Path("definitions.py"), place, "node").run("visits", "model", "triage")
+        return "RUN_SUCCESS" if result.success else "RUN_FAILURE"
+
+    monkeypatch.chdir(place)
+    project, *commands = steps_of(PAGE.read_text())
+    assert isinstance(project, Written)
+    (place / project.name).write_text(project.text)
+    await in_thread(typed, "comity init clinic.example")
+    async with street() as here:
+        await here.start(Home(place / "node"))
+        for each in commands:
+            each.require_shown(await in_thread(typed, each.command))
+    assert len(commands) == 3
+
+
+async def test_every_store_indexes_the_rows_that_it_keeps(place: Path) -> None:
+    # The policy withholds groups of `inst` with few rows: here the last row.
+    lung = pd.DataFrame({name: [1] * 5 + [99] for name in COLUMNS} | {"time": [1, 2, 3, 4, 4, 99]})
+    floats = pd.DataFrame({"id": [12345678901.0, None]})
+
+    def test(home: Home) -> None:
+        stores = [
+            files(home, place / "parquet"),
+            files(home, place / "csv", format="csv"),
+            GovernedDuckDBIOManager(database=str(place / "governed.duckdb"), home=str(home.path)),
+            dg.FilesystemIOManager(base_dir=str(place / "pickled")),
+        ]
+        for store in stores:
+            assets = [
+                deciding("released", lung, "time"),
+                deciding("plain/floats", floats),
+                deciding("plain/once", lambda: pa.table({"id": ["a"]}).to_reader()),
+            ]
+            assert run(home, assets, store).success
+        generations = range(1, len(stores) + 1)
+        assert found(home, 4) == [("released", "", n) for n in generations]
+        assert found(home, 12345678901) == [("plain/floats", "", n) for n in generations]
+        assert found(home, "a") == [("plain/once", "", n) for n in generations]
+        assert pd.read_pickle(place / "pickled/plain/once").num_rows == 1  # noqa: S301  the test has written it
+        assert why(home, 99) == {"searched": 12, "decisions": [], "unchecked": []}
+        assert [each["state"] for each in why(home, 4)["decisions"]] == [*["replaced"] * 3, "current"]
+        # Versions with the same subjects have no hash in common.
+        hashes = [path.read_bytes()[-32:] for path in (home.path / "subjects").iterdir()]
+        assert len(set(hashes)) == len(hashes) == 12
+
+    await beside_a_node(place, test)
+
+
+async def test_each_partition_has_its_own_index(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(indexed_versions, "PAGE_RECORDS", 3)
+    table = pd.DataFrame({"id": [1, 2, 2], "ward": ["a", "a", "b"]})
+    tags = {"dagster/asset_partition_range_start": "a", "dagster/asset_partition_range_end": "b"}
+
+    def test(home: Home) -> None:
+        stores = {"own": files(home, place), "base": DuckDBPandasIOManager(database=str(place / "db.duckdb"))}
+        for name, store in stores.items():
+            wards = dg.StaticPartitionsDefinition(["a", "b"])
+            asset = deciding(f"plain/{name}", table, "id", {"partition_expr": "ward"}, partitions_def=wards)
+            assert run(home, [asset], store, tags=tags).success
+        assert found(home, 1) == [("plain/base", "a", 1), ("plain/own", "a", 1)]
+        assert len(found(home, 2)) == 4
+        assert found(home, 2, "plain/base@b") == [("plain/base", "b", 1)]
+
+    await beside_a_node(place, test)
+
+
+async def test_a_version_that_cannot_be_indexed_is_not_promoted(place: Path) -> None:
+    lung = pd.DataFrame({name: [1] * 5 for name in COLUMNS})
+    ran: list[str] = []
+
+    @dg.asset(key=["plain", "itself"], metadata={"comity/subject": "id"})
+    def itself() -> None:
+        ran.append("itself")
+
+    said = {
+        "released": "the table lacks it, or the permit withholds it",
+        "plain__lacking": "the table lacks it",
+        "plain__fraction": "not a text, a whole number or a UUID",
+        "plain__empty": "empty in every row",
+        "plain__dict": "a dict is no table",
+        "plain__none": "does not see its rows",
+        "plain__itself": "does not see its rows",
+    }
+
+    def test(home: Home) -> None:
+        for store in (files(home, place / "kept"), dg.FilesystemIOManager(base_dir=str(place / "kept"))):
+            assets = [
+                deciding("released", lung, "age"),
+                deciding("plain/lacking", lung),
+                deciding("plain/fraction", pd.DataFrame({"id": [4711.25]})),
+                deciding("plain/empty", pd.DataFrame({"id": [None], "score": [1]})),
+                deciding("plain/dict", {"id": 1}),
+                deciding("plain/none", None),
+                deciding("plain/misspelled", lung, ["time"]),
+                deciding("scratch", lung, "time"),
+                itself,
+            ]
+            with dg.DagsterInstance.ephemeral() as instance:
+                result = run(home, assets, store, instance=instance)
+                logged = [each.user_message for each in instance.all_logs(result.run_id)]
+            for name, words in said.items():
+                text, metadata = failure(result, name)
+                assert words in text
+                assert "4711" not in text
+                assert metadata["comity/causes"][0]["code"] == "subjects_not_indexed"
+            assert "not the name of a column" in failure(result, "plain__misspelled")[0]
+            assert any("scratch gets no index of subjects" in each for each in logged)
+        assert not ran
+        kept = {path.stem for path in (place / "kept").rglob("[a-z]*") if path.is_file()}
+        assert kept == {"scratch"}
+        assert "No version of your assets" in comity("why", "--subject", 1, "--home", home.path).output
+        assert "is empty" in comity("why", "--subject", " ", "--home", home.path, status=2).errors
+        assert "--subject" in comity("why", "--home", home.path, status=2).errors
+
+    await beside_a_node(place, test)
+
+
+async def test_an_index_that_is_lost_or_changed_is_named(place: Path) -> None:
+    def test(home: Home) -> None:
+        names = ("changed", "emptied", "lost", "sound")
+        assets = [deciding(f"plain/{name}", pd.DataFrame({"id": [1, 2]})) for name in names]
+        assert run(home, assets, files(home, place)).success
+        paths = {
+            each["asset"].rpartition("/")[2]: home.subject_index(bytes.fromhex(each["index"]))
+            for each in why(home, 1)["decisions"]
+        }
+        paths["changed"].write_bytes(paths["changed"].read_bytes()[:-32])
+        paths["emptied"].write_bytes(b"")
+        paths["lost"].unlink()
+        report = why(home, 1, status=1)
+        assert [each["asset"] for each in report["decisions"]] == [f"{NORTH}/plain/sound"]
+        problems = {each["asset"].rpartition("/")[2]: each["problem"] for each in report["unchecked"]}
+        assert problems == {"changed": "changed", "emptied": "changed", "lost": "missing"}
+        shown = comity("why", "--subject", 1, "plain/lost", "--home", home.path, status=1).output
+        assert f"Not searched: {NORTH}/plain/lost, generation 1" in shown
+        # Under another secret nobody would be found. A backup has the right one.
+        write_backup(home, place / "backup")
+        home.subjects_secret.write_bytes(bytes(32))
+        assert why(home, 1, "plain/sound", status=1)["unchecked"][0]["problem"] == "key_missing"
+        (place / "restored").mkdir()
+        unpack_backup(place / "backup", Home(place / "restored"))
+        shutil.copy(Home(place / "restored").subjects_secret, home.subjects_secret)
+        assert found(home, 1, "plain/sound") == [("plain/sound", "", 1)]
+        # A version that was found wrong is listed once, and says so.
+        comity("verification", "publish", "plain/sound", "--failed", "--home", home.path)
+        assert [each["state"] for each in why(home, 1, "plain/sound")["decisions"]] == ["quarantined"]
+        # If the node cannot keep an index, the version before stays.
+        before = (place / "plain/sound.parquet").read_bytes()
+        home.subjects_secret.write_bytes(b"cut")
+        result = run(home, [deciding("plain/sound", pd.DataFrame({"id": [3]}))], files(home, place))
+        assert "has not taken its index" in failure(result, "plain__sound")[0]
+        assert (place / "plain/sound.parquet").read_bytes() == before
+
+    await beside_a_node(place, test)
+
+
+async def test_a_worker_indexes_and_the_subject_stays_in_its_table(
+    place: Path, monkeypatch: pytest.MonkeyPatch, log: list[Any]
+) -> None:
+    monkeypatch.setattr(subject_client, "PART_BYTES", 100)
+    sent: list[bytes] = []
+    exchange = NodeClient._sent
+
+    def noting(client: NodeClient, method: str, path: str, body: bytes | None, *more: Any) -> Any:
+        sent.append(path.encode() + (body or b""))
+        return exchange(client, method, path, body, *more)
+
+    monkeypatch.setattr(NodeClient, "_sent", noting)
+    async with serving(place) as served:
+        home, access = served.house.home, await served.issue("etl", "plain/a")
+        with monkeypatch.context() as worker:
+            for name, value in zip(WORKER_VARIABLES, (access.node, access.token, access.ca), strict=True):
+                worker.setenv(name, value)
+            asset = deciding("plain/a", pd.DataFrame({"id": [SOMEBODY, "b", "c"]}))
+            store = GovernedFilesIOManager(base=str(place / "own"), format="csv")
+            result = await in_thread(run, None, [asset], store)
+        report = await in_thread(why, home, SOMEBODY)
+        assert [each["purpose"] for each in report["decisions"]] == ["survival_study"]
+        assert files_with(place, SOMEBODY) == [place / "own/plain/a.csv"]
+        assert "/v1/indexed-versions" in str(log)
+        assert SOMEBODY not in str([sent, stripped(result), report, log])
+        assert [path.parent for path in files_with(place, '"check"')] == [home.path / "subjects"]
+
+        # A worker gets no key for another asset.
+        answer = await submit(served.house, step("plain/b"))
+        start = (await served.house.ask(lambda its: its.start(StartForm(answer.intent, "plain/b")))).start
+        other, subjects = NodeClient.of_worker(access), Subjects("id", ["a"])
+        part = IndexPartForm(start, hashlib.sha256(b"x").hexdigest(), 1, 0, b"x")
+        for path, form in (("/v1/subject-keys", {"start": start}), ("/v1/subject-indexes", part)):
+            with pytest.raises(NotPermittedError, match="not among the assets"):
+                await in_thread(other._json, path, form)
+        with pytest.raises(NotFoundError):
+            await in_thread(send_index, other, CODE, "", subjects)
+        # A record names only an index that the node has, and that was made for its version.
+        made = ActuationForm(answer.intent, start, "plain/b", CODE, 1, "text/csv")
+        for index in (CODE, report["decisions"][0]["index"]):
+            with pytest.raises(FormInvalidError, match="no such index"):
+                await served.house.ask(lambda its, i=index: its.actuate(replace(made, subjects=i)))
+
+
+def test_parts_may_be_repeated_and_have_to_add_up(tmp_path: Path) -> None:
+    home, digest = Home(tmp_path), hashlib.sha256(b"abcd").digest()
+    first, last = (IndexPartForm(CODE, digest.hex(), 4, at, data) for at, data in ((0, b"ab"), (2, b"cd")))
+    with pytest.raises(Refused, match="part before this one is missing"):
+        keep_part(home, last)
+    with pytest.raises(Refused, match="lies within an index"):
+        keep_part(home, replace(first, size=2**40))
+    with pytest.raises(Refused, match="not an index with this digest"):
+        keep_part(home, replace(first, data=b"abcx"))
+    assert [keep_part(home, each) for each in (first, first, last, last)] == [False, False, True, True]
+    assert home.subject_index(digest).read_bytes() == b"abcd"
