@@ -203,10 +203,12 @@ def subject_column(metadata: Mapping[str, Any]) -> str:
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if said is None and manifest is not None:
         said = dbt_subject(manifest, str(metadata.get(DBT_ID)))
+    if said is None:
+        return ""
     column = said.value if isinstance(said, dg.TextMetadataValue) else said
-    if said is not None and not (isinstance(column, str) and column):
+    if not isinstance(column, str) or not column:
         raise ConfigError(f"{SUBJECT} is {column!r:.80}, not the name of a column")
-    return column or ""
+    return column
 
 
 def _declared_columns(metadata: Mapping[str, Any]) -> list[str] | None:

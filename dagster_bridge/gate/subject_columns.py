@@ -20,10 +20,9 @@ from comity.node.client import StepAnswer, TermForm
 from comity.node.client.subject_index import Subjects
 
 
-def column_of(context: StepExecutionContext, key: dg.AssetKey | None) -> str:
-    """The column of subjects that an asset names; empty if it names none."""
+def _metadata(context: StepExecutionContext, key: dg.AssetKey) -> Mapping[str, Any]:
     layer = context.job_def.asset_layer
-    return subject_column(layer.get(key).metadata) if key is not None and layer.has(key) else ""
+    return layer.get(key).metadata if layer.has(key) else {}
 
 
 def require_tables(
@@ -35,8 +34,7 @@ def require_tables(
         WriteRefused: dbt builds such an asset, or its function returns no value.
     """
     for output_name, key in outputs:
-        is_model = DBT_ID in context.job_def.asset_layer.get(key).metadata
-        if is_model or manager_of(context, output_name) is None:
+        if DBT_ID in _metadata(context, key) or manager_of(context, output_name) is None:
             require_no_subjects(context, key, answer)
 
 
@@ -46,7 +44,7 @@ def require_no_subjects(context: StepExecutionContext, key: dg.AssetKey, answer:
     Raises:
         WriteRefused: it names a column of subjects.
     """
-    if column_of(context, key):
+    if subject_column(_metadata(context, key)):
         text = (
             f"{name_in(context, key)} names a column of subjects, and Comity does not see its rows: name the column"
             " in an asset whose function returns the table"
@@ -58,7 +56,7 @@ def say_not_indexed(context: StepExecutionContext, output_name: str) -> None:
     """Warn if an output that is made without a permit names a column of subjects."""
     keys = (each.properties.asset_key for each in context.step.step_outputs if each.name == output_name)
     for key in keys:
-        if key is not None and SUBJECT in context.job_def.asset_layer.get(key).metadata:
+        if key is not None and SUBJECT in _metadata(context, key):
             context.log.warning(
                 "Comity: %s gets no index of subjects, because no policy is enforced for it.",
                 key.to_user_string(),
@@ -73,7 +71,7 @@ def subjects_of(
     Raises:
         UnwritableError: the value is not a table, cannot be split into its partitions, or has no subjects.
     """
-    column, partitions = column_of(context, key), partitions_of(context, key)
+    column, partitions = subject_column(_metadata(context, key)), partitions_of(context, key)
     if not column:
         return value, {}
     from comity.dagster_bridge.tables.arrow import arrow_table, gives_table, is_query, is_reader, unwritable

@@ -69,8 +69,8 @@ def _say(out: Console, report: SubjectReport, what: str) -> None:
         return
     for each in report["decisions"]:
         _say_decision(out, each)
-    for each in report["unchecked"]:
-        out.print(f"Not searched: {_version(each)} of {when(each['at'])}: {_PROBLEMS[each['problem']]}.")
+    for left in report["unchecked"]:
+        out.print(f"Not searched: {_version(left)} of {when(left['at'])}: {_PROBLEMS[left['problem']]}.")
     searched = counted(report["searched"], "version")
     out.print(f"Searched {searched}, and found a decision about this subject in {len(report['decisions'])}.")
     if report["unchecked"]:

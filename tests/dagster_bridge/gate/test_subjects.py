@@ -293,7 +293,7 @@ async def test_a_worker_indexes_and_the_subject_stays_in_its_table(
         report = await in_thread(why, home, SOMEBODY)
         assert [each["purpose"] for each in report["decisions"]] == ["survival_study"]
         assert files_with(place, SOMEBODY) == [place / "own/plain/a.csv"]
-        assert "/v1/indexed-versions" in str(log)
+        assert "/v1/subject-indexes" in str(log)
         assert SOMEBODY not in str([sent, stripped(result), report, log])
         assert [path.parent for path in files_with(place, '"check"')] == [home.path / "subjects"]
 
