@@ -67,7 +67,7 @@ def fill(
     outputs = {source_of(asset): output for (asset, _), output in begun.items()}
     for table in tables:
         output, files = outputs[table.asset], extract.files.setdefault(table.asset, [])
-        values = (
+        values: Iterator[object] = (
             _read(extract, client, answer.intent, kept_in(answer), table, each, sources)
             for each in table.partitions
         )

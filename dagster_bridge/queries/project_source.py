@@ -41,7 +41,8 @@ class ProjectSource:
         self._keys = {asset_spelled(asset_name(key, self._graph.get(key).metadata)): key for key in keys}
         self._assets = {key: self._graph.get(key).assets_def for key in keys}
         gates = (gate_of(op) for op in ops_of(definitions))
-        self._places = next((gate.options.data for gate in gates if isinstance(gate, Gate)), {})
+        places = (gate.options.data for gate in gates if isinstance(gate, Gate))
+        self._places = next(places, dict[str, DataPlace]())
 
     def read(self, wanted: Wanted) -> object | None:
         key = self._keys.get(wanted.table.path if wanted.table.is_own else wanted.table.asset)

@@ -85,13 +85,14 @@ class _Project:
 
     def __init__(self, file: Path) -> None:
         self._file = file
-        self._loaded: Source | None = None
+        self._loaded: Any = None
 
     def read(self, wanted: Wanted) -> object | None:
         from comity.dagster_bridge.queries.project_source import ProjectSource
 
         self._loaded = self._loaded or ProjectSource(self._file)
-        return self._loaded.read(wanted)
+        found: object = self._loaded.read(wanted)
+        return found
 
 
 class _Folder:

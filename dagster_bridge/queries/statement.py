@@ -31,7 +31,7 @@ def _parts(
 ) -> Iterator[tuple[dict[str, Any], frozenset[str]]]:
     """Every part of a tree, with the names that WITH defines for it."""
     if isinstance(value, list):
-        for each in cast("list[Any]", value):
+        for each in cast("list[object]", value):
             yield from _parts(each, local)
     elif isinstance(value, dict):
         part = cast("dict[str, Any]", value)

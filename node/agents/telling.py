@@ -86,7 +86,7 @@ def _who(agent: Agent, need: TermForm, assets: Sequence[str]) -> list[str]:
 def table_shown(agent: Agent, table: Table, said: ExplainAnswer, extract: str) -> AgentTable:
     """A table with the columns that the agent would get, at once or when the missing things have come."""
     outputs = (*said.outputs, *(output for lift in said.lifted for output in lift))
-    columns = next((each.columns for each in outputs if source_of(each.asset) == table.asset), [])
+    columns = next((each.columns for each in outputs if source_of(each.asset) == table.asset), list[str]())
     core, made = table.newest()
     states = [state for _, each in table.records() if (state := each.header.governance) is not None]
     return AgentTable(

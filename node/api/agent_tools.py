@@ -206,8 +206,9 @@ class _Call:
                 )
                 said.append((self._explained(step), [asset]))
             outcomes = {"execute", *(telling.outcome_of(each) for each, _ in said)}
+            order: tuple[forms.ToolOutcome, ...] = ("refuse", "defer", "restrict", "execute")
             return AssetsAnswer(
-                outcome=next(each for each in ("refuse", "defer", "restrict", "execute") if each in outcomes),
+                outcome=next(each for each in order if each in outcomes),
                 tables=shown,
                 because=joint_decisions.distinct(r for each, _ in said for r in telling.because(each)),
                 needs=joint_decisions.distinct(r for each in said for r in telling.needs(agent, *each)),

@@ -100,6 +100,9 @@ class Past:
                     rule: text for each in self._policies(epoch) for rule, text in each.sentences.items()
                 }
                 said = cause_form(Cause(term.code, term.rule, shown), words).message
+                said = (said or term.code.replace("_", " ")).rstrip(".") + (
+                    f" (rule {term.rule})" if term.rule else ""
+                )
             elif isinstance(term, Need):
                 said = need_form(Need(term.code, shown)).message
             else:

@@ -122,10 +122,9 @@ class Writer:
             if self.bundler.fetches > fetches or (is_proved and not proved.issuperset(inputs)):
                 rows = self._again(matter, first, proved if is_proved else None)
             for row in rows:
-                counted = row.obligations and self.store.rows_withheld(
-                    matter.root.id, asset_spelled(row.asset)
-                )
-                self.tally.add(_finished(row, name if is_proved else "", counted or 0))
+                asset = asset_spelled(row.asset) if row.obligations else ""
+                counted = self.store.rows_withheld(matter.root.id, asset) if asset else 0
+                self.tally.add(_finished(row, name if is_proved else "", counted))
                 sheet.write(_csv(row))
                 lines.write(msgspec.json.encode(row) + b"\n")
         self._batch, self._targets, self.store.read = [], {}, {}
@@ -133,7 +132,11 @@ class Writer:
     def _again(self, matter: Matter, rows: list[Row], proved: set[bytes] | None) -> list[Row]:
         """The same rows, from the records that were fetched meanwhile, and only from those that a stranger has."""
         chosen, find = {row.asset for row in rows}, self.store.find
-        self.past.find = lambda wanted: find(wanted) if proved is None or wanted in proved else None
+
+        def find_proved(wanted: bytes) -> Stored | None:
+            return find(wanted) if proved is None or wanted in proved else None
+
+        self.past.find = find_proved
         try:
             return [row for row in matter.rows(self.past) if row.asset in chosen or row.recipient]
         finally:
@@ -267,7 +270,7 @@ class _Checking:
         return found.copy(root, version, self._against)
 
     def _open(self, name: str) -> None:
-        self._name, self._targets, result = name, [], self.result
+        self._name, self._targets, result = name, list[Stored](), self.result
         self._held.clear()
         for path in (
             each for each in self._files if each.startswith((f"bundles/{name}.", f"bundles/{name}-"))

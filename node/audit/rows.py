@@ -17,8 +17,10 @@ from comity.attestation.machines.releasing import MEMBER
 from comity.node.audit.past import Past
 from comity.node.store.history import Stored
 from comity.protocol.execution import Actuation, Ask, Claim, ClassJudgement, ItemClass, Vote
+from comity.protocol.extracts import source_of
 from comity.protocol.governance_state import GovernanceState
-from comity.protocol.outcome import Extent, Mode, indices_of, ranges_count
+from comity.protocol.identifiers import PRODUCTION
+from comity.protocol.outcome import Cause, Extent, Mode, Need, indices_of, ranges_count
 from comity.protocol.spelling import assets_as_written
 from comity.protocol.toml_values import date_of
 
@@ -179,7 +181,8 @@ class _Request:
         row.votes = tuple(f"{v.header.member}: {j.outcome.mode}" for v, j in zip(votes, judged, strict=True))
         row.classes = _sorted(_classes(self.past, epoch, group.asset, state, group.columns))
         row.owners = state.owners if state is not None else ()
-        causes = [term for each in judged for term in (*each.outcome.causes, *each.outcome.needs)]
+        causes: list[Cause | Need] = [term for each in judged for term in each.outcome.causes]
+        causes += (term for each in judged for term in each.outcome.needs)
         row.causes = _sorted(term.code for term in causes)
         self._add_inputs(row, group, epoch)
         reasons = self._add_people(row, decision) if self.words else []
@@ -221,7 +224,7 @@ class _Request:
             names.add(parent.asset)
             classes |= self.past.classes(epoch, parent.asset, parent.columns)
         for crossing in group.crossings:
-            names.add(crossing.asset or "data of another coalition")
+            names.add(crossing.asset or "data from outside of this coalition")
             classes |= _classes(self.past, b"", "", crossing.state, ())
         row.inputs, row.input_classes = _sorted(map(assets_as_written, names)), _sorted(classes)
 
@@ -305,9 +308,11 @@ def in_words(row: Row) -> str:
         said = [f"{first} {row.asset} for {to}.", row.text]
     else:
         behalf = f", on behalf of {', '.join(row.on_behalf_of)}," if row.on_behalf_of else ""
-        source = f" from {_some(row.inputs)}" if row.inputs else ""
+        wanted = f"make {row.asset}" + (f" from {_some(row.inputs)}" if row.inputs else "")
+        wanted = f"query {_some(row.inputs)}" if row.inputs and source_of(row.asset) else wanted
+        realm = f" in {row.realm}" if row.realm != PRODUCTION else ""
         said = [
-            f"{row.requester}{behalf} asked to make {row.asset}{source}, for the purpose {row.purpose}.",
+            f"{row.requester}{behalf} asked to {wanted}{realm}, for the purpose {row.purpose}.",
             f"The request was {OUTCOMES[row.outcome]}.",
             f"Approved by {', '.join(row.approved_by)}." if row.approved_by else "",
             f"Declined by {', '.join(row.declined_by)}." if row.declined_by else "",

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
     from comity.attestation.bundles.roots import Roots
     from comity.node.audit.coverage import Coverage
+    from comity.node.audit.page import Audit
     from comity.node.audit.past import Past
     from comity.node.audit.question import Question
 
@@ -92,7 +93,7 @@ def audit(
     from comity.node.audit.folder import new_folder
     from comity.node.audit.page import Audit
     from comity.node.audit.question import Question
-    from comity.node.audit.report import PAGE, Writer
+    from comity.node.audit.report import Writer
     from comity.node.audit.sources import sources
     from comity.protocol.spelling import whole_pattern
 
@@ -123,23 +124,25 @@ def audit(
             writer.write(shown.told, with_bundles=not no_bundles)
             given.sign(folder, report)
         warn(_unknown_names(question, given.past), strict=False)
-    rows, unproved = writer.tally.rows, writer.tally.unproved
-    value = {"folder": str(out), "rows": rows, "rows_unproved": unproved, "totals": report.totals}
+    _say_written(out, report, writer.tally.unproved, as_json=at.as_json)
+    if coverage.missing_count:
+        raise typer.Exit(NEGATIVE)
+
+
+def _say_written(out: Path, report: Audit, unproved: int, *, as_json: bool) -> None:
+    from comity.node.audit.report import PAGE
 
     def say(console: Console) -> None:
         console.print(f"Wrote {out}: {_rows(report.totals)}.", f"Read {out / PAGE}.", sep="\n")
-        _say_coverage(console, coverage)
-        if unproved and not no_bundles:
-            console.print(
-                f"No bundle proves {counted(unproved, 'row')}: records are out of reach, or too many."
-            )
-        if not names and not no_bundles:
+        _say_coverage(console, report.coverage)
+        if unproved:
+            console.print(f"No bundle proves {counted(unproved, 'row')}. docs/audit.md names the reasons.")
+        if not report.question.names and any(name.startswith("bundles/") for name in report.files):
             console.print("Page and tables name no people. The bundles hold the names in their credentials.")
         console.print(f"Anybody can check it without a node: comity verify {word(out)}")
 
-    show(value | _coverage(coverage), at.as_json, say)
-    if coverage.missing_count:
-        raise typer.Exit(NEGATIVE)
+    value = {"folder": str(out), "rows": sum(report.totals.values()), "rows_unproved": unproved}
+    show({**value, "totals": report.totals, **_coverage(report.coverage)}, as_json, say)
 
 
 def _require_known(question: Question) -> None:

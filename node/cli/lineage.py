@@ -7,6 +7,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
+import typer
+
 from comity.node.cli.lineage_formats import Format, export_as
 from comity.node.cli.listing import say_left_out, selection_of
 from comity.node.cli.progress import work
@@ -354,13 +356,13 @@ def verify(
     from comity.node.cli.audit import verify_folder
     from comity.node.client.problems import Refused
     from comity.node.home.owner_files import read_file
-    from comity.protocol.errors import ConfigError, VerificationError
+    from comity.protocol.errors import VerificationError
     from comity.protocol.limits import BUNDLE_BYTES_MAX
 
     path = roots or bundle / "roots.toml"
     if roots is None and not path.exists():
-        raise ConfigError(
-            f"{bundle} is no folder of a report: to verify a bundle, name the roots with --roots FILE"
+        raise typer.BadParameter(
+            f"{bundle} is no folder of a report: name the roots of a bundle with --roots FILE"
         )
     # The limit is that of a bundle, so that the parser of roots can say that a longer file has none.
     pinned = parse_roots(read_file(path, BUNDLE_BYTES_MAX)[0], str(path))

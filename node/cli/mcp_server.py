@@ -23,7 +23,7 @@ from mcp.server.stdio import stdio_server
 from comity import __version__
 from comity.attestation.authority.authoring import Author
 from comity.node.cli.terminal import described
-from comity.node.client import NodeClient
+from comity.node.client.agent_client import AgentClient
 from comity.node.client.agent_forms import JOB, TOOLS, AgentCredential, AgentForm, ToolAnswer
 from comity.node.client.problems import Refused
 from comity.node.messages.escaping import json_line
@@ -44,7 +44,7 @@ class Caller:
     """An agent's key, and the way to its node."""
 
     author: Author
-    client: Callable[[], NodeClient]
+    client: Callable[[], AgentClient]
 
     def call(self, tool: str, arguments: dict[str, Any]) -> dict[str, Any]:
         """Call a tool. Every error is an answer."""
@@ -143,6 +143,7 @@ def serve(caller: Caller) -> None:
                 await anyio.sleep(PROGRESS_S)
                 await context.session.report_progress(number * PROGRESS_S, None, "the node is at work")
 
+        said: dict[str, Any] = {}
         async with anyio.create_task_group() as group:
             group.start_soon(show_progress)
             said = await anyio.to_thread.run_sync(

@@ -29,7 +29,7 @@ class AgentClient(NodeClient):
         patient = AgentClient(self)
         patient.timeout_s = CALL_S
         return msgspec.json.decode(
-            patient._exchange("POST", "/v1/agent-calls", msgspec.json.encode(form)), type=dict
+            patient._exchange("POST", "/v1/agent-calls", msgspec.json.encode(form)), type=dict[str, Any]
         )
 
     def agents(self) -> list[AgentSummary]:

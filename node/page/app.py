@@ -269,10 +269,9 @@ def _shown(page: Shown) -> Operations:
 
     @router.get("/agents")
     async def agents(name: Name = "", before: Name = "") -> Response:
-        shown = (
-            partial(delegations.details, core, name, before) if name else partial(delegations.agents, core)
-        )
-        return json_answer(await service.call(shown))
+        if not name:
+            return json_answer(await service.call(partial(delegations.agents, core)))
+        return json_answer(await service.call(partial(delegations.details, core, name, before)))
 
     return router
 

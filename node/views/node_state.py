@@ -350,7 +350,7 @@ def intent(core: Core, intent_id: bytes) -> IntentDetails:
     """
     record = _held(core, intent_id, "intent", Intent)
     known, pursued = _known(core, record)
-    shown: IntentDetails = {
+    shown: IntentDetails = {  # type: ignore[typeddict-item]  # the route adds `statement`
         **intent_row(core, record),
         "open": is_open(core, record),
         "stopped": is_stopped(core, record),

@@ -44,7 +44,7 @@ def made(result: Callable[[], Any], *, blocking: bool = False) -> dg.AssetsDefin
     """An asset whose own function says what its check finds."""
 
     @dg.asset(check_specs=[rows_there(blocking=blocking)])
-    def released():  # noqa: ANN202  # Dagster takes no annotation for it here
+    def released():  # Dagster takes no annotation for it here
         return dg.MaterializeResult(value=frame(), check_results=[result()])
 
     return released
@@ -142,7 +142,7 @@ def test_every_partition_that_was_made_is_said_of(node: FakeNode, resources: dic
     days = dg.StaticPartitionsDefinition(["a", "b"])
 
     @dg.asset(check_specs=[rows_there()], partitions_def=days, backfill_policy=dg.BackfillPolicy.single_run())
-    def released(context):  # noqa: ANN001, ANN202  # as above
+    def released(context):  # as above
         tables = {key: frame() for key in context.partition_keys}
         return dg.MaterializeResult(value=tables, check_results=[bad()])
 
@@ -192,7 +192,7 @@ def test_what_is_found_in_todays_partition_is_not_said_of_yesterdays(
         check_specs=[rows_there(blocking=True)],
         ins={"released": dg.AssetIn(partition_mapping=yesterday)},
     )
-    def released(released: Any):  # noqa: ANN202
+    def released(released: Any):
         del released
         return dg.MaterializeResult(value=frame(), check_results=[dg.AssetCheckResult(passed=passed[0])])
 

@@ -251,7 +251,7 @@ def test_a_value_that_is_no_table_is_refused_before_the_work_if_something_is_wit
         return {"inst": 901}
 
     @dg.asset(name="released")
-    def untyped():  # noqa: ANN202
+    def untyped():
         return {"inst": 901}
 
     resources = {"io_manager": dg.mem_io_manager}

@@ -81,7 +81,7 @@ def as_result() -> dg.AssetsDefinition:
     check = dg.AssetCheckSpec("names", asset="released")
 
     @dg.asset(check_specs=[check])
-    def released():  # noqa: ANN202
+    def released():
         checked = dg.AssetCheckResult(passed=True, metadata=preview(), description=f"saw {SECRET}")
         return dg.MaterializeResult(value=people(), metadata=preview(), check_results=[checked])
 
@@ -119,7 +119,7 @@ def as_a_coroutine() -> dg.AssetsDefinition:
 
 def as_an_asynchronous_generator() -> dg.AssetsDefinition:
     @dg.asset
-    async def released():  # noqa: ANN202
+    async def released():
         yield dg.Output(people(), metadata=preview())
 
     return released
@@ -237,7 +237,7 @@ def test_a_type_that_reports_on_values_does_not_go_with_a_restriction(node: Fake
 
     def of_type() -> dg.AssetsDefinition:
         @dg.asset(dagster_type=kind)
-        def released():  # noqa: ANN202
+        def released():
             ran.append("released")
             return people()
 

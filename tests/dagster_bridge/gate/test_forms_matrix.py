@@ -70,7 +70,7 @@ def plain(note: Note) -> Form:
 
 def renamed_input(note: Note) -> Form:
     @dg.asset(ins={"table": dg.AssetIn(key="patients")}, retry_policy=RETRY)
-    def released(table):  # noqa: ANN001, ANN202
+    def released(table):
         note()
         return table
 
@@ -128,7 +128,7 @@ def returned_generator(note: Note) -> Form:
 
 def materialize_result(note: Note) -> Form:
     @dg.asset(retry_policy=RETRY, check_specs=[dg.AssetCheckSpec("whole", asset="released")])
-    def released(patients: pd.DataFrame):  # noqa: ANN202
+    def released(patients: pd.DataFrame):
         note()
         return dg.MaterializeResult(
             value=patients, metadata={"rows": 2}, check_results=[dg.AssetCheckResult(passed=True)]
@@ -155,7 +155,7 @@ def multi_asset_of_results(note: Note) -> Form:
     names = ["left", "released"]
 
     @dg.multi_asset(outs={name: dg.AssetOut() for name in names}, retry_policy=RETRY)
-    def several(patients: pd.DataFrame):  # noqa: ANN202
+    def several(patients: pd.DataFrame):
         note()
         return tuple(dg.MaterializeResult(asset_key=name, value=patients) for name in names)
 

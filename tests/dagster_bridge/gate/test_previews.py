@@ -129,12 +129,12 @@ def no_table() -> int:
 
 
 @dg.asset
-def without_annotation():  # noqa: ANN201
+def without_annotation():
     RAN.append("without_annotation")
 
 
 @dg.asset
-def with_result():  # noqa: ANN201
+def with_result():
     RAN.append("with_result")
     return dg.MaterializeResult(metadata={"rows": 1})
 

@@ -348,7 +348,7 @@ def test_other_values_than_tables_lie_where_dagster_keeps_them_and_are_governed(
         return {"region": "eu"}
 
     @dg.asset
-    def notified(settings: dict[str, str]):  # noqa: ANN202
+    def notified(settings: dict[str, str]):
         seen.append(settings)
 
     def run(*select: str) -> dg.ExecuteInProcessResult:
@@ -408,7 +408,7 @@ def test_a_record_names_data_and_never_the_way_to_them(node: FakeNode, tmp_path:
     manager = dg.FilesystemIOManager(base_dir=str(tmp_path)) if store == "pickled" else Memory()
 
     @dg.multi_asset(outs={name: dg.AssetOut() for name in values})
-    def several():  # noqa: ANN202
+    def several():
         yield from (dg.Output(value, name) for name, (value, _) in values.items())
 
     node.otherwise = execute

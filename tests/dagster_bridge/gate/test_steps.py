@@ -124,7 +124,7 @@ def test_coroutines_and_asynchronous_generators_are_gated(node: FakeNode, ran: R
         return 1
 
     @dg.multi_asset(specs=[dg.AssetSpec("left"), dg.AssetSpec("right")])
-    async def pair():  # noqa: ANN202  # Dagster takes no AsyncIterator here
+    async def pair():  # Dagster takes no AsyncIterator here
         ran("pair")
         yield dg.MaterializeResult(asset_key="left")
         yield dg.MaterializeResult(asset_key="right")

@@ -31,6 +31,7 @@ from schemathesis.specs.openapi.checks import (
 from api_calls import equip, make, step, submit
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import ROLES
+from comity.node.home.keystore import create_key, load_public
 from houses import RunningHouse, found, inhabited
 from unix_session import unix_session
 from world import NORTH
@@ -126,6 +127,11 @@ async def lived_in(house: RunningHouse) -> dict[str, list[str]]:
     await make(house, made, b"the bytes")
     refused = await submit(house, step("forbidden/a", run="run-2"))
     read = await house.ask(lambda client: client.status(), "reader")
+    key = house.home.path.parent / "agent.pem"
+    create_key(key)
+    await equip(
+        house, subject="agent/a1", kind="agent", node_key=False, public=key.with_name("agent.pub.json")
+    )
     asset = f"{NORTH}/plain/a"
     ids = [made.intent, made.permit, refused.intent]
     return {
@@ -134,7 +140,8 @@ async def lived_in(house: RunningHouse) -> dict[str, list[str]]:
         "named": ids,
         "record": [*ids, read["coalition"]],
         "beginning": [made.intent[:8]],
-        "name": [asset, made.permit],
+        "name": [asset, made.permit, "agent/a1"],
+        "key": [load_public(key.with_name("agent.pub.json")).value.hex()],
         "member": [NORTH],
     }
 
