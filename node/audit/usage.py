@@ -117,9 +117,7 @@ def disputes(store: History, past: Past, usage: Usage, lines: list[Line]) -> tup
         here, line = own.get(key), stated.get(key)
         held = dict(here.records) if here is not None else {}
         named = dict(line.records) if line is not None else {}
-        reasons = dict(
-            _unheld(store, past.member, key, {i: each for i, each in named.items() if i not in held})
-        )
+        reasons = dict(_unheld(store, past.member, key, named, held))
         requested += len(named.keys() - held.keys()) - len(reasons)
         if key[0] == usage.member:
             # The signer holds only some versions of other members.
@@ -134,11 +132,11 @@ def disputes(store: History, past: Past, usage: Usage, lines: list[Line]) -> tup
 
 
 def _unheld(
-    store: History, payer: str, key: tuple[str, str, str], named: dict[str, str]
+    store: History, payer: str, key: tuple[str, str, str], named: dict[str, str], held: dict[str, str]
 ) -> Iterator[tuple[str, str]]:
     """Reasons against versions that a line names, and that the payer has not in the same line."""
-    counted = Counter[str]()
-    for made, intent in named.items():
+    counted = Counter(held.values())
+    for made, intent in (each for each in named.items() if each[0] not in held):
         if len(store.read) > READ_MAX:
             store.read.clear()
         counted[intent] += 1

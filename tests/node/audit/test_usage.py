@@ -31,6 +31,10 @@ def restated(folder: Path, house, change) -> Path:
     return other
 
 
+def of_payer(line: Line, version: str) -> None:
+    line.member, line.records = SOUTH, [(version, version)]
+
+
 async def test_the_payer_disputes_a_line_and_names_its_records(place: Path) -> None:
     async with month(place, busy=False) as m:
         for name, asset in (("1", "a"), ("2", "a"), ("3", "b")):
@@ -60,7 +64,7 @@ async def test_the_payer_disputes_a_line_and_names_its_records(place: Path) -> N
             (lambda lines: lines["a"].records.append(lines["b"].records.pop()), "of another line"),
             (lambda lines: lines["b"].records.clear(), "leaves it out"),
             (lambda lines: setattr(lines["b"], "size", 2_000), "1 rows and 2 bytes"),
-            (lambda lines: setattr(lines["a"], "member", SOUTH), "no such version of its own"),
+            (lambda lines: of_payer(lines["a"], made_up), "no such version of its own"),
         ):
             other = restated(folder, m.north, change)
             disputed = (await run(m.south, "usage", "--compare", other, "--json", status=1)).json["disputed"]
