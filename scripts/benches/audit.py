@@ -9,10 +9,12 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from benches.bridge import Coalition
@@ -29,13 +31,19 @@ def audit(home: Path, out: Path, rows: int) -> tuple[float, float]:
     words = [Path(sys.executable).with_name("comity"), "audit", "--purpose", "survival_study", "--json"]
     began = time.perf_counter()
     with subprocess.Popen([*words, "--home", home, "--out", out], stdout=subprocess.PIPE) as process:
-        said = json.loads(process.stdout.read() if process.stdout else "")
-        used = os.wait4(process.pid, 0)[2]
+        peak_kb, status = 0, Path(f"/proc/{process.pid}/status")
+        # The figure that the kernel gives at the end includes the memory of this process, from before the start.
+        while True:
+            found = re.search(r"VmHWM:\s*(\d+)", status.read_text())
+            peak_kb = int(found[1]) if found else peak_kb
+            with suppress(subprocess.TimeoutExpired):
+                said = json.loads(process.communicate(timeout=0.05)[0])
+                break
     taken = time.perf_counter() - began
     if (said.get("rows"), said.get("rows_unproved"), said.get("complete")) != (rows, 0, True):
         raise SystemExit(f"the report is not whole: {said}")
     shutil.rmtree(out)
-    return taken, used.ru_maxrss * 1024 / 1e6
+    return taken, peak_kb * 1024 / 1e6
 
 
 def main() -> None:
