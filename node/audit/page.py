@@ -152,7 +152,8 @@ def _counted(tally: Tally, demand: Demand) -> str:
         if len(counts) > len(most)
         else ""
     )
-    return _table((*(name.replace("_", " ") for name in demand.by), "rows"), lines) + more
+    counted = f"rows: {', '.join(demand.outcomes)}" if demand.outcomes else "rows"
+    return _table((*(name.replace("_", " ") for name in demand.by), counted), lines) + more
 
 
 def _chart(tally: Tally) -> Iterator[str]:
@@ -202,8 +203,11 @@ def _demands(tally: Tally) -> Iterator[str]:
 def _coverage(audit: Audit, tally: Tally) -> Iterator[str]:
     found = audit.coverage
     yield "<h2>Completeness</h2><p>The node numbers the records that it signs, and has looked for gaps since the"
-    yield "beginning of the period. It has also asked the other members for their votes. Both results are its own word."
-    yield "To check them, ask another member for the same report.</p>"
+    if found.votes or found.unasked:
+        yield "beginning of the period. It has also asked the other members for their votes. Both results are its own"
+        yield "word. To check them, ask another member for the same report.</p>"
+    else:
+        yield "beginning of the period. The result is its own word: there is no other member to ask.</p>"
     unnamed = found.missing_count - len(found.missing)
     yield _list(
         [

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import msgspec
 
 from comity.attestation.policy.releases import EVERYBODY, class_within
@@ -35,16 +37,20 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
         """Whether a row meets all conditions."""
         asking = (row.requester, *row.on_behalf_of)
         return (
-            (not self.outcomes or row.outcome in self.outcomes)
+            (not self.outcomes or self._has_outcome(row))
             and (not self.purposes or row.purpose in self.purposes)
             and (not self.classes or self._has_class(row))
             and (not self.assets or any(map(self._has_asset, (row.asset, *row.inputs))))
-            and (not self.people or _is_named(self.people, (*asking, *row.approved_by, *row.declined_by)))
-            and (not self.agents or _is_named(self.agents, asking))
+            and (not self.people or is_named(self.people, (*asking, *row.approved_by, *row.declined_by)))
+            and (not self.agents or is_named(self.agents, asking))
             and (
                 not self.partners or not {row.member, row.recipient, *row.owners}.isdisjoint(self._partners())
             )
         )
+
+    def _has_outcome(self, row: Row) -> bool:
+        # A request can be declined by one person, and then be permitted or refused.
+        return row.outcome in self.outcomes or ("declined" in self.outcomes and bool(row.declined_by))
 
     def _has_class(self, row: Row) -> bool:
         # Nothing shows that data without any known class have not this one.
@@ -73,6 +79,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
         return [(name, " or ".join(values)) for name, values in given.items() if values]
 
 
-def _is_named(wanted: tuple[str, ...], names: tuple[str, ...]) -> bool:
+def is_named(wanted: tuple[str, ...], names: Iterable[str]) -> bool:
+    """Whether one of some names is wanted, as a whole or by its end."""
     ends = tuple(f"/{each.removeprefix('spiffe://')}" for each in wanted)
     return any(f"/{name.partition(' ')[0]}".endswith(ends) for name in names)

@@ -16,6 +16,7 @@ from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.machines.releasing import MEMBER
 from comity.node.audit.past import Past
 from comity.node.store.history import Stored
+from comity.protocol.column_classes import column_key, keys_withheld
 from comity.protocol.execution import Actuation, Ask, Claim, ClassJudgement, ItemClass, Vote
 from comity.protocol.extracts import source_of
 from comity.protocol.governance_state import GovernanceState
@@ -95,6 +96,10 @@ class Matter:
 
 def _sorted(texts: Iterable[str]) -> Texts:
     return tuple(sorted(set(texts)))
+
+
+def _inputs_of(group: ItemClass) -> set[bytes]:
+    return {*group.inputs, *(each for item in group.items for each in item.inputs)}
 
 
 def _revoked(record: Stored, about: Iterable[Stored]) -> list[Stored]:
@@ -211,7 +216,7 @@ class _Request:
 
     def _add_inputs(self, row: Row, group: ItemClass, epoch: bytes) -> None:
         names, classes = set[str](), set[str]()
-        for each in {*group.inputs, *(i for item in group.items for i in item.inputs)}:
+        for each in _inputs_of(group):
             made = self.past.find(each)
             if made is None or not isinstance(made.body, Actuation):
                 names.add("a version that is not held")
@@ -252,6 +257,11 @@ class _Request:
         extent: Extent = claim.extent
         kept = indices_of(extent.columns)
         row.columns_withheld = tuple(name for i, name in enumerate(group.columns) if i not in kept)
+        if not group.columns and (keys := keys_withheld(claim.state.column_classes, claim.obligations)):
+            # The permit withholds a class. The records of the inputs have the names of its columns.
+            read = (made.body for each in _inputs_of(group) if (made := self.past.find(each)) is not None)
+            names = (name for body in read if isinstance(body, Actuation) for name in body.content.columns)
+            row.columns_withheld = _sorted(name for name in names if column_key(name) in keys)
         row.partitions_withheld = len(group.items) - ranges_count(extent.items)
         row.obligations = tuple(
             " ".join((each.code, *(f"{name}={value}" for name, value in sorted(each.parameters.items()))))

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from comity.node.audit.page import Audit
     from comity.node.audit.past import Past
     from comity.node.audit.question import Question
+    from comity.node.store.history import History
 
 app = new_app()
 DAY_S: Final = 86_400
@@ -79,9 +80,7 @@ def audit(
         Several, option("DOMAIN", "A member that asked, owns the data, or got a copy.")
     ] = None,
     outcome: Annotated[Several, option("WORD", "Such as restrict, refuse, declined or copied.")] = None,
-    template: Annotated[
-        str, option("NAME", "The demands of a law, such as gdpr-30, ai-act-12 or hipaa.")
-    ] = "",
+    template: Annotated[Several, option("NAME", "The demands of one law, such as gdpr-30 or hipaa.")] = None,
     names: Names = False,
     no_bundles: Annotated[bool, flag("--no-bundles", "Leave out the proofs, which name people.")] = False,
 ) -> None:
@@ -113,7 +112,7 @@ def audit(
             agents=tuple(agent or ()),
             partners=tuple(partner or ()),
             outcomes=tuple(outcome or ()),
-            template=template,
+            template=" and ".join(template or ()),
             names=names,
         )
         _require_known(question)
@@ -123,7 +122,7 @@ def audit(
             writer = Writer(folder, report, given.store, given.past, given.bundler)
             writer.write(shown.told, with_bundles=not no_bundles)
             given.sign(folder, report)
-        warn(_unknown_names(question, given.past), strict=False)
+        warn(_unknown_names(question, given.past, given.store), strict=False)
     _say_written(out, report, writer.tally.unproved, as_json=at.as_json)
     if coverage.missing_count:
         raise typer.Exit(NEGATIVE)
@@ -138,7 +137,9 @@ def _say_written(out: Path, report: Audit, unproved: int, *, as_json: bool) -> N
         if unproved:
             console.print(f"No bundle proves {counted(unproved, 'row')}. docs/audit.md names the reasons.")
         if not report.question.names and any(name.startswith("bundles/") for name in report.files):
-            console.print("Page and tables name no people. The bundles hold the names in their credentials.")
+            console.print(
+                "Page and tables name no people. The bundles hold their names, and the reasons that they wrote."
+            )
         console.print(f"Anybody can check it without a node: comity verify {word(out)}")
 
     value = {"folder": str(out), "rows": sum(report.totals.values()), "rows_unproved": unproved}
@@ -150,20 +151,34 @@ def _require_known(question: Question) -> None:
     from comity.node.audit.templates import templates
 
     if question.template and question.template not in templates():
-        raise ConfigError(f"--template {question.template!r:.80} is not one of: {', '.join(templates())}")
+        raise ConfigError(
+            f"--template {question.template!r:.80} is not exactly one of: {', '.join(templates())}"
+        )
     for each in set(question.outcomes) - OUTCOMES.keys():
         raise ConfigError(f"--outcome {each!r:.80} is not one of: {', '.join(OUTCOMES)}")
 
 
-def _unknown_names(question: Question, past: Past) -> list[str]:
-    """Warnings about conditions that no epoch knows. A mistyped one would give an empty report."""
+def _unknown_names(question: Question, past: Past, store: History) -> list[str]:
+    """Warnings about conditions that name nothing known. A mistyped one would give an empty report."""
+    from comity.node.audit.question import is_named
+    from comity.protocol.identifiers import pattern_matches
+
     policies = [each.body for (kind, _), each in past.governing.items() if kind == "policy"]
     rules = [rule for policy in policies for rule in policy.assets]
     classes = {
         *(rule.data_class for rule in rules),
         *(c.column_class for rule in rules for c in rule.columns),
     }
+    holders = {each.body.subject.removeprefix("spiffe://") for each in store.governance("credential")}
+    made = set(store.newest_versions())
     known = (
+        ("--person", [each for each in question.people if not is_named((each,), holders)], holders),
+        ("--agent", [each for each in question.agents if not is_named((each,), holders)], holders),
+        (
+            "--asset",
+            [each for each in question.assets if not any(pattern_matches(each, a) for a in made)],
+            made,
+        ),
         ("--class", question.classes, {*classes, *(each.partition("/")[0] for each in classes)}),
         ("--purpose", question.purposes, {each.name for policy in policies for each in policy.purposes}),
         (
@@ -173,7 +188,7 @@ def _unknown_names(question: Question, past: Past) -> list[str]:
         ),
     )
     return [
-        f"no epoch knows {name} {each}; the nearest are: {', '.join(difflib.get_close_matches(each, there, 5, 0))}"
+        f"this node knows no {name} {each}; the nearest are: {', '.join(difflib.get_close_matches(each, there, 5, 0))}"
         for name, given, there in known
         for each in given
         if each not in there
@@ -328,7 +343,7 @@ def verify_folder(folder: Path, roots: Roots, *, is_pinned: bool, as_json: bool)
             out.print(
                 "  These roots came with the folder. Compare the fingerprint with one that a member gives you."
             )
-        out.print(f"Signed by {statement.member} at {when(statement.made)}. No file was changed since.")
+        out.print(f"Signed by {statement.member} at {when(statement.made)}. No signed file was changed.")
         if checked is None:
             out.print(
                 f"It states usage in {counted(len(lines), 'line')}. A member can check them: comity usage --compare"
@@ -354,3 +369,5 @@ def verify_folder(folder: Path, roots: Roots, *, is_pinned: bool, as_json: bool)
             out.print(f"Note: {name} is no part of what was signed.")
 
     show(value, as_json, say)
+    if checked is not None and checked.audit.coverage.missing_count:
+        raise typer.Exit(NEGATIVE)

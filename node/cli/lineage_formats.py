@@ -64,7 +64,7 @@ def export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: boo
     def say(console: Console) -> None:
         console.print(f"Wrote {out}: {written}.")
         for each in keys if form is Format.IN_TOTO else ():
-            console.print(f"Public key (Ed25519): {each['public']}\nKey id: {each['id']}")
+            console.print(f"Public key (Ed25519): {each['public']}", f"Key id: {each['id']}", sep="\n")
         for each in left_out[:LEFT_OUT_MAX]:
             console.print(f"{_why(each)}.")
         if len(left_out) > LEFT_OUT_MAX:

@@ -14,6 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
+from comity.node.store.history import PRUNED
 from comity.node.store.lock import StoreInUseError
 from comity.node.store.rows import record_of
 from comity.node.store.sqlite import SqliteStore
@@ -21,8 +22,6 @@ from comity.node.store.statements import ABOUT, RECORD, narrowed
 from comity.node.store.translated_errors import TranslatedErrors
 from comity.protocol.envelope import SignedRecord
 
-PRUNED: Final = "pruned"
-"""The fact that says before which time records were removed."""
 REMOVED_TOGETHER: Final = 2_000
 """Records of one transaction: a few megabytes."""
 _SCANNED: Final = (

@@ -6,6 +6,7 @@ import csv
 import io
 import re
 import shutil
+import sys
 import time
 from pathlib import Path
 
@@ -15,7 +16,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from api_calls import make
+from api_calls import make, solo, step, submit
 from audited import REASON, month, remove, rows_of, run
 from comity.node.audit import bundling, sources
 from comity.node.audit.page import Audit
@@ -24,9 +25,10 @@ from comity.node.audit.sheets import line_of
 from comity.node.audit.templates import templates
 from comity.node.core import votes_cast
 from comity.node.maintenance.pruning import carry_out, open_store, plan
+from comity.protocol.governance import AssetRule, ColumnClass
 from command_line import comity
 from houses import hand_of
-from world import NORTH, SOUTH
+from world import NORTH, SOUTH, policy_body
 
 
 def brief(folder: Path) -> list[tuple[str, str]]:
@@ -93,7 +95,13 @@ async def test_a_report_tells_every_outcome_and_a_stranger_checks_it(place: Path
         checked = comity("verify", each, "--roots", roots, "--json").json
         assert (checked["rows"], checked["rows_unproved"], checked["level"]) == (count, 0, "re-judged")
         assert (checked["reworded"], checked["roots_pinned"]) == ([], True)
-    assert "These roots came with the folder" in comity("verify", folder).output
+    # An auditor installs no extra.
+    lacking = "sys.modules.update(dict.fromkeys(('structlog', 'trio', 'starlette', 'libp2p', 'pyarrow', 'dagster')))"
+    program = f"import runpy, sys; {lacking}; runpy.run_module('comity.node.cli', run_name='__main__')"
+    said = await trio.run_process(
+        [sys.executable, "-P", "-c", program, "verify", folder], capture_stdout=True
+    )
+    assert b"These roots came with the folder" in said.stdout
 
 
 async def test_conditions_names_and_templates(place: Path) -> None:
@@ -132,8 +140,14 @@ async def test_conditions_names_and_templates(place: Path) -> None:
             assert sum(REASON.replace("; @", "; '@") in row["text"] for row in csv.DictReader(file)) == 1
         assert comity("verify", named, "--json").json["reworded"] == []
         mistyped = await run(m.north, "audit", "--class", "helth", "--out", place / "typo")
-        assert "no epoch knows --class helth; the nearest are: health" in mistyped.errors
+        assert "this node knows no --class helth; the nearest are: health" in mistyped.errors
+        mistyped = await run(
+            m.north, "audit", "--asset", "patient", "--person", "ann", "--out", place / "slip"
+        )
+        assert f"are: {NORTH}/patients" in mistyped.errors
+        assert f"are: {NORTH}/person/anna" in mistyped.errors
         for words in (
+            ("--template", "hipaa", "--template", "gdpr-30"),
             ("--outcome", "ok"),
             ("--template", "sox"),
             ("--since", "2999-01-01"),
@@ -142,6 +156,19 @@ async def test_conditions_names_and_templates(place: Path) -> None:
             await run(m.north, "audit", *words, "--out", place / "none", status=2)
         assert "exists already" in (await run(m.north, "audit", "--out", named, status=2)).errors
         assert not list(await trio.Path(place).glob("*none*"))
+
+
+async def test_a_withheld_class_is_told_by_the_names_of_its_columns(place: Path) -> None:
+    classed = AssetRule(
+        "*/patients", "health", (ColumnClass("age", "quasi_identifier"), ColumnClass("time", "plain"))
+    )
+    policy = policy_body(assets=(classed, AssetRule("*/**", "plain")))
+    async with solo(place, policy=policy) as house:
+        await make(house, await submit(house, step("patients", purpose="care")), b"x")
+        await submit(house, step("copy", "patients", purpose="survival_study"))
+        await run(house, "audit", "--outcome", "restrict", "--out", place / "report")
+    assert [row["columns_withheld"] for row in rows_of(place / "report")] == [["age"]]
+    comity("verify", place / "report")
 
 
 async def test_nobody_changes_a_report_unseen_and_neither_does_its_node(place: Path) -> None:
@@ -191,7 +218,7 @@ async def test_a_deleted_decision_is_found_and_named(place: Path, monkeypatch) -
         assert f"intent {m.intents['e']} of {NORTH}" in finding
         assert f"{NORTH}/plain/e for the purpose survival_study. Voted on by {SOUTH}" in finding
         assert finding in (folder / "report.html").read_text()
-        assert comity("verify", folder, "--json").json["missing"] == [finding]
+        assert comity("verify", folder, "--json", status=1).json["missing"] == [finding]
         about = "row IN (SELECT row FROM subjects WHERE subject = ?)"
         remove(m.north, f"kind = 'permit' AND {about}", bytes.fromhex(m.intents["b"]))
         await m.south.end()
@@ -240,7 +267,7 @@ async def test_long_and_broken_lineages_leave_the_other_rows_proved(place: Path,
         "run-6",
         "run-7",
     ]
-    assert comity("verify", folder, "--json").json["rows_unproved"] == 3
+    assert comity("verify", folder, "--json", status=1).json["rows_unproved"] == 3
 
 
 @given(st.lists(st.text('=+-@\uff1d \t\r\n,;"a1', max_size=8), min_size=1, max_size=4))
