@@ -457,6 +457,7 @@ class Actuation(Form, frozen=True):
     attestation: Digest | None = None
     transitions: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=64)] = ()
     subjects: Digest | None = None
+    pseudonym_keys: Annotated[tuple[ShortText, ...], msgspec.Meta(max_length=2)] = ()
     critical: tuple[ShortText, ...] = ()
 
 

@@ -71,6 +71,7 @@ from comity.protocol.limits import (
     TERMS_MAX,
 )
 from comity.protocol.outcome import Extent, Mode, Need, Obligation, Outcome, full_extent, meet, union
+from comity.protocol.values import REPLACEMENTS
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 
@@ -549,7 +550,10 @@ def _state(
 ) -> GovernanceState:
     """Step 9: the governance state of the output."""
     intent = bearing.case.intent
-    restrictions: tuple[Obligation, ...] = union(*(f.state.restrictions for f in request.inputs))[:TERMS_MAX]
+    # A replacement that is done says nothing about the data that are made from it.
+    done = REPLACEMENTS if bearing.case.governance.edition >= Edition.THIRD else ()
+    inherited: tuple[Obligation, ...] = union(*(f.state.restrictions for f in request.inputs))
+    restrictions = tuple(each for each in inherited if each.code not in done)[:TERMS_MAX]
     return GovernanceState(
         tier=bearing.appraisal.tier,
         realm=intent.header.realm,

@@ -20,6 +20,7 @@ from comity.attestation.judgement.lineage import Source
 from comity.attestation.judgement.weighting import ONE
 from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyFault, PolicyRequest, evaluate
 from comity.attestation.policy.rules import CompiledRules, compile_rules
+from comity.protocol.editions import Edition
 from comity.protocol.errors import DecodeError
 from comity.protocol.execution import ItemClass
 from comity.protocol.governance import ColumnClass, OwnerPolicy
@@ -119,6 +120,7 @@ def policy_request(bundle: CompiledPolicy, request: BundleRequest) -> PolicyRequ
         rows_by=rule.rows_by if rule is not None else "",
         columns=columns,
         undeclared=followed.undeclared(needed),
+        names_columns=bundle.edition >= Edition.THIRD,
         items=len(group.items),
         delegators=tuple(link.body.subject for link in chain.links[1:]) if chain is not None else (),
         context=ContextFacts(

@@ -21,6 +21,7 @@ from typing import Any, Final, TypeAlias
 import cedarpy
 import msgspec
 
+from comity.attestation.policy.classed_obligations import with_columns
 from comity.attestation.policy.guard import (
     STACK_BYTES,
     EngineError,
@@ -53,6 +54,7 @@ from comity.protocol.outcome import (
     ranges_of,
     union,
 )
+from comity.protocol.values import VALUE_OBLIGATIONS
 
 __all__ = [
     "COLUMN_GROUPS_MAX",
@@ -215,6 +217,7 @@ class PolicyRequest:
         items: how many items the class has; extents index them.
         rows_by: the column that partitions the asset's rows, or empty.
         delegators: SPIFFE ids of those above the subject in its chain, its own delegator first.
+        names_columns: whether an obligation about values names columns in place of their class.
 
     Raises:
         LocalProtocolError: a fact has another type, or is beyond its bound.
@@ -235,6 +238,7 @@ class PolicyRequest:
     rows_by: str = ""
     delegators: tuple[str, ...] = ()
     undeclared: tuple[ColumnFacts, ...] = ()
+    names_columns: bool = False
 
     def __post_init__(self) -> None:
         _check_names("name", (self.subject, self.member, self.asset, self.writer, self.realm, self.rows_by))
@@ -477,7 +481,11 @@ class _Evaluation:
 
     def _oblige(self, rule: Rule, findings: _Findings) -> None:
         for obligation in rule.effects.obliges:
-            if obligation.code != "min_group_rows" or "column" in obligation.parameters:
+            if self._request.names_columns and obligation.code in VALUE_OBLIGATIONS:
+                findings.obligations += with_columns(
+                    obligation, self._request.columns, self._request.undeclared
+                )
+            elif obligation.code != "min_group_rows" or "column" in obligation.parameters:
                 findings.obligations.append(obligation)
             elif self._request.rows_by:
                 parameters = {**obligation.parameters, "column": self._request.rows_by}

@@ -14,6 +14,7 @@ from comity.dagster_bridge.tables.formats import UnwritableError
 from comity.node.client import TermForm
 from comity.protocol.column_classes import names_without
 from comity.protocol.spelling import column_spelled
+from comity.protocol.values import VALUE_OBLIGATIONS
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.dbt.internals import Model
@@ -116,6 +117,8 @@ def known_obligations(
         return []
     from comity.dagster_bridge.tables.restriction import all_obliged
 
+    if any(term.code in VALUE_OBLIGATIONS for term in permitted.obligations):
+        raise _refused("restriction_not_enforceable", permitted, "dbt cannot replace values")
     try:
         found = all_obliged(permitted.obligations)
     except UnwritableError as exc:

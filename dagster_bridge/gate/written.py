@@ -11,6 +11,7 @@ import dagster as dg
 from comity.dagster_bridge.gate.failures import Metadata
 from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT, GovernedStep
 from comity.node.client import PermittedOutput
+from comity.protocol.values import REPLACEMENTS
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.tables.restriction import Restricted
@@ -34,10 +35,14 @@ def say_left_out(log: dg.DagsterLogManager, name: str, written: Iterable[Written
     """Name the columns and count the rows that are not written, so that nobody has to find out by what is missing."""
     unnamed, withheld = set[str](), set[str]()
     rows = 0
+    changes: dict[str, None] = {}
     for each in written:
+        changes |= {term.message: None for term in each.permitted.obligations if term.code in REPLACEMENTS}
         if each.restricted is not None:
             rows += each.restricted.rows_withheld
             (unnamed if each.permitted.all_columns else withheld).update(each.restricted.columns_withheld)
+    for said in changes:
+        log.info("Comity: the permit of %s asks to %s. `comity why %s` names the rule.", name, said, name)
     if unnamed:
         log.warning(
             "Comity: %s is written without %s. Neither the asset's definition nor the policy lists them, so the permit"

@@ -36,8 +36,10 @@ from comity.node.client import (
     WithheldForm,
 )
 from comity.node.client.lineage_forms import FailureForm
-from comity.node.client.subject_client import send_index
+from comity.node.client.subject_client import permit_values, send_index
+from comity.node.client.value_forms import PermitValues, key_id
 from comity.protocol.errors import ComityError
+from comity.protocol.values import LISTS, OWN, PSEUDONYM
 
 WAIT_SLICE_S: Final = 20.0
 """Longest wait of one request to the node. It is short so that an interrupted run ends soon."""
@@ -144,6 +146,7 @@ def begin_work(
         NotBegunError: the work may not begin, or the node gives no answer.
     """
     begun: dict[tuple[str, str], BegunOutput] = {}
+    values = _values_of(client, answer, outputs)
     # Outputs of one asset can begin together.
     places = {asset: i for i, asset in enumerate(dict.fromkeys(each.asset for each in outputs))}
     ordered = sorted(outputs, key=lambda each: places[each.asset])
@@ -166,13 +169,33 @@ def begin_work(
                 text = f"the permit of step {form.step} lapsed and what is decided now differs; run the step again"
                 raise NotBegunError(text, exc, answer, differs=True) from exc
             if answer.intent != before.intent:
-                at = 0
+                at, values = 0, _values_of(client, answer, outputs)
             continue
         for each, started in zip(some, (said, *said.also), strict=False):
-            begun[each.asset, each.partition] = BegunOutput(client, answer, each, started)
+            begun[each.asset, each.partition] = BegunOutput(
+                client, answer, replace(each, values=values), started
+            )
             at += 1
         lapsed = False
+    if values is not None:
+        answer = replace(answer, outputs=[replace(each, values=values) for each in answer.outputs])
     return answer, begun
+
+
+def _values_of(
+    client: PatientClient, answer: StepAnswer, outputs: Sequence[PermittedOutput]
+) -> PermitValues | None:
+    """The keys and lists that some outputs need; None if they need none.
+
+    Raises:
+        NotBegunError: the node lacks one, or gives no answer.
+    """
+    if not any(term.code in (PSEUDONYM, *LISTS) for each in outputs for term in each.obligations):
+        return None
+    try:
+        return permit_values(client, answer.intent)
+    except NodeError as exc:
+        raise NotBegunError(f"the work on {outputs[0].asset} lacks a key or a list", exc, answer) from exc
 
 
 def _asked_again(client: PatientClient, form: StepForm, before: StepAnswer) -> StepAnswer:
@@ -289,7 +312,15 @@ class BegunOutput:
             bound_by=found.bound_by,
             dataset=found.dataset,
             subjects=found.index,
+            pseudonym_keys=self._pseudonym_keys(),
         )
+
+    def _pseudonym_keys(self) -> list[str]:
+        keys = self.permitted.values.keys if self.permitted.values is not None else {}
+        used = {
+            term.parameters.get("key", OWN) for term in self.permitted.obligations if term.code == PSEUDONYM
+        }
+        return sorted(key_id(key).hex() for name, key in keys.items() if name in used)
 
     def discard(self, measured: Measured, cause: TermForm, *, passed: bool = False) -> str:
         """Have the node record that a version is discarded, and why. Returns the id of the record.

@@ -48,6 +48,7 @@ from comity.dagster_bridge.process.plan import PlannedOutput, ProcessPlan, read_
 from comity.dagster_bridge.storage.declared import NOTHING
 from comity.dagster_bridge.storage.files import AssetFolder, FileError, read_file
 from comity.dagster_bridge.storage.files_storage import FilesStorage, PreparedFile
+from comity.dagster_bridge.storage.held_to_permit import require_narrowed_here
 from comity.dagster_bridge.storage.input_asset import NotAdmittedError, decoded_sidecar
 from comity.dagster_bridge.storage.port import Measured, Slot
 from comity.dagster_bridge.storage.unpromoted import is_kept_apart, kept_in, sample_of
@@ -282,6 +283,8 @@ class _Process:
                 raise UnwritableError(TermForm("output_excluded", {"asset": found[name].asset}))
             if output.format == "file":
                 require_whole(found[name])
+            elif not output.narrows:
+                require_narrowed_here(found[name])
         return found
 
     def _inputs(self, folder: WorkFolder, answer: StepAnswer, report: ProcessReport) -> dict[str, str]:
@@ -390,7 +393,8 @@ class _Output:
             found = exc
             made.became, made.causes = "discarded", [exc.cause]
         try:
-            said = output.record(storage, staged, found, self.duration_ms)
+            kept = staged.prepared.restricted
+            said = output.record(storage, staged, found, self.duration_ms, kept.withheld if kept else ())
         except UnwritableError:
             return
         except DENIED as exc:
@@ -431,7 +435,7 @@ class _Output:
         Raises:
             UnwritableError: a sample is needed, and the output is not a table.
         """
-        written = storage.adopt(self.planned.written(place), permitted)
+        written = storage.adopt(self.planned.written(place), permitted, narrows=self.planned.narrows)
         problem = written.beyond
         if problem is not None and self.planned.format == "csv" and "`" in str(problem):
             where = f"Settings belong below [outputs.{self.name}] in the intent file"

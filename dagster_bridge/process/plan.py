@@ -88,11 +88,17 @@ class PlannedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     columns: Annotated[tuple[Named, ...], msgspec.Meta(max_length=COLUMNS_MAX)] | None = None
     versions: Annotated[int, msgspec.Meta(ge=0, le=VERSIONS_MAX)] = 2
     external_effect: bool = False
+    beyond_permit: Literal["restrict", "discard"] = "restrict"
     separator: Text = ""
     encoding: Text = ""
     decimal: Text = ""
     header: int = 0
     units: bool | None = None
+
+    @property
+    def narrows(self) -> bool:
+        """Whether a table beyond its permit is restricted, instead of discarded."""
+        return self.beyond_permit == "restrict" and self.format != "file"
 
     def written(self, path: Path) -> WrittenFile:
         """The file that the command has written, with its settings.

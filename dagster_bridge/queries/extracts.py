@@ -29,6 +29,7 @@ from comity.node.client.runner_forms import Done, Opened, Permitted
 from comity.protocol.errors import ComityError
 from comity.protocol.extracts import source_of
 from comity.protocol.spelling import assets_as_written
+from comity.protocol.values import VALUE_OBLIGATIONS
 
 VERSIONS: Final = 2
 """Earlier versions that are kept of a table that an agent makes."""
@@ -138,7 +139,7 @@ def _restricted(value: Any, permitted: PermittedOutput, met: Sequence[TermForm])
     done = [
         (each.code, each.parameters)
         for each in met
-        if each.parameters.get("column") not in value.schema.names
+        if each.code not in VALUE_OBLIGATIONS and each.parameters.get("column") not in value.schema.names
     ]
     left = [each for each in permitted.obligations if (each.code, each.parameters) not in done]
     return restricted(value, replace(permitted, obligations=left)).table

@@ -37,7 +37,7 @@ from comity.dagster_bridge.storage.duckdb_versions import (
 )
 from comity.dagster_bridge.storage.files import APART_FOLDER, LEFT_OVER_S, FileError
 from comity.dagster_bridge.storage.generations import generation_of
-from comity.dagster_bridge.storage.held_to_permit import require_within
+from comity.dagster_bridge.storage.held_to_permit import require_narrowed_here, require_within
 from comity.dagster_bridge.storage.port import TOGETHER_BYTES, TOGETHER_MAX, Measured, Reversibility, Slot
 from comity.dagster_bridge.tables.duckdb_types import require_whole_in_arrow
 from comity.dagster_bridge.tables.formats import UnwritableError
@@ -240,6 +240,7 @@ class DuckDBStorage:
                 prepared = self.prepare(Batches(schema, self._rows_written(path, source)))
             if permitted is not None:
                 try:
+                    require_narrowed_here(permitted)
                     require_within(schema.names, schema, table.tables, permitted)
                 except UnwritableError as exc:
                     # Rows stay in a database file even after their table is dropped. So this table is never written.

@@ -15,10 +15,13 @@ from comity.dagster_bridge.storage.dataset_names import file_dataset
 from comity.dagster_bridge.storage.declared import Declared
 from comity.dagster_bridge.storage.files import AssetFolder, FileError, holds, read_file, read_own
 from comity.dagster_bridge.storage.held_to_permit import (
+    changes_values,
     obliged_columns,
     parquet_cells,
+    require_narrowed_here,
     require_within,
     withholds,
+    written_cells,
 )
 from comity.dagster_bridge.storage.large_files import Hashing, LargeFile, Written, copy_of, opened_large
 from comity.dagster_bridge.storage.local_paths import require_room
@@ -32,6 +35,7 @@ from comity.node.client.lineage_forms import DatasetForm
 if TYPE_CHECKING:
     from comity.dagster_bridge.tables.arrow import Table
     from comity.dagster_bridge.tables.batches import Batches
+    from comity.dagster_bridge.tables.restriction import Restricted
     from comity.node.client import PermittedOutput
 
 
@@ -43,12 +47,14 @@ class PreparedFile:
         parts: writes a large file in parts. Then `data` is empty.
         adopted: the work has written the bytes itself.
         beyond: why the bytes are no table within their permit, if that is known before they are staged.
+        restricted: what was taken out of a file that the work has written.
     """
 
     data: bytes
     adopted: bool = False
     beyond: UnwritableError | None = None
     parts: Written | None = None
+    restricted: Restricted | None = None
 
     @property
     def size(self) -> int:
@@ -138,7 +144,15 @@ class FilesStorage:
             return PreparedFile(b"", parts=partial(write_parquet, large))
         return PreparedFile(table_bytes(whole(table), self.form))
 
-    def adopt(self, written: WrittenFile, permitted: PermittedOutput | None = None) -> PreparedFile:
+    def adopt(
+        self, written: WrittenFile, permitted: PermittedOutput | None = None, *, narrows: bool | None = None
+    ) -> PreparedFile:
+        """Take a file that the work has written.
+
+        Args:
+            narrows: whether a table beyond its permit is restricted, instead of discarded. By default it is only if
+                the permit replaces values or has a condition.
+        """
         path = Path(written.path)
         large = opened_large(path) if self.form == "parquet" and self.in_parts else None
         if large is not None:
@@ -151,12 +165,40 @@ class FilesStorage:
             if self.form == "csv":
                 from comity.dagster_bridge.tables.csv_written import uniform_csv
 
-                return replace(whole, data=uniform_csv(whole.data, written))
-            if permitted is not None and withholds(permitted):
-                return self.prepare(parquet_cells(large or whole.data, permitted))
+                whole = replace(whole, data=uniform_csv(whole.data, written))
+            if permitted is not None and (withholds(permitted) or (narrows and permitted.columns)):
+                return self._held(
+                    whole, large, permitted, narrows=changes_values(permitted) if narrows is None else narrows
+                )
         except UnwritableError as exc:
             # Stage the file unchanged, so that the record of the discarded version names the bytes that the work wrote.
             return replace(whole, beyond=exc)
+        return whole
+
+    def _held(
+        self, whole: PreparedFile, large: OpenFile | None, permitted: PermittedOutput, *, narrows: bool
+    ) -> PreparedFile:
+        """A written file as it is, if it is within its permit; otherwise its permitted part.
+
+        Raises:
+            UnwritableError: it is beyond its permit, and is not to be restricted or cannot be.
+        """
+        from comity.dagster_bridge.tables.arrow import described
+        from comity.dagster_bridge.tables.restriction import restricted
+
+        try:
+            if self.form != "csv":
+                cells = parquet_cells(large or whole.data, permitted)
+                return self.prepare(cells) if withholds(permitted) else whole
+            require_narrowed_here(permitted)
+            if narrows:
+                texts = described(whole.data, obliged_columns(permitted), adopted=True)
+                require_within(texts.names, None, lambda some: [texts.some.select(some)], permitted)
+        except UnwritableError:
+            if not narrows:
+                raise
+            kept = restricted(written_cells(large or whole.data, self.form), permitted)
+            return replace(self.prepare(kept.table), restricted=kept)
         return whole
 
     def stage(self, slot: Slot, prepared: PreparedFile) -> StagedFile:
@@ -197,6 +239,7 @@ class FilesStorage:
             raise staged.prepared.beyond
         if self.form == "csv":
             wanted = {*obliged_columns(permitted), *declared.belongs, declared.subject}
+            wanted |= {*described(data, ()).names} if changes_values(permitted) else set()
             texts = described(data, wanted, adopted=adopted)
             names, rows = list(texts.names), texts.rows
             subjects = require_within(

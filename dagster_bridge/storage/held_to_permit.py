@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from comity.dagster_bridge.storage.declared import NOTHING, Declared, require_declared
 from comity.dagster_bridge.tables.formats import UnwritableError
 from comity.node.client import TermForm
+from comity.protocol.values import CONDITIONS, VALUE_OBLIGATIONS
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.tables.arrow import Table
@@ -22,9 +23,29 @@ NAMED_MAX: Final = 8
 
 
 def obliged_columns(permitted: PermittedOutput) -> frozenset[str]:
-    """The columns that the obligations of a permit refer to."""
-    columns = (term.parameters.get("column") for term in permitted.obligations)
+    """The columns by which a permit asks for groups or counts."""
+    columns = (
+        term.parameters.get("column") for term in permitted.obligations if term.code not in VALUE_OBLIGATIONS
+    )
     return frozenset(column for column in columns if isinstance(column, str))
+
+
+def changes_values(permitted: PermittedOutput) -> bool:
+    """Whether a permit replaces values, or has a condition. Nobody can tell from a table that these were met."""
+    return any(term.code in VALUE_OBLIGATIONS for term in permitted.obligations)
+
+
+def require_narrowed_here(permitted: PermittedOutput) -> None:
+    """Check that the work itself can meet a permit.
+
+    Raises:
+        UnwritableError: it cannot.
+    """
+    if changes_values(permitted):
+        message = f"the permit of {permitted.asset} replaces values or has a condition, and only Comity can apply these"
+        raise UnwritableError(
+            TermForm("restriction_not_enforceable", {"asset": permitted.asset}, message=message)
+        )
 
 
 def withholds(permitted: PermittedOutput) -> bool:
@@ -49,6 +70,7 @@ def parquet_cells(file: OpenFile | bytes, permitted: PermittedOutput) -> Table |
     table = ParquetTable(file)
     names = column_names(without_row_numbers(table.schema.empty_table()))
     check_names(names)
+    require_narrowed_here(permitted)
     require_within(names, table.schema, table.rows_of, permitted)
     # The groups are checked already. `restricted` only has to know that the permit withholds something.
     mode = "restrict" if permitted.obligations else permitted.mode
@@ -78,6 +100,7 @@ def require_within(
         UnwritableError: the table has a column that is not permitted, lacks a column by which the permit asks for
             groups, has a group with too few rows, or breaks its declaration.
     """
+    from comity.dagster_bridge.tables.replacing import changes_in, for_table, require_replaced
     from comity.dagster_bridge.tables.restriction import all_obliged, counted
     from comity.dagster_bridge.tables.subjects import subjects_in
 
@@ -102,6 +125,29 @@ def require_within(
                 " a low count"
             )
             raise UnwritableError(TermForm("staged_rows_not_permitted", message=message))
+    if changes_values(permitted):
+        wanted = (each for each in changes_in(permitted.obligations) if each.code not in CONDITIONS)
+        replacing = list(for_table(wanted, names, is_listed=True))
+        for table in rows_of([each.column for each in replacing]) if replacing else ():
+            require_replaced(table, replacing)
     belongs = [name for name in names if name in declared.belongs]
     require_declared(schema, rows_of(belongs) if belongs else [], declared)
     return subjects_in(declared.subject, names, rows_of) if declared.subject else None
+
+
+def written_cells(file: OpenFile | bytes, form: str) -> object:
+    """The cells of a file that the work has made, as a value that can be restricted. Cells of CSV stay texts.
+
+    Raises:
+        UnwritableError: the file is not a table.
+    """
+    from comity.dagster_bridge.tables.arrow import column_names, described
+    from comity.dagster_bridge.tables.pandas_types import without_row_numbers
+    from comity.dagster_bridge.tables.parquet_batches import ParquetTable, reader_of
+
+    if form == "csv" and isinstance(file, bytes):
+        names = described(file, ()).names
+        return described(file, names, adopted=True).some.select(names)
+    table = ParquetTable(file)
+    cells = table.select(column_names(without_row_numbers(table.schema.empty_table())))
+    return cells.whole() if isinstance(file, bytes) else reader_of(cells)

@@ -27,7 +27,9 @@ from comity.dagster_bridge.tables.arrow import (
     unwritable,
 )
 from comity.dagster_bridge.tables.batches import Batches, begun, source_of
+from comity.dagster_bridge.tables.replacing import Changing, changes_in
 from comity.node.client import PermittedOutput, TermForm, WithheldForm
+from comity.protocol.values import CONDITIONS, VALUE_OBLIGATIONS
 
 ROUNDS_MAX: Final = 64
 """Most passes over all obligations. Passes are repeated until none removes a row."""
@@ -78,22 +80,28 @@ def restrict(value: object, permitted: PermittedOutput) -> Restricted:
         UnwritableError: the value is not a table, an obligation is unknown or cannot be met, no permitted column is
             left, or a column nests fields that the permit cannot name.
     """
-    obligations = all_obliged(permitted.obligations)
+    obligations, names = all_obliged(permitted.obligations), None
     if isinstance(value, pd.DataFrame) and (permitted.columns or not permitted.all_columns):
         # Drop withheld columns first. If Arrow cannot write such a column, that is no reason to refuse.
         frame: Any = value
         check_names(list(frame.columns), recorded=False)
         wanted = {*permitted.allowed(frame.columns), *(each.column for each in obligations)}
-        dropped = [name for name in frame.columns if name not in wanted]
+        tested = {
+            each.column.casefold() for each in changes_in(permitted.obligations) if each.code in CONDITIONS
+        }
+        names = list(frame.columns)
+        dropped = [name for name in names if name not in wanted and name.casefold() not in tested]
         value = frame.drop(columns=dropped)
     else:
         dropped = []
     table = arrow_table(value)
     require_columns(table.column_names, obligations)
+    changing = Changing(permitted, names or table.column_names, (each.column for each in obligations))
+    table = changing(table)
     groups = counted([table], obligations)
     table, gone = within_columns(groups.kept(table), permitted, dropped=bool(dropped))
     check_names(table.column_names)
-    return Restricted(table, tuple(sorted(dropped + gone)), tuple(groups.withheld))
+    return Restricted(table, tuple(sorted(dropped + gone)), (*changing.withheld, *groups.withheld))
 
 
 def restricted(value: object, permitted: PermittedOutput) -> Restricted:
@@ -111,15 +119,18 @@ def restricted(value: object, permitted: PermittedOutput) -> Restricted:
         lazy = is_query(value) or not source.again
         return restrict(pa.concat_tables(first) if lazy and first else value, permitted)
     obligations = all_obliged(permitted.obligations)
-    if any(map(_is_ordered, first[0].schema)) or (obligations and not source.again):
+    changing = Changing(permitted, first[0].column_names, (each.column for each in obligations))
+    counting = sorted({each.column for each in (*obligations, *changing.conditions)})
+    if any(map(_is_ordered, first[0].schema)) or (counting and not source.again):
         # The categories of an ordered column are only known from all rows, and a reader gives its rows once.
         return restrict(pa.concat_tables(chain(first, rest)), permitted)
-    if not obligations:
-        return _restricted(chain(first, rest), permitted, Groups([]))
+    if not counting:
+        return _restricted(map(changing, chain(first, rest)), permitted, Groups([]))
     require_columns(first[0].column_names, obligations)
     del first, rest
-    groups = counted(source.read(sorted({each.column for each in obligations})), obligations)
-    return _restricted(source.read(None), permitted, groups)
+    groups = counted(map(changing, source.read(counting)), obligations)
+    groups.withheld[:0] = changing.withheld
+    return _restricted(map(changing, source.read(None)), permitted, groups)
 
 
 def _is_ordered(column: Any) -> bool:
@@ -180,17 +191,23 @@ def require_known(obligations: Iterable[TermForm]) -> None:
     Raises:
         UnwritableError: `obligation_unknown`, `obligation_invalid`.
     """
-    for term in obligations:
-        obliged(term)
+    terms = list(obligations)
+    all_obliged(terms)
+    changes_in(terms)
 
 
 def all_obliged(terms: Iterable[TermForm]) -> list[Obliged]:
-    """The obligations of a permit. If several rules ask for the same of one column, the largest number counts.
+    """The obligations of a permit about groups and counts. For one column, the largest number counts.
+
+    `replacing.changes_in` has the others.
 
     Raises:
         UnwritableError: `obligation_unknown`, `obligation_invalid`.
     """
-    largest = {(each.code, each.column): each for each in sorted(map(obliged, terms))}
+    largest = {
+        (each.code, each.column): each
+        for each in sorted(obliged(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
+    }
     return sorted(largest.values())
 
 

@@ -26,6 +26,7 @@ from comity.node.api import launch_routes as api_launches
 from comity.node.api import operator_routes as api_operator
 from comity.node.api import reader_routes as api_reader
 from comity.node.api import subject_routes as api_subjects
+from comity.node.api import value_routes as api_values
 from comity.node.api.access import ApiAccess
 from comity.node.api.context import RequestContext, json_answer
 from comity.node.api.openapi import document
@@ -48,6 +49,7 @@ def create_app(desk: RequestContext) -> ApiAccess:
         *api_agents.reader_routes.listed,
         *api_audit.routes.listed,
         *api_subjects.routes.listed,
+        *api_values.routes.listed,
         *api_subjects.reader_routes.listed,
         *api_reader.routes.listed,
         *api_governance.trials.listed,
@@ -69,7 +71,13 @@ def create_app(desk: RequestContext) -> ApiAccess:
 
 def create_worker_app(desk: RequestContext) -> WorkersAccess:
     """The application for workers: the operations of the bridge and of agents, and no list of the others."""
-    groups = (api_bridge.routes, api_launches.routes, api_agents.routes, api_subjects.routes)
+    groups = (
+        api_bridge.routes,
+        api_launches.routes,
+        api_agents.routes,
+        api_subjects.routes,
+        api_values.routes,
+    )
     app = application(operation for group in groups for operation in group.listed)
     app.state.desk = desk
     around = desk.surroundings

@@ -42,6 +42,7 @@ _TYPES: Final = tuple(
         "version_answers",
         "agent_forms",
         "audit_forms",
+        "value_forms",
         "subject_forms",
     )
 )

@@ -14,7 +14,7 @@ from comity.node.api.openapi import answer_named
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.subject_forms import IndexKeyAnswer, IndexKeyForm, IndexPartAnswer, IndexPartForm
 from comity.node.core.core import Core
-from comity.node.home import subject_indexes
+from comity.node.home import data_keys, subject_indexes
 from comity.node.views.asset_records import file_in_turns
 from comity.node.views.indexed_versions import indexed_page
 from comity.protocol.execution import Start
@@ -34,8 +34,8 @@ async def key(at: At, form: IndexKeyForm) -> Response:
     home, salt = at.surroundings.home, subject_indexes.salt_of(form.start, form.partition)
 
     def derived() -> IndexKeyAnswer:
-        subject_indexes.make_secret(home)
-        return IndexKeyAnswer(salt, subject_indexes.index_key(home, salt).hex())
+        data_keys.make_secret(home)
+        return IndexKeyAnswer(salt, data_keys.derived_key(home, salt).hex())
 
     # The worker's thread runs one call at a time, so two steps never make two secrets.
     return await at.answer(derived)

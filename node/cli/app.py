@@ -36,6 +36,7 @@ from comity.node.cli import proposals as cli_proposals
 from comity.node.cli import prune as cli_prune
 from comity.node.cli import publish as cli_publish
 from comity.node.cli import release as cli_release
+from comity.node.cli import shared_keys as cli_shared_keys
 from comity.node.cli import successors as cli_successors
 from comity.node.cli import uses as cli_uses
 from comity.node.cli import verification as cli_verification
@@ -72,6 +73,7 @@ cli_coalition.app.add_typer(cli_proposals.app)
 cli_node.app.add_typer(cli_doctor.app)
 cli_node.app.add_typer(cli_prune.app)
 cli_credential.keys.add_typer(cli_custody.keys)
+cli_credential.keys.add_typer(cli_shared_keys.keys)
 for group in (
     cli_init.app,
     cli_node.app,

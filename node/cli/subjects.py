@@ -74,7 +74,7 @@ def _say(out: Console, report: SubjectReport, what: str) -> None:
     searched = counted(report["searched"], "version")
     out.print(f"Searched {searched}, and found a decision about this subject in {len(report['decisions'])}.")
     if report["unchecked"]:
-        out.print("The answer is incomplete. Restore subjects/ and keys/subjects.secret of the node's home.")
+        out.print("The answer is incomplete. Restore subjects/ and keys/data.secret of the node's home.")
 
 
 def _say_decision(out: Console, made: SubjectDecision) -> None:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
 from comity.node.client.lineage_forms import DatasetForm
+from comity.node.client.value_forms import PermitValues
 from comity.protocol.column_classes import names_without
 from comity.protocol.ways import Way
 
@@ -160,6 +161,8 @@ class PermittedOutput:
     obligations: list[TermForm] = field(default_factory=list[TermForm])
     withheld_keys: str = ""
     """If the output declares no columns: the keys of the classed columns that it must not have, in hex."""
+    values: PermitValues | None = field(default=None, compare=False, repr=False)
+    """Null in every answer. The bridge asks for them before the work, if an obligation needs a key or a list."""
 
     def allowed(self, names: Iterable[str]) -> list[str]:
         """The names of a table's columns that may be written."""
@@ -361,6 +364,8 @@ class ActuationForm:
     """The place of the version, for OpenLineage. It stays on this node and enters no record."""
     subjects: str = ""
     """The digest of the version's index of subjects, which the node has got before; empty if there is no index."""
+    pseudonym_keys: list[str] = field(default_factory=list[str])
+    """The ids of the keys of the version's pseudonyms, in hex."""
 
 
 @dataclass(frozen=True, slots=True)

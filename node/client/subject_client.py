@@ -19,6 +19,7 @@ from comity.node.client.subject_forms import (
     IndexPartForm,
 )
 from comity.node.client.subject_index import Subjects, index_of
+from comity.node.client.value_forms import PermitValues, ValuesForm
 
 PART_BYTES: Final = 2 * 1_048_576
 """Bytes of an index in one request. In base64 they are less than the node takes."""
@@ -37,6 +38,15 @@ def send_index(client: NodeClient, start: str, partition: str, subjects: Subject
         part = IndexPartForm(start, digest, len(index), offset, index[offset : offset + PART_BYTES])
         client._post("/v1/subject-indexes", part, IndexPartAnswer)
     return digest
+
+
+def permit_values(client: NodeClient, intent: str) -> PermitValues:
+    """The keys and lists that the obligations of a permit name.
+
+    Raises:
+        NodeError: the node lacks one.
+    """
+    return client._post("/v1/values", ValuesForm(intent), PermitValues)
 
 
 def indexed_versions(client: NodeClient, asset: str = "") -> Iterator[IndexedVersion]:

@@ -204,9 +204,9 @@ class Home:
         return self.path / "extracts"
 
     @property
-    def subjects_secret(self) -> Path:
+    def data_secret(self) -> Path:
         """The secret from which the key of each index of subjects is derived. The first index makes it."""
-        return self.keys / "subjects.secret"
+        return self.keys / "data.secret"
 
     def subject_index(self, digest: bytes) -> Path:
         """The index of the people about whom a version holds decisions."""

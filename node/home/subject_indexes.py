@@ -1,4 +1,4 @@
-"""The indexes of subjects in a home, and the secret from which their keys are derived.
+"""The indexes of subjects in a home.
 
 A file is named by its digest, and never changes. `comity.node.client.subject_index` has the format.
 """
@@ -7,54 +7,31 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import hmac
 import mmap
 import os
-import secrets
-from typing import Final, Literal
+from typing import Literal
 
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.subject_forms import IndexPartForm
 from comity.node.client.subject_index import (
+    HASH_BYTES,
     HEADING_BYTES_MAX,
     INDEX_BYTES_MAX,
     has_subject,
     heading_of,
     keyed,
 )
+from comity.node.client.value_forms import LISTED_BYTES, LISTED_MAX, ListedValues
+from comity.node.home.data_keys import derived_key
 from comity.node.home.home import Home
-from comity.node.home.owner_files import OWNER_ONLY, read_file, sync_folder, write_file
+from comity.node.home.owner_files import OWNER_ONLY, read_file, sync_folder
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import sha256
-
-SECRET_BYTES: Final = 32
 
 
 def salt_of(start: str, partition: str) -> str:
     """The salt of the version that is made under a start. No other version has it."""
     return sha256(id_in_form(start, "start") + partition.encode()).hex()
-
-
-def index_key(home: Home, salt: str) -> bytes:
-    """The key of one index.
-
-    Raises:
-        ConfigError: the secret is missing or damaged.
-    """
-    secret, _ = read_file(home.subjects_secret, SECRET_BYTES)
-    if len(secret) != SECRET_BYTES:
-        raise ConfigError(f"{home.subjects_secret} is damaged: take it from a backup of the node")
-    return hmac.digest(secret, salt.encode(), "sha256")
-
-
-def make_secret(home: Home) -> None:
-    """Make the secret of a home that has none yet.
-
-    Raises:
-        ConfigError: it cannot be written.
-    """
-    if not home.subjects_secret.exists():
-        write_file(home.subjects_secret, secrets.token_bytes(SECRET_BYTES), replace=False)
 
 
 def keep_part(home: Home, form: IndexPartForm) -> bool:
@@ -117,7 +94,7 @@ def search(
             heading = heading_of(index[:HEADING_BYTES_MAX])
             if heading is None or hashlib.sha256(index).digest() != digest:
                 return "changed"
-            key = index_key(home, heading.salt)
+            key = derived_key(home, heading.salt)
             if keyed(key, "").hex() != heading.check:
                 return "key_missing"
             return heading.column, has_subject(index, key, subject)
@@ -128,3 +105,18 @@ def search(
     except ValueError:
         # An empty file cannot be mapped.
         return "changed"
+
+
+def listed(home: Home, digest: bytes) -> ListedValues:
+    """The subjects of an index, for work that leaves out rows by them.
+
+    Raises:
+        ConfigError: the index is missing, was changed, is too long, or was made under another secret.
+    """
+    data, _ = read_file(home.subject_index(digest), HEADING_BYTES_MAX + LISTED_MAX * HASH_BYTES)
+    heading = heading_of(data[:HEADING_BYTES_MAX])
+    key = derived_key(home, heading.salt) if heading is not None else b""
+    if heading is None or sha256(data) != digest or keyed(key, "").hex() != heading.check:
+        raise ConfigError("its index was changed, or was made under another secret")
+    places = range(data.index(b"\n") + 1, len(data), HASH_BYTES)
+    return ListedValues(key, b"".join([data[at : at + LISTED_BYTES] for at in places]))

@@ -25,6 +25,7 @@ from comity.node.intents.authorities import Defaults, defaults_in, realm_foresee
 from comity.node.intents.border import shares_of
 from comity.node.intents.deciders import divided, newest_version
 from comity.node.intents.drafts import asset_id, governance_in, is_governed, is_observed, missing_inputs
+from comity.node.intents.lists import with_lists
 from comity.node.intents.shares import Share
 from comity.node.intents.ways import Chosen, draft_least_harmful, way_for_all
 from comity.node.messages.terms import cause_form
@@ -112,6 +113,7 @@ def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
     Raises:
         Refused: as `drafted`.
     """
+    form = with_lists(core, form)
     if not core.coalitions.are_several:
         return filing.submit(core, form, defaults)
     parts = drafted(core, form, defaults)

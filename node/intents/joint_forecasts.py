@@ -13,6 +13,7 @@ from comity.node.intents.authorities import Defaults, defaults_in
 from comity.node.intents.drafts import asset_id
 from comity.node.intents.explanations import as_read, explain_step
 from comity.node.intents.joint_decisions import distinct, met_outputs, shares
+from comity.node.intents.lists import with_lists
 
 _WAITING: Final = frozenset({"input_without_lineage", "crossing_not_agreed"})
 
@@ -36,6 +37,7 @@ def explain_jointly(
     Raises:
         Refused: the step cannot become an intent.
     """
+    form = with_lists(core, form)
     if not core.coalitions.are_several:
         return explain_step(core, form, defaults, reachable, tier, supposes_inputs=supposes_inputs)
     cores = [core if each.coalition == core.coalition else each for each in core.coalitions]

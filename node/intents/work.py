@@ -488,8 +488,7 @@ def _begun(core: Core, form: ActuationForm | DiscardForm) -> tuple[str, AnyRecor
 
 
 def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
-    form, asset, started = version.form, version.asset, version.started
-    permit, intent = version.permit, version.intent
+    form, asset, permit, intent = version.form, version.asset, version.permit, version.intent
     group, item, claim = _slot(intent.body, permit.body, asset, form.partition)
     columns = tuple(map(column_spelled, form.columns))
     if outcome == "promoted" and (beyond := columns_beyond(columns, claim, group)):
@@ -498,10 +497,10 @@ def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
         salt=NO_SALT,
         intent=intent.id,
         permit=permit.id,
-        start=started.id,
+        start=version.started.id,
         asset=asset,
         generation=item.generation,
-        attempt=started.body.attempt,
+        attempt=version.started.body.attempt,
         content=Content(
             digest=id_in_form(form.digest, "digest"),
             size=form.size,
@@ -519,6 +518,7 @@ def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
         partition=form.partition,
         previous=item.previous,
         subjects=id_in_form(form.subjects, "subjects") if form.subjects else None,
+        pseudonym_keys=tuple(form.pseudonym_keys),
     )
     found = excess(body, core.holdings.edition)
     if found is not None:

@@ -27,6 +27,7 @@ import msgspec
 
 from comity import __version__
 from comity.node.home.config import Config, read_config, write_config
+from comity.node.home.data_keys import SHARED_NAMES
 from comity.node.home.home import ORGANIZATION_KEY, TRANSPORT_KEY, Home
 from comity.node.home.keystore import companion
 from comity.node.home.owner_files import OWNER_ONLY, read_file, require_no_device
@@ -51,7 +52,8 @@ OPENLINEAGE: Final = "openlineage-token"
 _STORES: Final = re.compile(r"store(-[0-9a-f]{32})?\.sqlite3")
 """The names of the stores of all coalitions."""
 _NAMES: Final = re.compile(
-    r"(node|card)\.toml|(signed-successors|observed)\.json|keys/subjects\.secret"
+    r"(node|card)\.toml|(signed-successors|observed)\.json|keys/data\.secret"
+    rf"|keys/{SHARED_NAMES}"
     r"|(coalitions/[0-9a-f]{32}/)?((coalition|roots)\.toml|roots/epoch-[0-9]{1,9}\.toml|left)"
     rf"|keys/({TRANSPORT_KEY}\.pem|({TRANSPORT_KEY}|{ORGANIZATION_KEY})\.pub\.json)|{_STORES.pattern}|{WEBHOOK}"
     rf"|{OPENLINEAGE}"
@@ -141,7 +143,8 @@ def _small_files(home: Home, config: Config) -> Iterator[tuple[str, Path]]:
         companion(home.key(TRANSPORT_KEY)),
         companion(home.key(ORGANIZATION_KEY)),
     )
-    named = [home.config, home.card, home.signed_successors, home.observed, home.subjects_secret, *keys]
+    named = [home.config, home.card, home.signed_successors, home.observed, home.data_secret, *keys]
+    named += sorted(home.keys.glob("shared-*.secret"))
     for each in home.coalitions():
         named += [
             each.coalition,

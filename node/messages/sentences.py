@@ -13,6 +13,7 @@ from comity.node.client.forms import ParameterForm, TermForm
 from comity.node.messages.catalogue import CausePage, page_for
 from comity.node.messages.escaping import visible_word, word
 from comity.protocol.spelling import column_as_written
+from comity.protocol.values import VALUE_OBLIGATIONS, in_words
 
 Parameters = Mapping[str, ParameterForm]
 
@@ -78,6 +79,8 @@ def obligation_sentence(code: str, parameters: Parameters) -> str:
     page, column = page_for(code, "obligation"), parameters.get("column")
     if isinstance(column, str):
         parameters = {**parameters, "column": column_as_written(column)}
+    if code in VALUE_OBLIGATIONS:
+        return visible_word(in_words(code, parameters))
     return _filled(page.sentence, parameters) if page else ""
 
 

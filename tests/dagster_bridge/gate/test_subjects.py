@@ -251,18 +251,18 @@ async def test_an_index_that_is_lost_or_changed_is_named(place: Path) -> None:
         assert f"Not searched: {NORTH}/plain/lost, generation 1" in shown
         # Under another secret nobody would be found. A backup has the right one.
         write_backup(home, place / "backup")
-        home.subjects_secret.write_bytes(bytes(32))
+        home.data_secret.write_bytes(bytes(32))
         assert why(home, 1, "plain/sound", status=1)["unchecked"][0]["problem"] == "key_missing"
         (place / "restored").mkdir()
         unpack_backup(place / "backup", Home(place / "restored"))
-        shutil.copy(Home(place / "restored").subjects_secret, home.subjects_secret)
+        shutil.copy(Home(place / "restored").data_secret, home.data_secret)
         assert found(home, 1, "plain/sound") == [("plain/sound", "", 1)]
         # A version that was found wrong is listed once, and says so.
         comity("verification", "publish", "plain/sound", "--failed", "--home", home.path)
         assert [each["state"] for each in why(home, 1, "plain/sound")["decisions"]] == ["quarantined"]
         # If the node cannot keep an index, the version before stays.
         before = (place / "plain/sound.parquet").read_bytes()
-        home.subjects_secret.write_bytes(b"cut")
+        home.data_secret.write_bytes(b"cut")
         result = run(home, [deciding("plain/sound", pd.DataFrame({"id": [3]}))], files(home, place))
         assert "has not taken its index" in failure(result, "plain__sound")[0]
         assert (place / "plain/sound.parquet").read_bytes() == before

@@ -1,0 +1,81 @@
+"""The data secret of a home, from which a key is derived for each use, and the keys that it shares."""
+
+from __future__ import annotations
+
+import hmac
+import re
+import secrets
+from pathlib import Path
+from typing import Final
+
+from comity.node.client.value_forms import key_id
+from comity.node.home.home import Home
+from comity.node.home.owner_files import read_file, write_file
+from comity.protocol.errors import ConfigError
+
+SECRET_BYTES: Final = 32
+SHARED_NAMES: Final = r"shared-[a-z][a-z0-9_]{0,63}\.secret"
+_HANDED: Final = re.compile(r"comity-shared-key (\w+) ([0-9a-f]{64}) ([0-9a-f]{16})")
+
+
+def make_secret(home: Home) -> None:
+    """Make the secret of a home that has none yet.
+
+    Raises:
+        ConfigError: it cannot be written.
+    """
+    if not home.data_secret.exists():
+        write_file(home.data_secret, secrets.token_bytes(SECRET_BYTES), replace=False)
+
+
+def derived_key(home: Home, use: str) -> bytes:
+    """The key for one use: the salt of an index, or `pseudonym` and a purpose.
+
+    Raises:
+        ConfigError: the secret is missing or damaged.
+    """
+    return hmac.digest(_secret(home.data_secret), use.encode(), "sha256")
+
+
+def _secret(path: Path) -> bytes:
+    secret, _ = read_file(path, SECRET_BYTES)
+    if len(secret) != SECRET_BYTES:
+        raise ConfigError(f"{path} is damaged: take it from a backup of the node")
+    return secret
+
+
+def shared_place(home: Home, purpose: str) -> Path:
+    """Raises: ConfigError: the text is not the name of a purpose."""
+    name = f"shared-{purpose}.secret"
+    if not re.fullmatch(SHARED_NAMES, name):
+        raise ConfigError(f"{purpose!r:.80} is not a purpose: a purpose has a-z, 0-9 and `_`")
+    return home.keys / name
+
+
+def shared_key(home: Home, purpose: str) -> bytes | None:
+    """The key that the home shares for a purpose, if it has one.
+
+    Raises:
+        ConfigError: it is damaged.
+    """
+    place = shared_place(home, purpose)
+    return _secret(place) if place.exists() else None
+
+
+def as_handed(purpose: str, key: bytes) -> bytes:
+    """The file in which one owner gives a key to another."""
+    return f"comity-shared-key {purpose} {key.hex()} {key_id(key).hex()}\n".encode()
+
+
+def read_handed(path: Path) -> tuple[str, bytes]:
+    """The purpose and the key in such a file.
+
+    Raises:
+        ConfigError: it is no such file, or it was changed.
+    """
+    data, _ = read_file(path, 4_096)
+    text = data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", "replace")
+    found = _HANDED.fullmatch(" ".join(text.split()))
+    if found is None or key_id(bytes.fromhex(found[2])).hex() != found[3]:
+        raise ConfigError(f"{path}: this is not a file of `comity key share`, or it was changed")
+    return found[1], bytes.fromhex(found[2])

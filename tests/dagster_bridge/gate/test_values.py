@@ -1,0 +1,190 @@
+"""Values under a permit: real Dagster, `comity exec` and a real node."""
+
+from __future__ import annotations
+
+import csv
+import pickle
+import sys
+from pathlib import Path
+from typing import Any
+
+import dagster as dg
+import duckdb
+import pandas as pd
+import pyarrow.csv
+import pyarrow.parquet as pq
+import pytest
+import trio
+from dagster_duckdb_pandas import DuckDBPandasIOManager
+from structlog.testing import capture_logs
+
+from api_calls import equip, solo
+from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
+from comity.node.client.value_forms import key_id
+from comity.node.home.data_keys import derived_key, shared_key
+from comity.node.home.home import Home
+from comity.node.maintenance.backup import unpack_backup, write_backup
+from command_line import comity
+from dagster_runs import failure
+from houses import found, inhabited
+from patient_values import after, before, texts, values_policy
+from world import NORTH, SOUTH
+
+pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+in_thread = trio.to_thread.run_sync
+
+
+@pytest.fixture(autouse=True)
+def quiet():
+    with capture_logs():
+        yield
+
+
+def make(home: Home, store: Any, name: str, value: Any, purpose="survival_study", **metadata) -> Any:
+    ran = []
+
+    @dg.asset(key=name.split("/"), metadata={f"comity/{key}": each for key, each in metadata.items()})
+    def asset() -> Any:
+        ran.append(True)
+        return value
+
+    govern(dg.Definitions([asset]), home=home.path, purpose=purpose, wait_max_s=10.0)
+    result = dg.materialize([asset], resources={"io_manager": store}, raise_on_error=False)
+    return result if result.success else f"{'after' if ran else 'before'} the work: {failure(result, name.replace('/', '__'))}"
+
+
+def files(home: Home, base: Path, **options: Any) -> GovernedFilesIOManager:
+    return GovernedFilesIOManager(base=str(base), home=str(home.path), **options)
+
+
+def withdraw(home: Home, base: Path, *ids: int) -> None:
+    listed = pd.DataFrame({"patient": pd.array(ids, "int64")})
+    assert make(home, files(home, base), "plain/withdrawals", listed, subject="patient").success
+
+
+def parquet_rows(path: Path) -> Any:
+    return texts(row.values() for row in pq.read_table(path).to_pylist())
+
+
+def csv_rows(path: Path) -> Any:
+    return texts(list(csv.reader(path.read_text().splitlines()))[1:])
+
+
+def database_rows(path: Path, table: str) -> Any:
+    with duckdb.connect(path) as connection:
+        return texts(connection.sql(f"SELECT id, born, zip, cost, notes FROM {table}").fetchall())
+
+
+async def test_every_store_keeps_the_same_values(place: Path) -> None:
+    def test(home: Home) -> None:
+        withdraw(home, place, 4)
+        stores = {
+            "a": files(home, place),
+            "b": files(home, place, format="csv"),
+            "c": GovernedDuckDBIOManager(database=str(place / "governed.duckdb"), home=str(home.path)),
+            "d": dg.FilesystemIOManager(base_dir=str(place)),
+            "e": DuckDBPandasIOManager(database=str(place / "plain.duckdb")),
+        }
+        results = [make(home, store, f"released/{name}", before().to_pandas()) for name, store in stores.items()]
+        assert [each for each in results if isinstance(each, str)] == []
+        key = derived_key(home, "pseudonym survival_study")
+        assert parquet_rows(place / "released/a.parquet") == after(key)
+        assert csv_rows(place / "released/b.csv") == after(key)
+        assert database_rows(place / "governed.duckdb", "released.c") == after(key)
+        assert texts(pickle.loads((place / "released/d").read_bytes()).values) == after(key)  # noqa: S301
+        assert database_rows(place / "plain.duckdb", "released.e") == after(key)
+        said = results[0].asset_materializations_for_node("released__a")[0].metadata
+        assert said["comity/rows_withheld"].value == 4
+        assert key.hex() not in str(said)
+        made = comity("lineage", "show", "released/a", "--home", home.path, "--json").json["actuations"]
+        assert [each["asset"] for each in made] == [f"{NORTH}/released/a", f"{NORTH}/plain/withdrawals"]
+        record = comity("record", "show", made[0]["actuation"], "--home", home.path, "--json").json
+        assert record["body"]["pseudonym_keys"] == [key_id(key).hex()]
+        words = ("--asset", "released/a", "--purpose", "care", "--home", home.path)
+        assert "replace id by a pseudonym" in comity("intent", "explain", *words).output
+        # Another purpose has other pseudonyms, and the next version follows the list.
+        withdraw(home, place)
+        assert make(home, stores["a"], "released/a", before(), "care").success
+        rows = parquet_rows(place / "released/a.parquet")
+        assert [row[1] for row in rows] == ["1970", "1984", "1990"]
+        assert rows[1:] == after(derived_key(home, "pseudonym care")) != after(key)
+
+    async with solo(place, policy=values_policy()) as house:
+        await in_thread(test, house.home)
+
+
+async def test_a_step_without_its_list_or_with_an_unfit_column_writes_nothing(place: Path) -> None:
+    def test(home: Home) -> None:
+        store = files(home, place)
+        said = comity("intent", "explain", "--asset", "released/a", "--purpose", "care", "--home", home.path, status=1)
+        assert "defer" in said.output
+        assert "plain/withdrawals" in said.output
+        assert "before the work" in make(home, store, "released/a", before())
+        assert make(home, store, "plain/withdrawals", pd.DataFrame({"id": [1]})).success
+        said = make(home, store, "released/a", before())
+        assert "before the work" in said
+        assert "has no index of subjects" in said
+        withdraw(home, place)
+        for column, values, why in (("zip", [1067] * 6, "leading zeros"), ("id", [0.5] * 6, "not a text")):
+            said = make(home, store, "released/a", before().to_pandas().assign(**{column: values}))
+            assert f"'{column}'" in said
+            assert why in said
+        assert not (place / "released/a.parquet").exists()
+
+    async with solo(place, policy=values_policy()) as house:
+        await in_thread(test, house.home)
+
+
+async def test_exec_restricts_the_output_of_a_command_that_knows_nothing(place: Path) -> None:
+    def run(home: Home, form: str, setting: str = "", status: int = 0) -> Any:
+        copy = f"import os, shutil; shutil.copy({str(place / f'raw.{form}')!r}, os.environ['COMITY_OUTPUT_OUT'])"
+        (place / "intent.toml").write_text(
+            f'step = "x"\npurpose = "care"\n[outputs.out]\nasset = "released/x"\nfile = "x.{form}"\nformat = "{form}"\n{setting}'
+        )
+        words = ("exec", "--home", home.path, "--json", "--intent", place / "intent.toml", "--", sys.executable)
+        return comity(*words, "-c", copy, status=status).json
+
+    def test(home: Home) -> None:
+        withdraw(home, place, 4)
+        pq.write_table(before(), place / "raw.parquet")
+        pyarrow.csv.write_csv(before(), place / "raw.csv")
+        said = run(home, "csv", 'beyond_permit = "discard"', status=1)
+        assert (said["status"], said["causes"][0]["code"]) == (None, "restriction_not_enforceable")
+        for form, rows in (("parquet", parquet_rows), ("csv", csv_rows)):
+            run(home, form)
+            assert rows(place / f"x.{form}") == after(derived_key(home, "pseudonym care"))
+        assert "without_listed" in comity("withheld", "--home", home.path, "--json").output
+
+    async with solo(place, policy=values_policy()) as house:
+        await in_thread(test, house.home)
+
+
+async def test_two_owners_share_a_key_and_their_pseudonyms_join(place: Path) -> None:
+    def test(north: Home, south: Home) -> None:
+        for home in (north, south):
+            withdraw(home, home.path / "data", 4)
+        said = make(north, files(north, place), "released/a", before())
+        assert "before the work" in said
+        assert "comity key share survival_study" in said
+        handed = place / "study.key"
+        comity("key", "share", "survival_study", "--out", handed, "--home", north.path)
+        assert handed.stat().st_mode & 0o077 == 0
+        comity("key", "take", handed, "--home", south.path)
+        key = shared_key(north, "survival_study")
+        for home in (north, south):
+            assert make(home, files(home, home.path / "data"), "released/a", before()).success
+            assert parquet_rows(home.path / "data/released/a.parquet") == after(key)
+            assert not any(key in each.read_bytes() or key.hex().encode() in each.read_bytes() for each in home.path.glob("store*"))
+        comity("key", "share", "survival_study", "--new", "--out", place / "new.key", "--home", north.path)
+        assert "another key" in comity("key", "take", place / "new.key", "--home", south.path, status=2).errors
+        handed.write_text(handed.read_text().replace(key.hex()[:4], "0000"))
+        assert "was changed" in comity("key", "take", handed, "--home", south.path, status=2).errors
+        write_backup(south, place / "backup")
+        (place / "restored").mkdir()
+        unpack_backup(place / "backup", Home(place / "restored"))
+        assert shared_key(Home(place / "restored"), "survival_study") == key
+
+    async with inhabited(found(place, (NORTH, SOUTH), policy=values_policy("shared"))) as houses:
+        for house in houses.values():
+            await equip(house)
+        await in_thread(test, houses[NORTH].home, houses[SOUTH].home)
