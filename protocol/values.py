@@ -2,7 +2,7 @@
 
 Voters, lint and the bridge read them in the same way. `dagster_bridge/tables/replacing.py` meets them.
 
-Spec: docs/spec/policy.md section 6.5.
+Spec: docs/spec/policy.md section 6.6.
 """
 
 from __future__ import annotations

@@ -26,6 +26,7 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Actuation, Intent, Metering, Observation, Permit
 from comity.protocol.governance import Revocation
 from comity.protocol.outcome import Obligation, indices_of
+from comity.protocol.values import LISTS, VALUE_OBLIGATIONS
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 from comity.protocol.ways import APART
 
@@ -224,6 +225,9 @@ def _is_as_strict(one: Obligation, other: Obligation) -> bool:
     """Whether an obligation leaves out all that another one leaves out. A larger number leaves out more."""
     if one.code != other.code or one.parameters.keys() != other.parameters.keys():
         return False
+    if one.code in VALUE_OBLIGATIONS:
+        # An earlier version may have rows of people who are in the list by now.
+        return one == other and one.code not in LISTS
     pairs = ((one.parameters[name], value) for name, value in other.parameters.items())
     return all(a >= b if isinstance(a, int) and isinstance(b, int) else a == b for a, b in pairs)
 

@@ -1,6 +1,6 @@
 """Give an obligation about values the columns of its class, so that a record says which columns were changed.
 
-Spec: docs/spec/policy.md section 6.5.
+Spec: docs/spec/policy.md section 6.6.
 """
 
 from __future__ import annotations

@@ -28,6 +28,7 @@ from comity.attestation.policy.satisfaction import (
     possible,
     possible_from,
 )
+from comity.attestation.policy.value_doubts import value_doubts
 from comity.attestation.policy.vocabulary import (
     CHOICES,
     ENTITIES,
@@ -42,6 +43,7 @@ from comity.attestation.policy.vocabulary import (
 )
 from comity.protocol.outcome import Mode
 from comity.protocol.spelling import column_as_written, column_in_term
+from comity.protocol.values import VALUE_OBLIGATIONS
 
 __all__ = ["LintProblem", "PolicyNames", "lint", "names_in_rules"]
 
@@ -64,6 +66,7 @@ def lint(text: str, names: PolicyNames | None = None) -> tuple[LintProblem, ...]
         problems.extend(_columns_optional(examined.written, examined.positions, known))
         problems.extend(_nothing_left(examined.written, examined.positions, known))
         problems.extend(obligation_doubts(examined.written, examined.positions, known.names))
+        problems.extend(value_doubts(examined.written, examined.positions, known.names))
     return tuple(sorted(set(problems)))[:PROBLEMS_MAX]
 
 
@@ -249,11 +252,10 @@ class _Doubts:
         statement, effects = self._written.statement, self._written.rule.effects
         values = {each.name.text: each.value or each.name for each in statement.annotations}
         for obligation in effects.obliges:
-            if obligation.code not in OBLIGATIONS:
+            known = (*OBLIGATIONS, *VALUE_OBLIGATIONS)
+            if obligation.code not in known:
                 what = f"this version cannot meet the obligation `{obligation.code}`"
-                self._warn(
-                    values["obliges"], "obligation_unknown", what, nearest(obligation.code, OBLIGATIONS)
-                )
+                self._warn(values["obliges"], "obligation_unknown", what, nearest(obligation.code, known))
             elif obligation.code == "min_count" and not is_min_count(obligation.parameters):
                 what = "min_count has `column`, and `least`, an integer from 1: no step can meet this"
                 column = column_in_term(

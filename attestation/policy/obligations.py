@@ -22,11 +22,12 @@ from comity.attestation.policy.vocabulary import PolicyNames
 from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.outcome import Obligation, Parameter
 from comity.protocol.spelling import column_as_written, column_in_term, column_spelled
+from comity.protocol.values import VALUE_OBLIGATIONS
 
 MIN_COUNT: Final = "min_count"
 MIN_GROUP_ROWS: Final = "min_group_rows"
 OBLIGATIONS: Final = (MIN_COUNT, MIN_GROUP_ROWS)
-"""The obligations that this version can meet. Under any other obligation a node does not write at all."""
+"""The obligations about groups and counts. `protocol/values.py` has the others that this version can meet."""
 
 _WORDS: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[^\W\d_A-Za-z]+")
 _COUNTS: Final = frozenset(
@@ -66,6 +67,12 @@ _COUNT_CLASSES: Final = frozenset({"count", "counts"})
 _NUMERIC: Final = re.compile(r"int|num|dec|float|double|real|long|short", re.IGNORECASE)
 
 
+def words_of(column: str) -> list[str]:
+    """The words in the name of a column, in lower case and without accents."""
+    plain = "".join(each for each in normalize("NFKD", column) if not combining(each))
+    return [word.lower() for word in _WORDS.findall(plain)]
+
+
 def looks_like_count(column: str, declared: str = "") -> bool:
     """Whether the numbers of a column probably count persons or other things, by its name and its type.
 
@@ -74,8 +81,7 @@ def looks_like_count(column: str, declared: str = "") -> bool:
     """
     if declared in _COUNT_CLASSES:
         return True
-    plain = "".join(each for each in normalize("NFKD", column) if not combining(each))
-    words = [word.lower() for word in _WORDS.findall(plain)]
+    words = words_of(column)
     if not words or (declared and _NUMERIC.search(declared) is None):
         return False
     if not _COUNTS.isdisjoint(words) or (len(words) == 1 and words[0] in _ALONE):
@@ -187,7 +193,7 @@ def obligation_doubts(
 
 def _doubts_of(each: Obliged, compared: Mapping[int, frozenset[str]]) -> Iterator[tuple[str, str, str]]:
     """Code, message and hint of each doubt about one obligation on the assets of one entry."""
-    if each.entry is None:
+    if each.entry is None or each.obligation.code in VALUE_OBLIGATIONS:
         return
     position, entry = each.entry
     parameters, listed = each.obligation.parameters, {column.name for column in entry.columns}

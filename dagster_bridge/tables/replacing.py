@@ -3,7 +3,7 @@
 Each function works on the distinct values of a column, so a database can do the same by a join. Importing this module
 imports pandas and pyarrow.
 
-Spec: docs/spec/policy.md section 6.5.
+Spec: docs/spec/policy.md section 6.6.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@ The project's statements help to find entries that are missing or out of date. T
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from comity.attestation.policy.obligations import (
     obligations_of,
 )
 from comity.attestation.policy.releases import class_within
+from comity.attestation.policy.value_doubts import columns_named
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.client.dbt_manifest import DbtStatement, DbtTable, dbt_tables
 from comity.node.coalition.governance_files import FILE_BYTES_MAX
@@ -31,9 +33,11 @@ from comity.protocol.identifiers import pattern_matches
 from comity.protocol.outcome import Obligation
 from comity.protocol.spelling import column_spelled
 from comity.protocol.toml_document import Key
+from comity.protocol.values import PSEUDONYM
 
 MANIFEST_BYTES_MAX: Final = 1 << 30
 """Some ten thousand models."""
+_TYPES: Final = {"text": "char|text|string", "integer": "int(?!erval)|num|dec"}
 _SLIP_CHARS_MIN: Final = 4
 """Shorter names that are alike are not taken for misspellings."""
 
@@ -103,6 +107,7 @@ def compare_with_dbt(
     for index, group in governed.items():
         found += _dropped(index, entries.rules[index], group)
         found += _counts(index, entries.rules[index], group, obligations.get(index, ()))
+        found += _types_changed(index, entries.rules[index], group, obligations.get(index, ()))
     unmatched = dict(_unmatched(entries, tables))
     found += filter(None, unmatched.values())
     warnings = [
@@ -196,6 +201,32 @@ def _counts(
         if doubt := next(filter(None, doubts), None):
             code, message, hint = doubt
             yield _Difference(("assets", index), code, f"{table.id}: {message}", hint, table.id, column)
+
+
+def _types_changed(
+    index: int, rule: AssetRule, tables: Sequence[DbtTable], obligations: Sequence[Obligation]
+) -> Iterator[_Difference]:
+    """Columns that get another type by a replacement than the project declares."""
+    for each in obligations:
+        wanted = (
+            "text"
+            if each.code == PSEUDONYM
+            else {"year": "integer", "month": "text"}.get(str(each.parameters.get("to")))
+        )
+        named = {name.casefold() for name in columns_named(each, rule)} if wanted else set[str]()
+        for table in tables:
+            for name, kind in table.types.items():
+                if (
+                    wanted
+                    and name.casefold() in named
+                    and kind
+                    and not re.search(_TYPES[wanted], kind, re.IGNORECASE)
+                ):
+                    message = (
+                        f"{table.id}: {each.code} makes {name} {wanted}, and the project declares {kind}"
+                    )
+                    hint = f"data_type: {'bigint' if wanted == 'integer' else wanted}"
+                    yield _Difference(("assets", index), "type_changes", message, hint, table.id, name)
 
 
 def _unmatched(entries: Entries, tables: Sequence[DbtTable]) -> Iterator[tuple[str, _Difference | None]]:

@@ -123,6 +123,11 @@ when { resource.column_class == "quasi_identifier" };
 
 // docs/rules.md has twenty rules, each with a table before and after it, and everything that a rule can name.
 
+// A rule can also replace values, and leave out people who are in a list. docs/values.md has all forms.
+// @id("patients-unnamed") @mode("restrict") @reason("personal_values")
+// @obliges("pseudonym(columns=patient_id); coarser(columns=born, to=year); fixed(columns=notes)")
+// forbid(principal, action == Action::"materialize", resource in DataClass::"released");
+
 // For a message or a payment, somebody has to approve first. `!context.reversible` would also match every write that
 // does not keep the version before.
 @id("irreversible") @mode("defer") @reason("cannot_be_taken_back") @needs("approval(class=data-protection-officer)")

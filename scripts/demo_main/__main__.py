@@ -26,6 +26,7 @@ from demo_main import (
     phases_launch,
     phases_preview,
     phases_studies,
+    phases_values,
     phases_work,
     phases_wrong,
 )
@@ -57,6 +58,7 @@ PHASES_AFTER: Final = (
     phases_preview.preview,
     phases_faults.export,
     phases_studies.second_coalition,
+    phases_values.link,
     phases_faults.tamper,
     phases_faults.replay,
     phases_absence.lose_board,

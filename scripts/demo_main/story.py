@@ -36,6 +36,7 @@ CLAIMS: Final = (
     "preview_apart",
     "bundle_verified",
     "second_coalition",
+    "pseudonyms_join",
     "tampered_input_refused",
     "replayed_input_refused",
     "decided_with_one_member_down",

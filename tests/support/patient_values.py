@@ -24,7 +24,14 @@ forbid(principal, action == Action::"materialize", resource in DataClass::"relea
 """
 BEFORE: dict[str, list[Any]] = {
     "id": [1, 2, 3, 4, 5, None],
-    "born": [date(1984, 3, 12), date(1990, 12, 31), None, date(1970, 1, 1), date(2001, 6, 1), date(1999, 1, 1)],
+    "born": [
+        date(1984, 3, 12),
+        date(1990, 12, 31),
+        None,
+        date(1970, 1, 1),
+        date(2001, 6, 1),
+        date(1999, 1, 1),
+    ],
     "zip": ["01067", "01069", "01099", "01001", "80331", "01002"],
     "cost": [199, -1, 100, 5, 7, 9],
     "notes": ["has asthma", None, "", "withdrew", "lives alone", "nobody"],

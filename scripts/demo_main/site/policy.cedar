@@ -8,7 +8,7 @@ permit (principal in AuthorityClass::"data-steward", action == Action::"material
 
 @id("analysts")
 permit (principal in AuthorityClass::"analyst", action == Action::"materialize", resource is Asset)
-when { resource in DataClass::"pooled" || resource in DataClass::"aggregate" };
+when { resource in DataClass::"pooled" || resource in DataClass::"aggregate" || resource in DataClass::"linked" };
 
 @id("columns")
 permit (principal, action == Action::"include", resource is Column);
@@ -34,6 +34,11 @@ unless { resource.named };
 
 @id("small-institutions") @mode("restrict") @reason("small_group") @obliges("min_group_rows(rows=5)")
 forbid (principal, action == Action::"materialize", resource in DataClass::"released");
+
+// Referrals name no patient, and still join those of the other clinic. Patients who have withdrawn are left out.
+@id("referrals-unnamed") @mode("restrict") @reason("personal_values")
+@obliges("pseudonym(columns=patient_id, key=shared); coarser(columns=born, to=year); without_listed(column=patient_id, list=withdrawals)")
+forbid (principal, action == Action::"materialize", resource in DataClass::"referrals");
 
 // Nothing leaves a clinic that nobody there has asked for with an own key: a click, a schedule or a sensor has not.
 

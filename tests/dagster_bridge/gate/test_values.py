@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import pickle
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -50,7 +51,11 @@ def make(home: Home, store: Any, name: str, value: Any, purpose="survival_study"
 
     govern(dg.Definitions([asset]), home=home.path, purpose=purpose, wait_max_s=10.0)
     result = dg.materialize([asset], resources={"io_manager": store}, raise_on_error=False)
-    return result if result.success else f"{'after' if ran else 'before'} the work: {failure(result, name.replace('/', '__'))}"
+    return (
+        result
+        if result.success
+        else f"{'after' if ran else 'before'} the work: {failure(result, name.replace('/', '__'))}"
+    )
 
 
 def files(home: Home, base: Path, **options: Any) -> GovernedFilesIOManager:
@@ -85,7 +90,9 @@ async def test_every_store_keeps_the_same_values(place: Path) -> None:
             "d": dg.FilesystemIOManager(base_dir=str(place)),
             "e": DuckDBPandasIOManager(database=str(place / "plain.duckdb")),
         }
-        results = [make(home, store, f"released/{name}", before().to_pandas()) for name, store in stores.items()]
+        results = [
+            make(home, store, f"released/{name}", before().to_pandas()) for name, store in stores.items()
+        ]
         assert [each for each in results if isinstance(each, str)] == []
         key = derived_key(home, "pseudonym survival_study")
         assert parquet_rows(place / "released/a.parquet") == after(key)
@@ -116,7 +123,9 @@ async def test_every_store_keeps_the_same_values(place: Path) -> None:
 async def test_a_step_without_its_list_or_with_an_unfit_column_writes_nothing(place: Path) -> None:
     def test(home: Home) -> None:
         store = files(home, place)
-        said = comity("intent", "explain", "--asset", "released/a", "--purpose", "care", "--home", home.path, status=1)
+        said = comity(
+            "intent", "explain", "--asset", "released/a", "--purpose", "care", "--home", home.path, status=1
+        )
         assert "defer" in said.output
         assert "plain/withdrawals" in said.output
         assert "before the work" in make(home, store, "released/a", before())
@@ -137,19 +146,28 @@ async def test_a_step_without_its_list_or_with_an_unfit_column_writes_nothing(pl
 
 async def test_exec_restricts_the_output_of_a_command_that_knows_nothing(place: Path) -> None:
     def run(home: Home, form: str, setting: str = "", status: int = 0) -> Any:
-        copy = f"import os, shutil; shutil.copy({str(place / f'raw.{form}')!r}, os.environ['COMITY_OUTPUT_OUT'])"
-        (place / "intent.toml").write_text(
-            f'step = "x"\npurpose = "care"\n[outputs.out]\nasset = "released/x"\nfile = "x.{form}"\nformat = "{form}"\n{setting}'
+        output = f'asset = "released/x"\nfile = "x.{form}"\nformat = "{form}"\n{setting}'
+        (place / "intent.toml").write_text(f'step = "x"\npurpose = "care"\n[outputs.out]\n{output}')
+        program = "import os, shutil, sys; shutil.copy(sys.argv[1], os.environ['COMITY_OUTPUT_OUT'])"
+        copy = (sys.executable, "-c", program, str(place / f"raw.{form}"))
+        words = (
+            Path(sys.executable).with_name("comity"),
+            "exec",
+            "--home",
+            home.path,
+            "--intent",
+            place / "intent.toml",
         )
-        words = ("exec", "--home", home.path, "--json", "--intent", place / "intent.toml", "--", sys.executable)
-        return comity(*words, "-c", copy, status=status).json
+        done = subprocess.run([*words, "--", *copy], capture_output=True, text=True, check=False)
+        assert done.returncode == status, done.stderr
+        return done.stderr
 
     def test(home: Home) -> None:
         withdraw(home, place, 4)
         pq.write_table(before(), place / "raw.parquet")
         pyarrow.csv.write_csv(before(), place / "raw.csv")
         said = run(home, "csv", 'beyond_permit = "discard"', status=1)
-        assert (said["status"], said["causes"][0]["code"]) == (None, "restriction_not_enforceable")
+        assert "only Comity can apply" in said
         for form, rows in (("parquet", parquet_rows), ("csv", csv_rows)):
             run(home, form)
             assert rows(place / f"x.{form}") == after(derived_key(home, "pseudonym care"))
@@ -174,9 +192,14 @@ async def test_two_owners_share_a_key_and_their_pseudonyms_join(place: Path) -> 
         for home in (north, south):
             assert make(home, files(home, home.path / "data"), "released/a", before()).success
             assert parquet_rows(home.path / "data/released/a.parquet") == after(key)
-            assert not any(key in each.read_bytes() or key.hex().encode() in each.read_bytes() for each in home.path.glob("store*"))
+            assert not any(
+                key in each.read_bytes() or key.hex().encode() in each.read_bytes()
+                for each in home.path.glob("store*")
+            )
         comity("key", "share", "survival_study", "--new", "--out", place / "new.key", "--home", north.path)
-        assert "another key" in comity("key", "take", place / "new.key", "--home", south.path, status=2).errors
+        assert (
+            "another key" in comity("key", "take", place / "new.key", "--home", south.path, status=2).errors
+        )
         handed.write_text(handed.read_text().replace(key.hex()[:4], "0000"))
         assert "was changed" in comity("key", "take", handed, "--home", south.path, status=2).errors
         write_backup(south, place / "backup")

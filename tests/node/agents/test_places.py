@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 import trio
@@ -11,9 +12,12 @@ from playwright.sync_api import Page
 
 from agents import INSTRUCTION, PATIENTS, POLICY, RULES, agent, configure, officer, put, serving
 from browser import browsers
+from comity.node.home.data_keys import derived_key
+from comity.node.home.home import Home
 from houses import environment
 from organizations import free_ports
 from page_visits import approve, go, import_key, look_at
+from patient_values import pseudonym
 from studies import policy, studies
 
 pytestmark = pytest.mark.slow
@@ -150,3 +154,25 @@ def test_a_person_approves_the_sql_and_sees_all_that_the_agent_did() -> None:
             one.call("make", sql="SELECT age FROM patients", asset="drafts/ages")
             trio.run(screen.do, looks)
             assert screen.errors == []
+
+
+def test_an_extract_has_replaced_values_and_lacks_marked_rows() -> None:
+    entry = 'health\ncolumns = { id = "identifier", born = "plain", refused = "opt_out" }'
+    rule = """
+@id("unnamed") @mode("restrict") @reason("personal_values")
+@obliges("pseudonym(class=identifier); coarser(columns=born, to=year); without_flagged(class=opt_out)")
+forbid(principal, action == Action::"materialize", resource in DataClass::"health") when { principal.kind == "agent" };
+"""
+    with studies() as here:
+        member = serving(here)
+        here.found("own", [member], policy({"*/patients": entry, "*/**": "internal"}), rule)
+        put(
+            member,
+            "patients",
+            {"id": [4711, 4712], "born": ["1984-03-12", "1990-01-01"], "refused": [False, True]},
+        )
+        key, asking = partial(derived_key, Home(member.home), "pseudonym care"), agent(member)
+        assert asking.rows("FROM patients") == [(pseudonym(key(), 4711), 1984, False)]
+        said = str([asking.call(tool, sql="FROM patients") for tool in ("query", "explain")])
+        assert key().hex() not in said
+        assert "replace id by a pseudonym" in said

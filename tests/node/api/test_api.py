@@ -112,6 +112,7 @@ BRIDGE = [
     ("GET", f"/v1/agent-credentials/{'0' * 64}"),
     ("POST", "/v1/agent-calls"),
     ("POST", "/v1/subject-keys"),
+    ("POST", "/v1/values"),
     ("POST", "/v1/subject-indexes"),
 ]
 READER = [
@@ -191,6 +192,7 @@ FORMS = {
     "/v1/fetches": {"ids": []},
     "/v1/agent-calls": {},
     "/v1/subject-keys": {},
+    "/v1/values": {},
     "/v1/subject-indexes": {},
     "/v1/policy-trials/explanations": StepTrialForm(DraftForm([]), step("patients")),
     "/v1/policy-trials/decisions": DecisionTrialForm(DraftForm([])),

@@ -60,6 +60,7 @@ NEVER_SOUND = {
         "agent-calls",
         "subject-indexes",
         "subject-keys",
+        "values",
         "checks",
         "discards",
         "policy-trials/decisions",

@@ -55,7 +55,24 @@ def follow_up(released: pd.DataFrame) -> pd.DataFrame:
     return released["time"].describe().rename("days").rename_axis("statistic").reset_index()
 
 
-ASSETS = (patients, released, follow_up)
+def _numbers(variable: str) -> list[int]:
+    return [int(each) for each in os.environ.get(variable, "").split()]
+
+
+@dg.asset(io_manager_key="registry", metadata={"comity/subject": "patient_id"})
+def withdrawals() -> pd.DataFrame:
+    """The patients who have withdrawn their consent."""
+    return pd.DataFrame({"patient_id": pd.array(_numbers("DEMO_WITHDRAWN"), "int64")})
+
+
+@dg.asset(deps=[withdrawals])
+def referrals() -> pd.DataFrame:
+    """Made-up patients, some of whom the other clinic has seen, too. The permit replaces their values."""
+    numbers = _numbers("DEMO_REFERRED")
+    return pd.DataFrame({"patient_id": numbers, "born": [f"{each - 2750}-03-12" for each in numbers]})
+
+
+ASSETS = (patients, released, follow_up, withdrawals, referrals)
 
 defs = govern(
     dg.Definitions(
@@ -64,12 +81,16 @@ defs = govern(
             dg.define_asset_job("release", selection=[patients, released]),
             dg.define_asset_job("release_again", selection=[released]),
             dg.define_asset_job("follow", selection=[follow_up]),
+            dg.define_asset_job("refer", selection=[withdrawals, referrals]),
         ],
         executor=dg.in_process_executor,
         resources={
             "registry": dg.FilesystemIOManager(base_dir=str(HOME / "assets")),
             "io_manager": GovernedFilesIOManager(
-                base=str(HOME / "assets"), exchange=EXCHANGE, exchange_options=STORE, publish=["released"]
+                base=str(HOME / "assets"),
+                exchange=EXCHANGE,
+                exchange_options=STORE,
+                publish=["released", "referrals"],
             ),
         },
     ),

@@ -80,7 +80,13 @@ def summary(survival: pd.DataFrame) -> pd.DataFrame:
     return survival[survival["statistic"] == "coefficient"].reset_index(drop=True)
 
 
-ASSETS = (pooled, survival, enrolment, events_by_ecog, summary)
+@dg.asset(ins={name: dg.AssetIn([f"clinic-{name}.example", "referrals"]) for name in CLINICS})
+def linked(north: pd.DataFrame, south: pd.DataFrame) -> pd.DataFrame:
+    """The patients whom both clinics have seen, by their pseudonyms."""
+    return north.merge(south)
+
+
+ASSETS = (pooled, survival, enrolment, events_by_ecog, summary, linked)
 JOBS = {
     asset.key.path[-1]: dg.define_asset_job(f"make_{asset.key.path[-1]}", selection=[asset])
     for asset in ASSETS

@@ -1,0 +1,56 @@
+"""Both clinics release pseudonyms that join, and a patient withdraws consent."""
+
+from __future__ import annotations
+
+import pandas as pd
+
+from demo_main.phases_work import require_made
+from demo_main.stage import Stage
+
+REFERRED = {"north": (4711, 4712, 4713, 4714), "south": (4712, 4713, 4714, 4715)}
+"""Made-up numbers of insurance. Three patients were seen by both clinics."""
+WITHDRAWS = 4713
+
+
+def link(stage: Stage) -> None:
+    cast, story = stage.cast, stage.story
+    with story.phase("values", "Both clinics release pseudonyms that join. Then a patient withdraws consent"):
+        north, south = cast.north, cast.south
+        stage.comity(north, "key", "share", "survival_study", "--out", "study.key", "--home", north.home)
+        handed = south.account.file(south.place / "study.key", (north.place / "study.key").read_bytes())
+        stage.comity(south, "key", "take", handed, "--home", south.home)
+
+        def release(name: str, withdrawn: str = "") -> None:
+            variables = {"DEMO_REFERRED": " ".join(map(str, REFERRED[name])), "DEMO_WITHDRAWN": withdrawn}
+            clinic = north if name == "north" else south
+            require_made(stage.worker(clinic).run("refer", variables), "withdrawals", "referrals")
+
+        def linked() -> tuple[pd.DataFrame, str]:
+            run = stage.worker(cast.institute).run("make_linked")
+            require_made(run, "linked")
+            return pd.read_parquet(cast.institute.place / "assets/linked.parquet"), run.made["linked"][
+                "comity/record"
+            ]
+
+        release("north")
+        release("south")
+        before, _ = linked()
+        story.say(
+            f"the institute finds {len(before)} patients in both clinics, such as {before.iloc[0].to_dict()}"
+        )
+        release("south", str(WITHDRAWS))
+        after, record = linked()
+        story.say(
+            f"patient {WITHDRAWS} withdraws at Clinic South; the next pooled result has {len(after)} patients"
+        )
+        story.claim(
+            "pseudonyms_join",
+            {
+                "three patients join": len(before) == len({*REFERRED["north"]} & {*REFERRED["south"]}),
+                "without their numbers": bool(before["patient_id"].str.fullmatch("p_[0-9a-f]{32}").all()),
+                "the one who withdrew is gone": set(before["born"]) - set(after["born"])
+                == {WITHDRAWS - 2_750},
+                "the others keep their pseudonyms": set(after["patient_id"]) < set(before["patient_id"]),
+            },
+            records={"linked_actuation": record},
+        )

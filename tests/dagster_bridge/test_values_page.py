@@ -1,0 +1,168 @@
+"""`docs/values.md`: each obligation does to its table what the page shows. And the rules by which they meet."""
+
+from __future__ import annotations
+
+import hmac
+import re
+from datetime import UTC, datetime, timedelta, timezone
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+
+from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyRequest, evaluate
+from comity.attestation.policy.lint import PolicyNames, lint
+from comity.attestation.policy.rules import compile_rules
+from comity.dagster_bridge.storage.held_to_permit import require_within
+from comity.dagster_bridge.tables.formats import UnwritableError
+from comity.dagster_bridge.tables.restriction import restrict
+from comity.node.client import PermittedOutput, TermForm
+from comity.node.client.value_forms import ListedValues, PermitValues
+from comity.protocol.governance import AssetRule, ColumnClass
+from comity.protocol.values import VALUE_OBLIGATIONS
+from world import policy_body
+
+PAGE = (Path(__file__).parents[2] / "docs/values.md").read_text()
+EXAMPLES = re.findall(r"^`(.+)`\n\n```text\n((?:.+\n)+?)```", PAGE, re.MULTILINE)
+KEY = bytes(range(32))
+VALUES = PermitValues(
+    {"own": KEY}, {"withdrawals": ListedValues(KEY, hmac.digest(KEY, b"4712", "sha256")[:16])}
+)
+CLASSES = {"refused": "opt_out", "id": "identifier", "a|b": "identifier", "inst": "quasi_identifier"}
+
+
+def rules(obliges: str) -> str:
+    (rule,) = re.findall(r"```cedar\n(.*?)```", PAGE, re.DOTALL)
+    base = '@id("base") permit(principal, action, resource);\n'
+    return base + re.sub(r'@obliges\(".*"\)', lambda _: f'@obliges("{obliges}")', rule)
+
+
+def permit(obliges: str, columns: list[str], *, names_columns: bool = True) -> PermittedOutput:
+    request = PolicyRequest(
+        *("spiffe://a.example/x", "a.example", "automation", "a.example/t", "a.example", "production"),
+        context=ContextFacts(purpose="care", tier=1, fresh=False, weight=1, ticket=False),
+        data_classes=("outgoing",),
+        columns=tuple(ColumnFacts(name, CLASSES.get(name, "plain")) for name in columns),
+        names_columns=names_columns,
+    )
+    terms = [
+        TermForm(each.code, dict(each.parameters))
+        for each in evaluate(compile_rules(rules(obliges)), request).obligations
+    ]
+    return PermittedOutput("t", "", "restrict", columns, all_columns=True, obligations=terms, values=VALUES)
+
+
+def changed(obliges: str, **columns) -> dict:
+    return restrict(pa.table(columns), permit(obliges, list(columns))).table.to_pydict()
+
+
+def problems(obliges: str, *columns: str) -> list[tuple[str, str, str]]:
+    entry = AssetRule(
+        "*/t", "outgoing", tuple(ColumnClass(name, CLASSES.get(name, "plain")) for name in columns)
+    )
+    found = lint(rules(obliges), PolicyNames.of(policy_body(assets=(entry,))))
+    return [(each.severity, each.code, each.hint) for each in found]
+
+
+@pytest.mark.parametrize(("obliges", "shown"), EXAMPLES, ids=[each[0] for each in EXAMPLES])
+def test_an_obligation_does_what_the_page_shows(obliges: str, shown: str) -> None:
+    (names, *before), (_, *after) = (
+        [line.split("|")[side].split() for line in shown.splitlines()] for side in (0, 1)
+    )
+    columns = {
+        name: [int(cell) if re.fullmatch("[1-9][0-9]*", cell) else cell for cell in cells]
+        for name, cells in zip(names, zip(*before, strict=True), strict=True)
+    }
+    made = changed(obliges, **columns)
+    rows = [
+        [re.sub(r"^(p_\w{6})\w{26}$", r"\1...", str(cell)) for cell in row]
+        for row in zip(*made.values(), strict=True)
+    ]
+    assert rows == [row for row in after if row]
+    assert problems(obliges, *names) == []
+    table = pa.table(made)
+    require_within(names, table.schema, lambda some: [table.select(some)], permit(obliges, names))
+    if obliges.startswith(("pseudonym", "coarser", "fixed")):
+        with pytest.raises(UnwritableError, match="that its permit replaces"):
+            require_within(names, None, lambda some: [pa.table(columns).select(some)], permit(obliges, names))
+
+
+def test_the_page_has_every_obligation() -> None:
+    assert {obliges.partition("(")[0] for obliges, _ in EXAMPLES} == set(VALUE_OBLIGATIONS)
+
+
+def test_the_strictest_obligation_wins_in_any_letter_case() -> None:
+    assert changed("coarser(columns=X, first=3); pseudonym(columns=x); fixed(columns=X)", x=["abcd"]) == {
+        "x": [None]
+    }
+    assert changed("coarser(columns=x, first=3); pseudonym(columns=X)", x=["abcd"])["x"][0].startswith("p_")
+    assert changed("coarser(columns=x, first=3); coarser(columns=x, first=1)", x=["abcd"]) == {"x": ["a"]}
+    assert changed("coarser(columns=x, step=4); coarser(columns=x, step=6)", x=[23]) == {"x": [12]}
+    assert changed("fixed(columns=x, value=a); fixed(columns=x, value=b)", x=["c"]) == {"x": [None]}
+    for two in (
+        "pseudonym(columns=x); pseudonym(columns=x, key=shared)",
+        "coarser(columns=x, first=2); coarser(columns=x, to=year)",
+    ):
+        with pytest.raises(UnwritableError, match="two rules"):
+            changed(two, x=["1984"])
+
+
+def test_equal_values_have_one_pseudonym_and_one_year() -> None:
+    expected = "p_" + hmac.new(KEY, b"4711", "sha256").hexdigest()[:32]
+    for same in (
+        [4711, None],
+        [4711.0, float("nan")],
+        [" 4711", ""],
+        pa.array(["4711", None]).dictionary_encode(),
+    ):
+        assert changed("pseudonym(columns=x)", x=same) == {"x": [expected, None]}
+    midnight = datetime(2000, 1, 1, 0, 30, tzinfo=timezone(timedelta(hours=1)))
+    for same in ([midnight], [midnight.astimezone(UTC)], ["1999-12-31"], [1999]):
+        assert changed("coarser(columns=x, to=year)", x=same) == {"x": [1999]}
+    for unfit in ([19991231], ["31.12.1999"], [[1999]], [True]):
+        with pytest.raises(UnwritableError, match="the column 'x'") as caught:
+            changed("coarser(columns=x, to=year)", x=unfit)
+        assert "1999" not in str(caught.value)
+
+
+def test_a_class_becomes_columns_or_nothing_is_written() -> None:
+    assert changed("fixed(class=identifier)", **{"id": [1], "a|b": [2], "a": [3]}) == {
+        "id": [None],
+        "a|b": [None],
+        "a": [3],
+    }
+    table = pa.table({"id": [1]})
+    for unmet in (
+        permit("fixed(class=identifier)", ["id"], names_columns=False),
+        permit("without_flagged(class=opt_out)", ["id"]),
+    ):
+        with pytest.raises(UnwritableError, match="its columns are not known"):
+            restrict(table, unmet)
+    with pytest.raises(UnwritableError, match="no such column"):
+        restrict(table, permit("pseudonym(columns=patient_id)", []))
+
+
+@pytest.mark.parametrize(
+    ("column", "better"),
+    [
+        ("dateOfBirth", "coarser(columns=dateOfBirth, to=year)"),
+        ("PLZ", "coarser(columns=PLZ, first=2)"),
+        ("patient_sex", "fixed(columns=patient_sex)"),
+        ("inst", "fixed(columns=inst)"),
+        ("birth_certificate_no", ""),
+        ("email", ""),
+    ],
+)
+def test_lint_refuses_a_pseudonym_that_can_be_guessed(column: str, better: str) -> None:
+    assert problems(f"pseudonym(columns={column})", column) == [
+        ("error", "pseudonym_guessable", better)
+    ] * bool(better)
+
+
+def test_lint_finds_obligations_that_do_nothing() -> None:
+    assert problems("pseudonym(class=quasi_identifier)", "inst")[0][1] == "pseudonym_guessable"
+    for wrong in ("coarser(columns=x)", "coarser(columns=x, step=0)", "pseudonym", "only_listed(column=x)"):
+        assert problems(wrong, "x") == [("error", "obligation_malformed", "")]
+    for missing in ("pseudonym(columns=y)", "fixed(class=identifer)", "without_flagged(class=opt_out)"):
+        assert problems(missing, "x") == [("warning", "unknown_column", "")]
+    assert problems("without_listed(column=x, list=t)", "x") == [("warning", "list_of_itself", "")]
