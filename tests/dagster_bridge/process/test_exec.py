@@ -71,6 +71,8 @@ def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
     before = bench.released.read_bytes()
     node.otherwise = restricted(["time"])
     bench.work.write_text(bench.work.read_text().replace("(rows)", "(rows + '4,4\\n')"))
+    plain = bench.intent.read_text()
+    bench.intent.write_text(f'{plain}beyond_permit = "discard"')
     done = bench.run("--json")
     assert done.status == 1
     made = done.json["outputs"]["released"]
@@ -78,6 +80,10 @@ def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
     (said,) = node.discards
     assert [cause.code for cause in said.causes] == ["staged_column_not_permitted"]
     assert (bench.released.read_bytes(), len(node.actuations), bench.left_over()) == (before, 1, [])
+    # Without the setting, the output is restricted.
+    bench.intent.write_text(plain)
+    assert bench.run().status == 0
+    assert bench.released.read_text().replace('"', "").split() == ["time", "1", "2", "3", "4"]
 
 
 def test_the_command_is_told_what_its_permit_allows_and_can_keep_to_it(node: FakeNode, bench: Bench) -> None:

@@ -169,6 +169,7 @@ def test_a_sample_has_the_groups_of_what_the_command_wrote(
 ) -> None:
     decide = restricted(["time", "site"], TermForm("min_group_rows", {"column": "site", "rows": 3}))
     node.otherwise = lambda form: replace(decide(form), way="sampled")
+    bench.intent.write_text(f'{bench.intent.read_text()}beyond_permit = "discard"')
     text = "time,site\n" + "".join(f"1,{site}\n" for site in sites)
     bench.work.write_text(f"import os\nopen(os.environ['COMITY_OUTPUT_RELEASED'], 'w').write({text!r})\n")
     made = bench.run("--json").json["outputs"]["released"]
