@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import threading
 from collections import defaultdict
@@ -18,9 +17,10 @@ from comity.dagster_bridge.dbt.narrowing import (
     known_obligations,
     narrow,
     permitted_names,
+    require_changed,
     within_obligations,
 )
-from comity.dagster_bridge.dbt.plan import Built, ModelPlan, Plan, Results
+from comity.dagster_bridge.dbt.plan import Built, ModelPlan, Plan, Results, private
 from comity.dagster_bridge.tables.formats import UnwritableError
 from comity.node.client import TermForm
 
@@ -56,7 +56,7 @@ class HeldModels:
         if not permitted.is_limited:
             return
         try:
-            found = narrow(model, permitted)
+            found = narrow(model, permitted, self._plan.values)
         except UnwritableError as exc:
             raise self._refuse(model, exc.cause) from exc
         if model.adds_to_table() and _excess(model, permitted):
@@ -68,6 +68,7 @@ class HeldModels:
             so_far = self._withheld[model.id]
             so_far.columns |= found.columns
             so_far.rows += found.rows
+            so_far.table = found.table
 
     def after(self, model: Model, *, built: bool = True) -> None:
         """Check what was built against its permit, and write down its content.
@@ -82,6 +83,9 @@ class HeldModels:
             raise model.refusal(problem.message)
         if not built:
             return
+        if table := self._withheld[model.id].table:
+            model.drop(table)
+            self._require_changed(model, permitted)
         if excess := _excess(model, permitted):
             place = _withhold(model, permitted)
             rest = f"All of it is in {place}. Its permitted part stays" if place else "The view is dropped"
@@ -129,6 +133,15 @@ class HeldModels:
             )
         return "; ".join(lacking)
 
+    def _require_changed(self, model: Model, permitted: ModelPlan) -> None:
+        """Empty a table into which a hook has written values that the permit does not allow."""
+        try:
+            require_changed(model, permitted, self._plan.values)
+        except UnwritableError as exc:
+            place = model.withhold((), f"delete from {model.name}")
+            message = f"{permitted.asset}: {exc.cause.message}. The table is emptied. All of it is in {place}"
+            raise self._refuse(model, replace(exc.cause, message=message)) from None
+
     def _refuse(self, model: Model, problem: TermForm) -> Exception:
         with self._lock:
             known = self._problems.setdefault(model.id, problem)
@@ -138,12 +151,8 @@ class HeldModels:
 
     def _write(self, built: Built) -> None:
         """Append a whole line at once."""
-        with self._lock, open(self._plan.results, "ab", buffering=0, opener=_private) as file:
+        with self._lock, open(self._plan.results, "ab", buffering=0, opener=private) as file:
             file.write(msgspec.json.encode(built) + b"\n")
-
-
-def _private(path: str, flags: int) -> int:
-    return os.open(path, flags, 0o600)
 
 
 def _withhold(model: Model, permitted: ModelPlan) -> str:

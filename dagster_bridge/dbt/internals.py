@@ -110,6 +110,19 @@ class Model:
         return kind if kind in ("seed", "snapshot") else str(self._node.language)
 
     @property
+    def materialized(self) -> str:
+        """The materialization of the model, or `microbatch` for this strategy of an incremental model."""
+        config = self._node.config
+        is_batched = self.keeps_table and config.get("incremental_strategy") == "microbatch"
+        return "microbatch" if is_batched else str(config.materialized)
+
+    @property
+    def has_header(self) -> bool:
+        """Whether dbt runs a `sql_header` before the query."""
+        # The macro `set_sql_header` stores its text in the same setting.
+        return bool(self._node.config.get("sql_header"))
+
+    @property
     def sql(self) -> str:
         """The query of the model."""
         return str(self._node.compiled_code)
@@ -240,6 +253,10 @@ class Model:
         """The number of rows of tables, or of queries in parentheses."""
         counts = (f"(select count(*) from {source} as comity_{i})" for i, source in enumerate(sources))
         return self.numbers(f"select {', '.join(counts)}")
+
+    def drop(self, table: str) -> None:
+        """Drop a temporary table."""
+        self._query(f"drop table if exists {table}")
 
     def _query(self, sql: str) -> Any:
         return self._adapter.connections.add_select_query(sql)[1]

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Final
 from comity.dagster_bridge.dbt.plan import ModelPlan
 from comity.dagster_bridge.tables.formats import UnwritableError
 from comity.node.client import TermForm
+from comity.node.client.value_forms import PermitValues
 from comity.protocol.column_classes import names_without
 from comity.protocol.spelling import column_spelled
-from comity.protocol.values import VALUE_OBLIGATIONS
+from comity.protocol.values import CONDITIONS, VALUE_OBLIGATIONS, Change
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.dbt.internals import Model
@@ -34,10 +35,12 @@ class Withheld:
 
     columns: set[str] = field(default_factory=set[str])
     rows: int = 0
+    table: str = ""
+    """The temporary table from which the model is built, if the permit has obligations about values."""
 
 
-def narrow(model: Model, permitted: ModelPlan) -> Withheld:
-    """Change the query of a model so that it has only permitted columns and rows.
+def narrow(model: Model, permitted: ModelPlan, values: PermitValues | None = None) -> Withheld:
+    """Change the query of a model so that it has only permitted columns, rows and values.
 
     Raises:
         UnwritableError: the model cannot be narrowed, or nothing of it is permitted.
@@ -46,13 +49,15 @@ def narrow(model: Model, permitted: ModelPlan) -> Withheld:
         known_obligations(permitted)
         _require_whole(model, permitted)
         return Withheld()
+    if _changes_values(permitted):
+        _require_anew(model, permitted)
     model.run_pre_hooks()
     types = model.columns(model.sql)
     names = list(types)
     obligations = known_obligations(permitted, names, model.folded)
     allowed = permitted_names(names, permitted, model.folded)
     withheld = set(names) - set(allowed)
-    if not withheld and not obligations:
+    if not withheld and not permitted.obligations:
         return Withheld()
     if not allowed:
         raise _refused("columns_none_permitted", permitted, "its permit allows none of its columns")
@@ -69,12 +74,16 @@ def narrow(model: Model, permitted: ModelPlan) -> Withheld:
             f"its permit withholds the column {needed!r}, which its query reads from its own table",
         )
     rows = f"({model.sql}\n)"
-    removed = 0
+    table, removed = "", 0
+    if _changes_values(permitted):
+        counted_by = (each.column for each in obligations)
+        table, removed = _changed(model, permitted, values, names, {*allowed, *counted_by})
+        rows, types = table, model.columns(f"select * from {table}")
     if obligations:
-        rows = f"({within_obligations(rows, types, obligations, model.quote)})"
+        whole, rows = rows, f"({within_obligations(rows, types, obligations, model.quote)})"
         # A query that depends on its own table gives other rows once the model is built. So the rows are counted now.
-        before, after = model.count_rows(f"({model.sql}\n)", rows)
-        removed = before - after
+        before, after = model.count_rows(whole, rows)
+        removed += before - after
     kept = model.columns_kept(names)
     columns = [
         _column(model.quote(name), empty=name in withheld)
@@ -82,7 +91,71 @@ def narrow(model: Model, permitted: ModelPlan) -> Withheld:
         if model.folded(name) in kept or name in allowed
     ]
     model.sql = f"select {', '.join(columns)} from {rows} as comity_permitted"
-    return Withheld(withheld, removed)
+    return Withheld(withheld, removed, table)
+
+
+def _changes_values(permitted: ModelPlan) -> bool:
+    return any(term.code in VALUE_OBLIGATIONS for term in permitted.obligations)
+
+
+def _require_anew(model: Model, permitted: ModelPlan) -> None:
+    """Check that dbt builds a whole table from the query alone. Nobody can tell whether older rows meet today's permit.
+
+    Raises:
+        UnwritableError: it does not.
+    """
+    if model.materialized not in ("table", "incremental"):
+        cure = f"This model is materialized as {model.materialized}. Set materialized='table'"
+    elif model.adds_to_table():
+        cure = "dbt would add to the older rows. Run it with --full-refresh, or set materialized='table'"
+    elif model.reads_itself:
+        cure = "Its query reads the older rows of its own table. Remove {{ this }} from the query"
+    elif model.has_header:
+        cure = "Its query would run before its sql_header. Move the header into a pre_hook"
+    else:
+        return
+    codes = ", ".join(sorted({term.code for term in permitted.obligations}.intersection(VALUE_OBLIGATIONS)))
+    older = ". Until then, the older table or view stays as it is" if model.relation() is not None else ""
+    said = f"its permit asks for {codes}, which needs a table that is built anew. {cure}{older}"
+    raise _refused("restriction_not_enforceable", permitted, said)
+
+
+def _changed(
+    model: Model, permitted: ModelPlan, values: PermitValues | None, names: list[str], needed: set[str]
+) -> tuple[str, int]:
+    """A temporary table with the changed rows of a model, and the number of rows that conditions have left out."""
+    from comity.dagster_bridge.dbt.changed_rows import Changer
+    from comity.dagster_bridge.tables.replacing import changes_in, for_table
+
+    try:
+        found = for_table(changes_in(permitted.obligations), names, is_listed=bool(permitted.columns))
+        changes = [each for each in found if each.code in CONDITIONS or each.column in needed]
+        changer = Changer(model.driver_connection.cursor(), model.quote, values)
+        table, before = changer.changed(model.sql, names, changes, needed)
+    except UnwritableError as exc:
+        raise UnwritableError(replace(exc.cause, message=f"{permitted.asset}: {exc.cause.message}")) from None
+    return table, before - model.count_rows(table)[0]
+
+
+def require_changed(model: Model, permitted: ModelPlan, values: PermitValues | None) -> None:
+    """Check the values of a built table. A condition can be checked only if its column has the original values.
+
+    Raises:
+        UnwritableError: the table has values or rows that the permit does not allow.
+    """
+    from comity.dagster_bridge.dbt.changed_rows import Changer
+    from comity.dagster_bridge.tables.replacing import changes_in
+
+    allowed = permitted_names(model.columns(f"select * from {model.name}"), permitted, model.folded)
+    changes = [
+        Change(each.code, name, each.how, each.amount)
+        for each in changes_in(permitted.obligations)
+        for name in allowed
+        if name.casefold() == each.column.casefold()
+    ]
+    replacing = {each.column for each in changes if each.code not in CONDITIONS}
+    checked = (each for each in changes if each.code not in CONDITIONS or each.column not in replacing)
+    Changer(model.driver_connection.cursor(), model.quote, values).require_changed(model.name, checked)
 
 
 def _column(quoted: str, *, empty: bool) -> str:
@@ -108,7 +181,7 @@ def permitted_names(
 def known_obligations(
     permitted: ModelPlan, names: Iterable[str] = (), folded: Callable[[str], str] = str
 ) -> list[Obliged]:
-    """The obligations of a permit, which name columns as the given names do.
+    """The obligations of a permit about groups and counts, which name columns as the given names do.
 
     Raises:
         UnwritableError: one is unknown or invalid.
@@ -117,8 +190,6 @@ def known_obligations(
         return []
     from comity.dagster_bridge.tables.restriction import all_obliged
 
-    if any(term.code in VALUE_OBLIGATIONS for term in permitted.obligations):
-        raise _refused("restriction_not_enforceable", permitted, "dbt cannot replace values")
     try:
         found = all_obliged(permitted.obligations)
     except UnwritableError as exc:

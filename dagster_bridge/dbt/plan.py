@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import msgspec
 
 from comity.node.client import TermForm
 from comity.node.client.lineage_forms import DatasetForm
+from comity.node.client.value_forms import PermitValues
 from comity.protocol.errors import ConfigError
 
 
@@ -41,11 +43,13 @@ class Plan:
         models: the models, seeds and snapshots that may be built, by dbt's unique ids.
         left_out: the unique ids of models that are not built. Everything that reads them is not built either.
         results: the path of the file to which the process appends a line for each governed model.
+        values: the keys and lists that obligations need. A plan with them is removed when it is read.
     """
 
     models: dict[str, ModelPlan]
     left_out: list[str]
     results: str
+    values: PermitValues | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,20 +82,29 @@ class Built:
     dataset: DatasetForm | None = None
 
 
+def private(path: str, flags: int) -> int:
+    """Open a file that only its owner can read."""
+    return os.open(path, flags, 0o600)
+
+
 def write_plan(path: Path, plan: Plan) -> None:
-    path.write_bytes(msgspec.json.encode(plan))
+    with open(path, "wb", opener=private) as file:
+        file.write(msgspec.json.encode(plan))
 
 
 def read_plan(path: Path) -> Plan:
-    """Read a plan.
+    """Read a plan, and remove its file if it has keys or lists.
 
     Raises:
         ConfigError: the file cannot be read, or is not a plan.
     """
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Plan)
+        plan = msgspec.json.decode(path.read_bytes(), type=Plan)
+        if plan.values is not None:
+            path.unlink()
     except (OSError, msgspec.DecodeError) as exc:
         raise ConfigError(f"{path} is not a plan for dbt: {exc}") from exc
+    return plan
 
 
 class Results:

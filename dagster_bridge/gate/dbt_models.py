@@ -6,10 +6,11 @@ holds each model to its permit (`comity.dagster_bridge.dbt`).
 
 from __future__ import annotations
 
+import secrets
 import shutil
 import sys
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import mkdtemp
@@ -18,12 +19,14 @@ from typing import TYPE_CHECKING, Any, Final
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
+from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, gate_of
 from comity.dagster_bridge.dagster_facts.step_facts import name_in
 from comity.dagster_bridge.dbt.plan import Built, ModelPlan, Plan, Results, write_plan
 from comity.dagster_bridge.storage.loaded_content import UNBOUND
 from comity.dagster_bridge.storage.port import Measured
 from comity.node.client import LeftOut, PermittedOutput, StepAnswer, TermForm, WithheldForm
+from comity.node.client.value_forms import PermitValues
+from comity.protocol.values import CONDITIONS
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.tables.restriction import Restricted
@@ -33,13 +36,19 @@ LEFT_OUT_SAID_MAX: Final = 50
 
 
 class DbtModels:
-    """The models of one step by the name of their asset, each with its id in dbt."""
+    """The models of one step by the name of their asset, each with its id in dbt.
 
-    def __init__(self, ids: Mapping[str, str]) -> None:
+    Args:
+        values: gives the keys and lists of the permit. The step has them once its work has begun.
+    """
+
+    def __init__(self, ids: Mapping[str, str], values: Callable[[], PermitValues | None]) -> None:
         self.ids = ids
+        self._values = values
         self._folder = Path(mkdtemp(prefix="comity-dbt-"))
         weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
         self._results = Results(self._folder / "results.jsonl")
+        self._plan = Plan({}, [], str(self._results.path))
 
     def plan(self, outputs: Iterable[PermittedOutput]) -> None:
         """Set what dbt may build. All partitions of a model are built by one statement, under the same permit."""
@@ -50,11 +59,14 @@ class DbtModels:
                 output.asset, output.columns, output.obligations, output.withheld_keys
             )
         left_out = sorted(set(self.ids.values()) - models.keys())
-        write_plan(self._plan, Plan(models, left_out, str(self._results.path)))
+        self._plan = replace(self._plan, models=models, left_out=left_out)
 
     def held(self, command: Sequence[str]) -> list[str]:
-        """A command of dbt, held to the plan."""
-        return [sys.executable, "-P", "-m", "comity.dagster_bridge.dbt", str(self._plan), *command[1:]]
+        """A command of dbt, held to the plan. Each command gets a file of its own, because it removes one with keys."""
+        path = self._folder / f"plan-{secrets.token_hex(8)}.json"
+        # The bridge also asks without arguments, to learn whether dbt is held. That command never runs.
+        write_plan(path, replace(self._plan, values=self._values() if command[1:] else None))
+        return [sys.executable, "-P", "-m", "comity.dagster_bridge.dbt", str(path), *command[1:]]
 
     def built(self, name: str) -> Built | None:
         """The result of dbt for a model; None if dbt has not built it, or if another program has."""
@@ -69,10 +81,6 @@ class DbtModels:
             if model in built and (problem := built[model].problem) is not None
         }
 
-    @property
-    def _plan(self) -> Path:
-        return self._folder / "plan.json"
-
 
 def dbt_models(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> DbtModels | None:
     """The models among the assets that a step makes; None if it makes none with dbt."""
@@ -82,7 +90,13 @@ def dbt_models(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> Db
         metadata: Mapping[str, Any] = layer.get(key).metadata if layer.has(key) else {}
         if DBT_ID in metadata:
             ids[name_in(context, key)] = str(metadata[DBT_ID])
-    return DbtModels(ids) if ids else None
+
+    def values() -> PermitValues | None:
+        gate: Any = gate_of(context.op_def)
+        answer: StepAnswer = gate.step(context).answer
+        return next((each.values for each in answer.outputs), None)
+
+    return DbtModels(ids, values) if ids else None
 
 
 def content_of(built: Built, partition: str) -> Measured:
@@ -100,11 +114,13 @@ def restriction_of(built: Built, permitted: PermittedOutput) -> Restricted:
 
     The database counts the rows for all obligations together, so one entry names all of them.
     """
+    from comity.dagster_bridge.tables.replacing import changes_in
     from comity.dagster_bridge.tables.restriction import Restricted, all_obliged
 
     withheld: tuple[WithheldForm, ...] = ()
     if built.rows_withheld:
-        obligations = all_obliged(permitted.obligations)
+        conditions = [each for each in changes_in(permitted.obligations) if each.code in CONDITIONS]
+        obligations = (*conditions, *all_obliged(permitted.obligations))
         codes = ", ".join(dict.fromkeys(each.code for each in obligations))
         columns = ", ".join(dict.fromkeys(each.column for each in obligations))
         withheld = (WithheldForm(codes, columns, built.rows_withheld),)
