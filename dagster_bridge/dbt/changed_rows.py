@@ -162,13 +162,16 @@ class Changer:
             raise unwritable("obligation_column_invalid", said, column=change.column)
         self._cursor.execute(query)
         pairs = self._cursor.fetchall()
-        values = [str(value) if name == "uuid" and value else value for _, value in pairs]
+        values: list[Any] = [value for _, value in pairs]
         kind = pa.string() if is_text else _IN_ARROW.get(name)
         if kind is None:
             # Arrow's decimals have no NaN, which counts as a missing value.
             values = [None if value is None or value.is_nan() else value for value in values]
             scale = max((-value.as_tuple().exponent for value in values if value is not None), default=0)
             kind = pa.decimal256(_DIGITS_MAX, scale)
+        elif name == "uuid":
+            # The driver gives texts, unless a program has registered the class `UUID`.
+            values = [value and str(value) for value in values]
         return pa.array([text for text, _ in pairs], pa.string()), pa.array(values, kind)
 
     def _key(self, change: Change) -> str:
@@ -176,7 +179,7 @@ class Changer:
         return "cast('' as text)" if change.code == FIXED else self._text(change.column)
 
     def _text(self, name: str) -> str:
-        """A text for each value, and for null. Texts are compared by their bytes, whatever the column's collation is."""
+        """A text for each value, and for null. It is compared by its bytes, whatever the collation is."""
         return f"""(coalesce('=' || cast({self._original(name)} as text), '') collate "C")"""
 
     def _original(self, name: str) -> str:

@@ -26,7 +26,7 @@ from comity.dagster_bridge.storage.loaded_content import UNBOUND
 from comity.dagster_bridge.storage.port import Measured
 from comity.node.client import LeftOut, PermittedOutput, StepAnswer, TermForm, WithheldForm
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.values import CONDITIONS
+from comity.protocol.values import CONDITIONS, Change
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.tables.restriction import Restricted
@@ -115,12 +115,12 @@ def restriction_of(built: Built, permitted: PermittedOutput) -> Restricted:
     The database counts the rows for all obligations together, so one entry names all of them.
     """
     from comity.dagster_bridge.tables.replacing import changes_in
-    from comity.dagster_bridge.tables.restriction import Restricted, all_obliged
+    from comity.dagster_bridge.tables.restriction import Obliged, Restricted, all_obliged
 
     withheld: tuple[WithheldForm, ...] = ()
     if built.rows_withheld:
         conditions = [each for each in changes_in(permitted.obligations) if each.code in CONDITIONS]
-        obligations = (*conditions, *all_obliged(permitted.obligations))
+        obligations: list[Change | Obliged] = [*conditions, *all_obliged(permitted.obligations)]
         codes = ", ".join(dict.fromkeys(each.code for each in obligations))
         columns = ", ".join(dict.fromkeys(each.column for each in obligations))
         withheld = (WithheldForm(codes, columns, built.rows_withheld),)

@@ -66,10 +66,11 @@ def dbt(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_rows_that_several_obligations_withhold_name_all_of_them() -> None:
     terms = [TermForm("min_count", {"column": name, "least": 5}) for name in ("lung", "heart")]
     terms.append(TermForm("min_group_rows", {"column": "ward", "rows": 5}))
+    terms += [TermForm(code, {"column": "refused"}) for code in ("without_flagged", "fixed")]
     built = Built("model.a.b", "", 0, "", 3, ["heart", "lung"], "", [], 4)
     permitted = PermittedOutput("clinic.example/b", "", "restrict", [], all_columns=True, obligations=terms)
     assert restriction_of(built, permitted).withheld == (
-        WithheldForm("min_count, min_group_rows", "heart, lung, ward", 4),
+        WithheldForm("without_flagged, min_count, min_group_rows", "refused, heart, lung, ward", 4),
     )
 
 
