@@ -231,6 +231,7 @@ FORM_TABLES = """
     Actuation: intent:digest permit:digest start:digest asset:asset generation:natural attempt:1-100
         content:Content metering:Metering inputs?:digest[0-10000] partition?:short previous?:digest
         attestation?:digest transitions?:digest[0-64] subjects?:digest
+        pseudonym_keys?:short[0-2]
     Content: digest:digest size:natural media_type:short rows?:natural columns?:column[0-10000]
         bound_by?:=nothing|table|value
     Metering: authority:digest rows?:natural bytes?:natural duration_ms?:natural

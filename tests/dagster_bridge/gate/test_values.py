@@ -211,3 +211,16 @@ async def test_two_owners_share_a_key_and_their_pseudonyms_join(place: Path) -> 
         for house in houses.values():
             await equip(house)
         await in_thread(test, houses[NORTH].home, houses[SOUTH].home)
+
+
+async def test_a_rollback_brings_nobody_back_who_has_withdrawn(place: Path) -> None:
+    def test(home: Home) -> None:
+        for withdrawn in ((), (4,)):
+            withdraw(home, place, *withdrawn)
+            assert make(home, files(home, place), "released/a", before()).success
+        comity("verification", "publish", "released/a", "--failed", "--check", "wrong", "--home", home.path)
+        newest = comity("lineage", "show", "released/a", "--home", home.path, "--json").json["actuations"][0]
+        assert (newest["generation"], newest["state"]) == (2, "quarantined")
+
+    async with solo(place, policy=values_policy()) as house:
+        await in_thread(test, house.home)

@@ -98,6 +98,23 @@ def test_columns_of_enforced_contracts_are_compared_both_ways(place: Path) -> No
     assert found(place, model("orders", columns), STAGED) == []
 
 
+def test_a_replacement_that_changes_a_declared_type_is_named(place: Path) -> None:
+    types = {"id": "bigint", "case_id": "varchar(40)", "born": "date", "since": "integer"}
+    words = write(
+        place,
+        model("stg_orders", {name: {"data_type": kind} for name, kind in types.items()}, schema="staging"),
+    )
+    with (place / "policy.cedar").open("a") as rules:
+        rules.write(
+            '@id("v") @mode("restrict") @reason("v") @obliges("pseudonym(columns=id|case_id);'
+            ' coarser(columns=born|since, to=year)")'
+            ' forbid(principal, action == Action::"materialize", resource in DataClass::"raw");'
+        )
+    make_member(place, NORTH)
+    said = comity(*words, "--home", place / "clinic-north", "--json").json["names"]
+    assert sorted(each["model_column"] for each in said if each["code"] == "type_changes") == ["born", "id"]
+
+
 def test_a_column_of_counts_under_a_rule_that_counts_rows_is_named(place: Path) -> None:
     """Its name and its declared type say what it holds."""
     obliged = (
