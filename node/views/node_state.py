@@ -350,7 +350,7 @@ def intent(core: Core, intent_id: bytes) -> IntentDetails:
     """
     record = _held(core, intent_id, "intent", Intent)
     known, pursued = _known(core, record)
-    shown: IntentDetails = {  # type: ignore[typeddict-item]  # the route adds `statement`
+    shown: IntentDetails = {
         **intent_row(core, record),
         "open": is_open(core, record),
         "stopped": is_stopped(core, record),
@@ -362,7 +362,7 @@ def intent(core: Core, intent_id: bytes) -> IntentDetails:
         "approvals": approvals_shown(core, record),
         "record": _encoded(record),
         **known,
-        **pursued,
+        **pursued,  # type: ignore[typeddict-item]  # the route adds `statement`
     }
     _say_unwanted(core, shown)
     return shown

@@ -26,7 +26,7 @@ def link(stage: Stage) -> None:
             require_made(stage.worker(clinic).run("refer", variables), "withdrawals", "referrals")
 
         def linked() -> tuple[pd.DataFrame, str]:
-            run = stage.worker(cast.institute).run("make_linked")
+            run = stage.worker(cast.institute).run("make_linked", {"DEMO_LINKS": "1"})
             require_made(run, "linked")
             return pd.read_parquet(cast.institute.place / "assets/linked.parquet"), run.made["linked"][
                 "comity/record"

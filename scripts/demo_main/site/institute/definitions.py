@@ -86,7 +86,15 @@ def linked(north: pd.DataFrame, south: pd.DataFrame) -> pd.DataFrame:
     return north.merge(south)
 
 
-ASSETS = (pooled, survival, enrolment, events_by_ecog, summary, linked)
+ASSETS = (
+    pooled,
+    survival,
+    enrolment,
+    events_by_ecog,
+    summary,
+    *([linked] if "DEMO_LINKS" in os.environ else []),
+)
+"""`linked` loads only after the clinics have released its inputs."""
 JOBS = {
     asset.key.path[-1]: dg.define_asset_job(f"make_{asset.key.path[-1]}", selection=[asset])
     for asset in ASSETS
