@@ -5,6 +5,7 @@ from __future__ import annotations
 import pandas as pd
 
 from demo_main.phases_work import require_made
+from demo_main.runs import Worker
 from demo_main.stage import Stage
 
 REFERRED = {"north": (4711, 4712, 4713, 4714), "south": (4712, 4713, 4714, 4715)}
@@ -16,24 +17,25 @@ def link(stage: Stage) -> None:
     cast, story = stage.cast, stage.story
     with story.phase("values", "Both clinics release pseudonyms that join. Then a patient withdraws consent"):
         north, south = cast.north, cast.south
+        workers = {"north": Worker(stage.supervisor, north, cast.exchange), "south": stage.worker(south)}
         stage.comity(north, "key", "share", "survival_study", "--out", "study.key", "--home", north.home)
         handed = south.account.file(south.place / "study.key", (north.place / "study.key").read_bytes())
         stage.comity(south, "key", "take", handed, "--home", south.home)
 
         def release(name: str, withdrawn: str = "") -> None:
             variables = {"DEMO_REFERRED": " ".join(map(str, REFERRED[name])), "DEMO_WITHDRAWN": withdrawn}
-            clinic = north if name == "north" else south
-            require_made(stage.worker(clinic).run("refer", variables), "withdrawals", "referrals")
+            require_made(workers[name].run("refer", variables), "withdrawals", "referrals")
 
         def linked() -> tuple[pd.DataFrame, str]:
             run = stage.worker(cast.institute).run("make_linked", {"DEMO_LINKS": "1"})
             require_made(run, "linked")
-            return pd.read_parquet(cast.institute.place / "assets/linked.parquet"), run.made["linked"][
+            return pd.read_parquet(cast.institute.assets / "linked.parquet"), run.made["linked"][
                 "comity/record"
             ]
 
-        release("north")
         release("south")
+        workers["north"].wait_until_ready()
+        release("north")
         before, _ = linked()
         story.say(
             f"the institute finds {len(before)} patients in both clinics, such as {before.iloc[0].to_dict()}"
