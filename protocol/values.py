@@ -115,8 +115,9 @@ def changes_of(terms: Iterable[tuple[str, Parameters]]) -> list[Change]:
         how, amount = manner_of(code, parameters)
         if "class" in parameters:
             raise DecodeError(
-                f"{code} is for the class {parameters['class']}, and its columns are not known: list the columns of"
-                " the asset in the policy, or run `comity coalition upgrade`"
+                f"{code} is for the class {parameters['class']}, and its columns are not known. The policy or the"
+                " asset's definition has to list the asset's columns, one of them with this class. Before the third"
+                " edition, run `comity coalition upgrade`, too"
             )
         for change in (Change(code, column, how, amount) for column in columns_of(parameters)):
             if code in CONDITIONS:

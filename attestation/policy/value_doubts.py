@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
+from comity.attestation.policy.diagnosis import nearest
 from comity.attestation.policy.guard import LintProblem, Positions
 from comity.attestation.policy.obligations import Obliged, obliged, words_of
 from comity.attestation.policy.rules import Written
@@ -64,6 +65,14 @@ def _doubts_of(each: Obliged, names: PolicyNames) -> Iterator[_Doubt]:
         _, amount = manner_of(code, parameters)
     except DecodeError as exc:
         yield "obligation_malformed", str(exc), ""
+        return
+    if (
+        names.column_classes is not None
+        and "class" in parameters
+        and parameters["class"] not in names.column_classes
+    ):
+        said = f"the policy gives no column the class `{parameters['class']}`, so {code} would change nothing"
+        yield "obligation_malformed", said, nearest(str(parameters["class"]), sorted(names.column_classes))
         return
     entry = each.entry[1] if each.entry is not None else None
     classes = {column_as_written(c.name).casefold(): c.column_class for c in (entry.columns if entry else ())}

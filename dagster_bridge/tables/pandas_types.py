@@ -167,3 +167,11 @@ def _entry(field: Any, kind: str) -> dict[str, Any]:
 
 def _metadata(said: Mapping[str, Any], columns: list[dict[str, Any]]) -> dict[str, str]:
     return {"pandas": json.dumps({"index_columns": [], "column_indexes": [], **said, "columns": columns})}
+
+
+def without_attributes(table: Any) -> Any:
+    """A table without the `attrs` of the data frame that it was made from. They may hold any of its values."""
+    metadata = {key: value for key, value in schema_metadata(table.schema).items() if key != b"PANDAS_ATTRS"}
+    if (described := table.schema.pandas_metadata) is not None:
+        metadata[b"pandas"] = json.dumps({**described, "attributes": {}}).encode()
+    return table.replace_schema_metadata(metadata or None)

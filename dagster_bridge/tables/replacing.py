@@ -8,6 +8,7 @@ Spec: docs/spec/policy.md section 6.6.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import math
 import re
@@ -39,8 +40,11 @@ from comity.protocol.values import (
 PSEUDONYM_BYTES: Final = 16
 _PSEUDONYM: Final = re.compile(r"p_[0-9a-f]{32}")
 _DATE: Final = re.compile(r"([0-9]{4})(?:-(0[1-9]|1[0-2])(?:-[0-3][0-9](?:[T ].*)?)?)?")
+_ZONED: Final = re.compile(r"[0-9-]{10}[T ][0-9:.]+[+-][0-9:]+")
 _UNMARKED: Final = frozenset({"", "0", "f", "false", "n", "no"})
 _YEARS: Final = range(1, 10_000)
+_TOGETHER: Final = 8_192
+"""Texts that are hashed at a time. So many stay in the cache of the processor."""
 _BLOCK: Final = 64
 """Bytes of a block of SHA-256."""
 
@@ -162,7 +166,8 @@ def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:
         key = values.keys.get(str(change.amount))
         if key is None:
             raise unwritable("obligation_unmet", "the node has given no key for the pseudonyms")
-        return _pseudonyms(_canonical(distinct, change), key)
+        parts = (distinct.slice(first, _TOGETHER) for first in range(0, len(distinct) or 1, _TOGETHER))
+        return pa.concat_arrays([_pseudonyms(_canonical(part, change), key) for part in parts])
     if change.how == "first":
         return pc.utf8_slice_codeunits(distinct.cast(pa.string()), 0, change.amount)
     if change.how == "to":
@@ -246,6 +251,9 @@ def _pseudonyms(texts: Sequence[bytes | None], key: bytes) -> Any:
 
 def _period(value: object, change: Change) -> int | str | None:
     """The year of a date as a number, or its month as a text. A time with a zone counts in UTC."""
+    if isinstance(value, str) and _ZONED.fullmatch(value.strip()):
+        with contextlib.suppress(ValueError):
+            value = datetime.fromisoformat(value.strip())
     if isinstance(value, date):
         day = value.astimezone(UTC) if isinstance(value, datetime) and value.tzinfo is not None else value
         return day.year if change.amount == "year" else f"{day.year:04}-{day.month:02}"
@@ -292,6 +300,14 @@ def row_test(change: Change, values: PermitValues) -> Callable[[Any], Any]:
 
     def stays(distinct: Any) -> Any:
         texts = _canonical(distinct, change)
+        if (
+            given.hashes
+            and not given.has_pseudonyms
+            and any(_PSEUDONYM.fullmatch(each.decode()) for each in texts if each and each.startswith(b"p_"))
+        ):
+            raise _unfit(
+                change, "it holds pseudonyms, and the list does not: apply the list before the pseudonym"
+            )
         listed = pc.is_in(_entries(_hashes(texts, given.key, LISTED_BYTES)), value_set=_entries(given.hashes))
         is_there = pa.array(list(map(bool, texts)), pa.bool_())
         return pc.and_(is_there, listed if change.code == ONLY_LISTED else pc.invert(listed))

@@ -27,6 +27,7 @@ from comity.dagster_bridge.tables.arrow import (
     unwritable,
 )
 from comity.dagster_bridge.tables.batches import Batches, begun, source_of
+from comity.dagster_bridge.tables.pandas_types import without_attributes
 from comity.dagster_bridge.tables.replacing import Changing, changes_in
 from comity.node.client import PermittedOutput, TermForm, WithheldForm
 from comity.protocol.values import CONDITIONS, VALUE_OBLIGATIONS
@@ -181,7 +182,7 @@ def within_columns(
         if permitted.mode == "restrict" and not permitted.all_columns:
             _check_flat(table)
     if permitted.mode == "restrict" or permitted.obligations or dropped or gone:
-        table = _without_unused_values(table)
+        table = without_attributes(_without_unused_values(table))
     return table, gone
 
 

@@ -41,12 +41,13 @@ class Subjects:
     texts: Collection[str]
 
 
-class Heading(msgspec.Struct, frozen=True):
+class Heading(msgspec.Struct, frozen=True, omit_defaults=True):
     """The first line of an index. `salt` and `check` are in hex."""
 
     column: str
     salt: str
     check: str
+    pseudonyms: bool = False
 
 
 def subject_text(value: object) -> str | None:
@@ -75,7 +76,8 @@ def keyed(key: bytes, text: str) -> bytes:
 
 def index_of(subjects: Subjects, salt: str, key: bytes) -> bytes:
     """The index of a version, under the key that the node has derived from `salt`."""
-    heading = msgspec.json.encode(Heading(subjects.column, salt, keyed(key, "").hex()))
+    pseudonyms = any(text.startswith("p_") and len(text) == len("p_") + HASH_BYTES for text in subjects.texts)
+    heading = msgspec.json.encode(Heading(subjects.column, salt, keyed(key, "").hex(), pseudonyms))
     return heading + b"\n" + b"".join(sorted(keyed(key, text) for text in subjects.texts))
 
 

@@ -32,6 +32,7 @@ class ListedValues:
     key: bytes = field(repr=False)
     hashes: bytes = field(repr=False)
     """The first 16 bytes of the keyed hash of each entry."""
+    has_pseudonyms: bool = False
 
 
 @dataclass(frozen=True, slots=True)

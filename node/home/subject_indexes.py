@@ -119,4 +119,4 @@ def listed(home: Home, digest: bytes) -> ListedValues:
     if heading is None or sha256(data) != digest or keyed(key, "").hex() != heading.check:
         raise ConfigError("its index was changed, or was made under another secret")
     places = range(data.index(b"\n") + 1, len(data), HASH_BYTES)
-    return ListedValues(key, b"".join([data[at : at + LISTED_BYTES] for at in places]))
+    return ListedValues(key, b"".join([data[at : at + LISTED_BYTES] for at in places]), heading.pseudonyms)

@@ -7,6 +7,7 @@ import re
 from datetime import UTC, datetime, timedelta, timezone
 from pathlib import Path
 
+import pandas as pd
 import pyarrow as pa
 import pytest
 
@@ -14,6 +15,7 @@ from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyRe
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.rules import compile_rules
 from comity.dagster_bridge.storage.held_to_permit import require_within
+from comity.dagster_bridge.tables.data_frames import in_kind, kind_of
 from comity.dagster_bridge.tables.formats import UnwritableError
 from comity.dagster_bridge.tables.restriction import restrict
 from comity.node.client import PermittedOutput, TermForm
@@ -117,7 +119,7 @@ def test_equal_values_have_one_pseudonym_and_one_year() -> None:
     ):
         assert changed("pseudonym(columns=x)", x=same) == {"x": [expected, None]}
     midnight = datetime(2000, 1, 1, 0, 30, tzinfo=timezone(timedelta(hours=1)))
-    for same in ([midnight], [midnight.astimezone(UTC)], ["1999-12-31"], [1999]):
+    for same in ([midnight], [midnight.astimezone(UTC)], ["1999-12-31"], [midnight.isoformat()], [1999]):
         assert changed("coarser(columns=x, to=year)", x=same) == {"x": [1999]}
     for unfit in ([19991231], ["31.12.1999"], [[1999]], [True]):
         with pytest.raises(UnwritableError, match="the column 'x'") as caught:
@@ -163,6 +165,20 @@ def test_lint_finds_obligations_that_do_nothing() -> None:
     assert problems("pseudonym(class=quasi_identifier)", "inst")[0][1] == "pseudonym_guessable"
     for wrong in ("coarser(columns=x)", "coarser(columns=x, step=0)", "pseudonym", "only_listed(column=x)"):
         assert problems(wrong, "x") == [("error", "obligation_malformed", "")]
-    for missing in ("pseudonym(columns=y)", "fixed(class=identifer)", "without_flagged(class=opt_out)"):
+    for missing in ("pseudonym(columns=y)", "without_flagged(columns=x|y)"):
         assert problems(missing, "x") == [("warning", "unknown_column", "")]
+    assert problems("fixed(class=identifer)", "id") == [("error", "obligation_malformed", "identifier?")]
     assert problems("without_listed(column=x, list=t)", "x") == [("warning", "list_of_itself", "")]
+
+
+def test_a_list_of_real_values_is_refused_for_a_column_of_pseudonyms() -> None:
+    with pytest.raises(UnwritableError, match="apply the list before the pseudonym"):
+        changed("without_listed(column=x, list=withdrawals)", **changed("pseudonym(columns=x)", x=[4712]))
+
+
+def test_the_attributes_of_a_frame_do_not_keep_its_values() -> None:
+    frame = pd.DataFrame({"x": [4711]})
+    frame.attrs["ids"] = [4711]
+    table = restrict(frame, permit("pseudonym(columns=x)", ["x"])).table
+    assert in_kind(table, kind_of(frame)).attrs == {}
+    assert "4711" not in str(table.schema.metadata)
