@@ -6,18 +6,26 @@ Spec: docs/spec/policy.md section 6.6.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from comity.protocol.outcome import Obligation
 from comity.protocol.spelling import column_as_written
 from comity.protocol.values import CONDITIONS, for_columns
 
-if TYPE_CHECKING:
-    from comity.attestation.policy.engine import ColumnFacts
+
+class Classed(Protocol):
+    """A column with its class in the bundle, and the classes that have followed it, each with its origin."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def column_class(self) -> str: ...
+    @property
+    def followed(self) -> tuple[tuple[str, str], ...]: ...
 
 
 def with_columns(
-    obligation: Obligation, declared: Sequence[ColumnFacts], undeclared: Sequence[ColumnFacts]
+    obligation: Obligation, declared: Sequence[Classed], undeclared: Sequence[Classed]
 ) -> list[Obligation]:
     """The obligations for the declared columns of a class. If the columns are not known, it keeps its class.
 
@@ -25,7 +33,7 @@ def with_columns(
     """
     wanted = obligation.parameters.get("class")
 
-    def has_class(column: ColumnFacts) -> bool:
+    def has_class(column: Classed) -> bool:
         return wanted in (column.column_class, *(name for name, _ in column.followed))
 
     if (

@@ -171,8 +171,8 @@ def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:
     if change.how == "first":
         return pc.utf8_slice_codeunits(distinct.cast(pa.string()), 0, change.amount)
     if change.how == "to":
-        found = [_period(value, change) for value in distinct.to_pylist()]
-        return pa.array(found, pa.int64() if change.amount == "year" else pa.string())
+        periods = [_period(value, change) for value in distinct.to_pylist()]
+        return pa.array(periods, pa.int64() if change.amount == "year" else pa.string())
     found = [_rounded(value, change) for value in distinct.to_pylist()]
     try:
         return pa.array(found, kind)

@@ -121,7 +121,9 @@ def restricted(value: object, permitted: PermittedOutput) -> Restricted:
         return restrict(pa.concat_tables(first) if lazy and first else value, permitted)
     obligations = all_obliged(permitted.obligations)
     changing = Changing(permitted, first[0].column_names, (each.column for each in obligations))
-    counting = sorted({each.column for each in (*obligations, *changing.conditions)})
+    counting = sorted(
+        {*(each.column for each in obligations), *(each.column for each in changing.conditions)}
+    )
     if any(map(_is_ordered, first[0].schema)) or (counting and not source.again):
         # The categories of an ordered column are only known from all rows, and a reader gives its rows once.
         return restrict(pa.concat_tables(chain(first, rest)), permitted)
