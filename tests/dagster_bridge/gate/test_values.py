@@ -19,8 +19,12 @@ import trio
 from dagster_duckdb_pandas import DuckDBPandasIOManager
 from structlog.testing import capture_logs
 
-from api_calls import equip, solo
+from api_calls import equip, solo, step, submit
+from api_calls import make as record
+from audited import CONTEXT
+from audited import run as command
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
+from comity.node.client import OutputForm
 from comity.node.client.value_forms import key_id
 from comity.node.home.data_keys import derived_key, shared_key
 from comity.node.home.home import Home
@@ -214,13 +218,14 @@ async def test_two_owners_share_a_key_and_their_pseudonyms_join(place: Path) -> 
 
 
 async def test_a_rollback_brings_nobody_back_who_has_withdrawn(place: Path) -> None:
-    def test(home: Home) -> None:
-        for withdrawn in ((), (4,)):
-            withdraw(home, place, *withdrawn)
-            assert make(home, files(home, place), "released/a", before()).success
-        comity("verification", "publish", "released/a", "--failed", "--check", "wrong", "--home", home.path)
-        newest = comity("lineage", "show", "released/a", "--home", home.path, "--json").json["actuations"][0]
-        assert (newest["generation"], newest["state"]) == (2, "quarantined")
-
     async with solo(place, policy=values_policy()) as house:
-        await in_thread(test, house.home)
+        await in_thread(withdraw, house.home, place)
+        for name, expected in (("plain/a", "rolled_back"), ("released/a", "quarantined")):
+            for run in ("1", "2"):
+                outputs = [OutputForm(name, media_type="text/csv", reversible=True)]
+                form = step(name, run=run, purpose="care", context=CONTEXT, outputs=outputs)
+                await record(house, await submit(house, form), run.encode())
+            version = (await command(house, "lineage", "show", name, "--json")).json["target"]
+            await command(house, "verification", "publish", name, "--failed", "--check", "wrong")
+            said = (await command(house, "lineage", "show", version, "--json")).json
+            assert said["actuations"][0]["state"] == expected
