@@ -74,11 +74,7 @@ class Premises:
         """The state for the assets that one rule matches and no earlier rule does."""
         rule, earlier = rules[index], tuple(each.pattern for each in rules[:index])
         classes = with_above((rule.data_class,))
-        # If an entry lists no columns, the classes of any other entry can follow into its assets.
-        listing = (rule,) if rule.columns else rules
-        column_classes = frozenset(
-            {"", *(column.column_class for each in listing for column in each.columns)}
-        )
+        column_classes = frozenset({"", *(column.column_class for column in rule.columns)})
         return {
             **self._common,
             "column_class": Text("column class", only=column_classes),

@@ -238,7 +238,8 @@ def test_what_can_be_meant_is_left_alone(condition: str) -> None:
 @pytest.mark.parametrize(
     ("text", "satisfiable"),
     [
-        # Nothing of that name is pooled; health has no parent.
+        # Nothing that is pooled has columns of a class; nothing of that name is pooled; health has no parent.
+        ('include", resource in DataClass::"pooled") when { resource.column_class == "plain" }', False),
         ('include", resource in DataClass::"released") when { resource.column_class == "plain" }', True),
         (
             f'materialize", resource == Asset::"{NORTH}/patients") when {{ resource in DataClass::"pooled" }}',
@@ -269,12 +270,6 @@ def test_a_rule_that_the_classification_never_lets_fire(
         assert patterns == {NEVER}
         assert "classification" in found[0].message
     assert lint(f"{rule}\n{BASE}") == ()
-
-
-def test_a_class_can_follow_into_an_asset_that_lists_no_columns(names: PolicyNames) -> None:
-    scope = 'forbid (principal, action == Action::"include", resource in DataClass::"pooled")'
-    rule = f'@id("x") @mode("restrict") @reason("r") {scope} when {{ resource.column_class == "plain" }};'
-    assert NEVER not in {each.code for each in lint(f"{rule}\n{BASE}", names)}
 
 
 def test_the_first_rule_that_matches_an_asset_classes_it() -> None:

@@ -132,6 +132,7 @@ async def test_what_the_page_says_is_not_made(place: Path) -> None:
         assert f"this file is {NORTH}/visits" in refused.errors
         # What keeps more than its permit allows is discarded, and a record says so.
         (work.folder / "summary.py").write_text(WHOLE)
+        (work.folder / "summary.toml").write_text(FILES["summary.toml"] + 'beyond_permit = "discard"\n')
         line = "comity exec --intent summary.toml --json -- python summary.py"
         report = json.loads((await work.run(line, status=1)).output)
         made = report["outputs"]["summary"]

@@ -171,7 +171,7 @@ forbid(principal, action == Action::"materialize", resource in DataClass::"healt
             "patients",
             {"id": [4711, 4712], "born": ["1984-03-12", "1990-01-01"], "refused": [False, True]},
         )
-        key, asking = partial(derived_key, Home(member.home), "pseudonym care"), agent(member)
+        key, asking = partial(derived_key, Home(member.home), "pseudonym study"), agent(member)
         assert asking.rows("FROM patients") == [(pseudonym(key(), 4711), 1984, False)]
         said = str([asking.call(tool, sql="FROM patients") for tool in ("query", "explain")])
         assert key().hex() not in said
