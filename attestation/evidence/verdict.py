@@ -1,0 +1,85 @@
+"""The question that a verifier gets, and its answer: a line for each check, with the highest tier that it allows.
+
+Spec: docs/spec/hardware.md.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final, Literal, TypeAlias
+
+from comity.protocol.errors import ComityError
+
+Check: TypeAlias = Literal[
+    "form", "chain", "revocation", "signature", "machine", "nonce", "firmware", "debug", "configuration", "event_log",
+    "maker", "enrolment", "platform", "image", "code", "lock", "context_key", "freshness",
+]  # fmt: skip
+"""The subject of a line. The last seven need records, so the judgement adds them."""
+
+TIER_MAX: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """The result of one check: the highest tier that it allows, and a sentence for people. No vote has the sentence."""
+
+    check: Check
+    tier: int
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class Given:
+    """All that a verifier knows beside the evidence.
+
+    Attributes:
+        t: the time to judge at, in seconds.
+        nonce: the bytes that the evidence has to contain. If it is None, nothing is compared, and a line says so.
+        endorsements: files as the makers publish them: certificates, revocation lists, collateral. A verifier uses
+            those that fit, and passes over all others.
+        roots: digests of the keys of roots that are trusted beside those of AMD, Intel and AWS.
+    """
+
+    t: int
+    nonce: bytes | None = None
+    endorsements: tuple[bytes, ...] = ()
+    roots: frozenset[bytes] = frozenset()
+
+
+@dataclass(slots=True)
+class Verdict:
+    """The lines of a verifier, and the facts of the evidence. The facts mean something only if no line has tier 0.
+
+    Attributes:
+        boot: the registers that say what the machine has started, by name. Reference values name their digest.
+        registers: other registers that software can extend and cannot reset, by name.
+        events: the register of each event in a log that was replayed, by the digest that was extended.
+        firmware: `NAME:N.N...`, such as `milan:3.0.8.115`. Firmware is as new as other firmware of the same name if
+            none of its numbers is lower. Empty if the maker's collateral judges the firmware, or nothing does.
+    """
+
+    lines: list[Line] = field(default_factory=list[Line])
+    boot: dict[str, bytes] = field(default_factory=dict[str, bytes])
+    registers: dict[str, bytes] = field(default_factory=dict[str, bytes])
+    events: dict[bytes, str] = field(default_factory=dict[bytes, str])
+    firmware: str = ""
+
+    def say(self, check: Check, text: str, tier: int = TIER_MAX) -> None:
+        self.lines.append(Line(check, tier, text))
+
+    @property
+    def deciding(self) -> Line:
+        """The first of the lines that allow the lowest tier."""
+        return min(self.lines, key=lambda line: line.tier)
+
+    @property
+    def tier(self) -> int:
+        return self.deciding.tier
+
+
+class UnsoundError(ComityError):
+    """The evidence fails a check, so that nothing after it can be believed. It becomes a line of tier 0."""
+
+    def __init__(self, check: Check, text: str) -> None:
+        super().__init__(text)
+        self.line = Line(check, 0, text)

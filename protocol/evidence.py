@@ -1,0 +1,44 @@
+"""The bytes on which a context and the verifiers of its evidence agree.
+
+Spec: docs/spec/evidence.md.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal, TypeAlias
+
+import msgspec
+
+from comity.protocol.encoding import Form
+from comity.protocol.limits import MEMBERS_MAX
+
+Hardware: TypeAlias = Literal["tpm2", "snp", "snp_vtpm", "tdx", "nitro"]
+"""The kinds of evidence that a device signs."""
+
+QUOTED_BYTES_MAX: Final = 65_536
+"""Encoded evidence. A quote of Intel TDX has 5 kB, and the event log of a boot about 20 kB."""
+
+PCRS: Final = (0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 11, 12, 13, 14, 15)
+"""The registers that the quote of a TPM has to cover. 10 changes with every file that Linux opens, and from 16 on
+software can reset them."""
+
+
+class Quoted(Form, frozen=True):
+    """The evidence of a device, as the `blob` of an attestation has it.
+
+    Attributes:
+        report: the report, quote or document, in the form of its maker. For a TPM it is a `TPMS_ATTEST`.
+        certificates: files of certificates that the machine has. For a TPM, the first is that of the endorsement key.
+        event_log: for Intel TDX, the log of its registers.
+        signature, key, registers: for a TPM, the `TPMT_SIGNATURE`, the `TPMT_PUBLIC` of the attestation key, and the
+            values of the quoted registers, joined in their order.
+        secrets: for a TPM, the secrets that it has unwrapped from challenges.
+    """
+
+    report: bytes
+    certificates: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=16)] = ()
+    event_log: bytes = b""
+    signature: bytes = b""
+    key: bytes = b""
+    registers: bytes = b""
+    secrets: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
