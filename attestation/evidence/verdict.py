@@ -5,10 +5,13 @@ Spec: docs/spec/hardware.md.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
+from comity.protocol.encoding import encode
 from comity.protocol.errors import ComityError
+from comity.protocol.identifiers import sha256
 
 Check: TypeAlias = Literal[
     "form", "chain", "revocation", "signature", "machine", "nonce", "firmware", "debug", "configuration", "event_log",
@@ -83,3 +86,27 @@ class UnsoundError(ComityError):
     def __init__(self, check: Check, text: str) -> None:
         super().__init__(text)
         self.line = Line(check, 0, text)
+
+
+def platform_of(kind: str, verdict: Verdict) -> bytes:
+    """The digest of what a machine has started, as reference values name it."""
+    return sha256(encode({"boot": verdict.boot, "domain": "comity platform v1", "type": kind}))
+
+
+def firmware_line(found: str, least: Iterable[str]) -> Line:
+    """Compare firmware with the lowest versions that a publisher accepts. One of the same name has to be reached."""
+    name, _, version = found.partition(":")
+    named = sorted(each for each in least if each.partition(":")[0] == name)
+    if not named:
+        return Line("firmware", TIER_MAX, f"The firmware is {found}. No lowest version is named for it.")
+    own = [int(number) for number in version.split(".")]
+    for each in named:
+        wanted = each.partition(":")[2].split(".")
+        if len(wanted) == len(own) and all(
+            low.isascii() and low.isdecimal() and int(low) <= have
+            for low, have in zip(wanted, own, strict=True)
+        ):
+            return Line("firmware", TIER_MAX, f"The firmware is {found}, which is at least {each}.")
+    # An outdated TPM has nothing else that would make it a root of trust.
+    tier = 1 if name.startswith("tpm") else 2
+    return Line("firmware", tier, f"The firmware {found} is outdated: the lowest version is {named[0]}.")
