@@ -1,0 +1,184 @@
+"""X.509 certificates and revocation lists, read with the project's own DER reader so that all peers agree.
+
+`chains.py` walks from a certificate to a root. Spec: docs/spec/hardware.md.
+"""
+
+from __future__ import annotations
+
+import binascii
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+from functools import lru_cache
+from typing import Final
+
+from comity.attestation.evidence.reading import (
+    BITS,
+    INTEGER,
+    OCTETS,
+    OID,
+    SEQUENCE,
+    Item,
+    dotted,
+    inside,
+    item_at,
+    items,
+    shown,
+)  # fmt: skip
+from comity.attestation.evidence.signatures import EcKey, Key, RsaKey
+from comity.attestation.evidence.verdict import UnsoundError
+from comity.protocol.identifiers import sha256
+
+_CURVES: Final = {"1.2.840.10045.3.1.7": 256, "1.3.132.0.34": 384, "1.3.132.0.35": 521}
+_ECDSA: Final = {"1.2.840.10045.4.3.2": 256, "1.2.840.10045.4.3.3": 384, "1.2.840.10045.4.3.4": 512}
+_PKCS1: Final = {"1.2.840.113549.1.1.11": 256, "1.2.840.113549.1.1.12": 384, "1.2.840.113549.1.1.13": 512}
+_SHA2: Final = {"2.16.840.1.101.3.4.2.1": 256, "2.16.840.1.101.3.4.2.2": 384, "2.16.840.1.101.3.4.2.3": 512}
+_EC, _RSA, _PSS = "1.2.840.10045.2.1", "1.2.840.113549.1.1.1", "1.2.840.113549.1.1.10"
+_UTC_TIME, _GENERAL_TIME, _VERSION, _EXTENSIONS = 0x17, 0x18, 0xA0, 0xA3
+_PEM: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]{1,32}-----([A-Za-z0-9+/\s]*+)[=\s]*+-----END")
+_UNREADABLE: Final = (UnsoundError, ValueError, LookupError)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Signed:
+    """The common part of certificates and revocation lists. Names are in DER, and both times are included."""
+
+    der: bytes
+    issuer: bytes
+    not_before: int
+    not_after: int
+
+    def valid_at(self, t: int) -> bool:
+        return self.not_before <= t <= self.not_after
+
+    def signed_by(self, key: Key) -> bool:
+        with suppress(*_UNREADABLE):
+            content, algorithm, bits = items(inside(self.der), SEQUENCE, SEQUENCE, BITS)
+            name, signature = dotted(item_at(algorithm.body).body), bits.body[1:]
+            if bits.body[0] or algorithm.whole not in content.body:
+                return False
+            if isinstance(key, EcKey):
+                r, s = (int.from_bytes(n.body) for n in items(inside(signature), INTEGER, INTEGER))
+                return key.verifies(r, s, content.whole, _ECDSA[name])
+            if key and name == _PSS:
+                sha = _SHA2[dotted(item_at(inside(item_at(items(algorithm.body)[1].body).body)).body)]
+                return key.verifies(signature, content.whole, sha, salt=sha // 8)
+            return key is not None and key.verifies(signature, content.whole, _PKCS1[name])
+        return False
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Certificate(Signed):
+    """`key_digest` is the SHA-256 of the SubjectPublicKeyInfo. `extensions` has the values by dotted identifier."""
+
+    serial: int
+    subject: bytes
+    key: Key
+    key_digest: bytes
+    extensions: Mapping[str, bytes]
+
+    def may_issue(self, below: int = 0) -> bool:
+        """Say whether this is an authority that may have `below` more authorities between itself and a leaf."""
+        with suppress(*_UNREADABLE):
+            authority, *limit = items(inside(self.extensions["2.5.29.19"]))
+            usage = self.extensions.get("2.5.29.15")
+            may_sign = usage is None or bool(inside(usage, BITS)[1] & 4)
+            fits = all(below <= int.from_bytes(most.body) for most in limit)
+            return authority.tag == 1 and any(authority.body) and may_sign and fits
+        return False
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RevocationList(Signed):
+    serials: frozenset[int]
+
+
+def common_name(name: bytes) -> bytes:
+    """Return the common name in a subject or an issuer, or nothing."""
+    with suppress(*_UNREADABLE):
+        for part in items(inside(name)):
+            kind, value = items(item_at(part.body).body)
+            if kind.body == b"\x55\4\3":
+                return value.body
+    return b""
+
+
+def named(name: bytes) -> str:
+    """Spell a subject or an issuer for a line."""
+    return shown(common_name(name))
+
+
+def _seconds(time: Item) -> int:
+    century = b"" if time.tag == _GENERAL_TIME else b"19" if time.body >= b"50" else b"20"
+    if not re.fullmatch(rb"\d{8}[01]\d{5}Z|\d{8}2[0-3]\d{4}Z", text := century + time.body):
+        raise UnsoundError("form", "A time in a certificate is malformed.")
+    return int(datetime.fromisoformat(f"{text[:8].decode()}T{text[8:].decode()}").timestamp())
+
+
+def _key(info: bytes) -> Key:
+    algorithm, bits = items(info, SEQUENCE, BITS)
+    name, *parameters = items(algorithm.body)
+    if dotted(name.body) in (_RSA, _PSS):
+        return RsaKey(*(int.from_bytes(n.body) for n in items(inside(bits.body[1:]), INTEGER, INTEGER)))
+    curve = dotted(parameters[0].body) if dotted(name.body) == _EC and parameters[0].tag == OID else ""
+    return EcKey(_CURVES[curve], bits.body[1:]) if curve in _CURVES else None
+
+
+def _signed(der: bytes) -> Certificate | RevocationList:
+    parts = items(items(inside(der), SEQUENCE, SEQUENCE, BITS)[0].body)
+    if parts[0].tag != _VERSION:
+        _, issuer, start, end, *rest = parts[parts[0].tag == INTEGER :]
+        entries = items(rest[0].body) if rest and rest[0].tag == SEQUENCE else []
+        serials = frozenset(int.from_bytes(item_at(entry.body).body) for entry in entries)
+        return RevocationList(der, issuer.whole, _seconds(start), _seconds(end), serials)
+    _, serial, _, issuer, validity, subject, info, *rest = parts
+    listed = items(inside(rest[-1].body)) if rest and rest[-1].tag == _EXTENSIONS else []
+    pairs = [items(extension.body) for extension in listed]
+    extensions = {dotted(pair[0].body): pair[-1].body for pair in pairs if pair[-1].tag == OCTETS}
+    if len(extensions) != len(pairs):
+        raise UnsoundError("form", "A certificate has a repeated or malformed extension.")
+    start, end = map(_seconds, items(validity.body))
+    number, digest = int.from_bytes(serial.body), sha256(info.whole)
+    return Certificate(
+        der, issuer.whole, start, end, number, subject.whole, _key(info.body), digest, extensions
+    )
+
+
+def read_der(data: bytes) -> Iterator[Certificate | RevocationList]:
+    """Read certificates and lists in DER that follow each other, up to the first bytes that are neither."""
+    at = 0
+    with suppress(*_UNREADABLE):
+        while at < len(data):
+            yield (found := _signed(item_at(data, at).whole))
+            at += len(found.der)
+
+
+@lru_cache(maxsize=256)
+def read_file(data: bytes) -> tuple[Certificate | RevocationList, ...]:
+    """Read all that is readable in a file of DER or PEM, in its order.
+
+    PEM may have text around it, be in UTF-16, or be percent-encoded as in the headers of Intel's service.
+    """
+    found = list(read_der(data))
+    if not found:
+        text = re.sub(rb"%([0-9A-Fa-f]{2})", lambda code: binascii.a2b_hex(code[1]), data.replace(b"\0", b""))
+        for block in _PEM.findall(text):
+            with suppress(binascii.Error):
+                found += read_der(binascii.a2b_base64(block + b"=="))
+    return tuple(found)
+
+
+def certificates_in(data: bytes) -> list[Certificate]:
+    return [found for found in read_file(data) if isinstance(found, Certificate)]
+
+
+class Pool:
+    """The certificates and revocation lists of some files: each once, in an order that ignores that of the files."""
+
+    def __init__(self, files: Iterable[bytes], more: Iterable[Signed] = ()) -> None:
+        unique = {found.der: found for read in (*map(read_file, files), more) for found in read}
+        ordered = [unique[der] for der in sorted(unique)]
+        self.certificates = [found for found in ordered if isinstance(found, Certificate)]
+        self.lists = [found for found in ordered if isinstance(found, RevocationList)]

@@ -1,0 +1,113 @@
+"""The walk from a certificate to a trusted root, with validity and revocation.
+
+A root is a trusted key. Its certificate only supplies the key and a name, so its dates and signature are not checked.
+
+Spec: docs/spec/hardware.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from itertools import pairwise
+from typing import Final
+
+from comity.attestation.evidence.certificates import Certificate, Pool, Signed, named
+from comity.attestation.evidence.signatures import Key
+from comity.attestation.evidence.verdict import UnsoundError, Verdict
+
+AUTHORITIES_MAX: Final = 4
+"""Authorities between a leaf and its root. AWS Nitro has three."""
+
+STEPS_MAX: Final = 128
+"""Issuers and signatures that one verification tries. Genuine evidence needs fewer than 20."""
+
+
+def day(t: int) -> str:
+    return f"{datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=t):%Y-%m-%d %H:%M:%S} UTC"
+
+
+@dataclass(frozen=True, slots=True)
+class Chain:
+    """Certificates from the leaf to the root. `unlisted` are those whose issuer has no current revocation list."""
+
+    certificates: tuple[Certificate, ...]
+    unlisted: tuple[Certificate, ...]
+
+    @property
+    def root(self) -> Certificate:
+        return self.certificates[-1]
+
+    def tell(self, verdict: Verdict, maker: str, pinned: Container[bytes]) -> None:
+        """Add the line that names the root."""
+        whose = f"the root of {maker}" if self.root.key_digest in pinned else f"an added root, not {maker}'s"
+        verdict.say("chain", f"The certificates lead to {named(self.root.subject)}, which is {whose}.")
+
+
+class Walk:
+    """Finds chains in a pool at the time `t`. It checks no signature twice, and stops after `STEPS_MAX` steps."""
+
+    def __init__(self, pool: Pool, roots: Container[bytes], t: int) -> None:
+        self.pool, self.roots, self.t = pool, roots, t
+        self._steps = 0
+        self._checked: dict[tuple[bytes, Key], bool] = {}
+
+    def step(self) -> None:
+        self._steps += 1
+        if self._steps > STEPS_MAX:
+            raise UnsoundError("chain", "Too many certificates or lists have the same names. Give fewer.")
+
+    def chain(self, leaf: Certificate) -> Chain:
+        """Return the first chain that is valid and not revoked, or raise the reason why there is none."""
+        gaps: list[str] = []
+        failures: list[UnsoundError] = []
+        for path in self._paths(leaf, 0, gaps):
+            try:
+                return Chain(
+                    path, tuple(one for one, issuer in pairwise(path) if not self._listed(one, issuer))
+                )
+            except UnsoundError as failure:
+                failures.append(failure)
+        raise failures[0] if failures else UnsoundError("chain", gaps[0])
+
+    def _signed(self, signed: Signed, issuer: Certificate) -> bool:
+        if (pair := (signed.der, issuer.key)) not in self._checked:
+            self.step()
+            self._checked[pair] = signed.signed_by(issuer.key)
+        return self._checked[pair]
+
+    def _paths(self, one: Certificate, below: int, gaps: list[str]) -> Iterator[tuple[Certificate, ...]]:
+        """Yield the signed paths to a root. A key checks a signature only after it has a path itself."""
+        for issuer in [each for each in self.pool.certificates if each.subject == one.issuer]:
+            self.step()
+            if issuer.key_digest in self.roots:
+                above = iter([(issuer,)])
+            elif issuer.issuer == issuer.subject:
+                gaps.append(
+                    f"The root {named(issuer.subject)} is not trusted: key {issuer.key_digest.hex()}."
+                )
+                continue
+            elif below < AUTHORITIES_MAX and issuer.may_issue(below):
+                above = self._paths(issuer, below + 1, gaps)
+            else:
+                gaps.append(f"{named(issuer.subject)} may not issue the certificate {named(one.subject)}.")
+                continue
+            for path in above:
+                if not self._signed(one, issuer):
+                    gaps.append(f"The certificate {named(one.subject)} is not signed by {named(one.issuer)}.")
+                    break
+                yield (one, *path)
+        gaps.append(
+            f"The certificate of the issuer {named(one.issuer)} is missing. Add it as an endorsement."
+        )
+
+    def _listed(self, one: Certificate, issuer: Certificate) -> bool:
+        """Raise if the certificate is revoked or not valid. Say whether a current list of its issuer is given."""
+        lists = [each for each in self.pool.lists if each.issuer == one.issuer]
+        if any(one.serial in each.serials and self._signed(each, issuer) for each in lists):
+            raise UnsoundError("revocation", f"The certificate {named(one.subject)} is revoked.")
+        if not one.valid_at(self.t):
+            period = f"from {day(one.not_before)} to {day(one.not_after)}"
+            raise UnsoundError("chain", f"The certificate {named(one.subject)} is valid only {period}.")
+        return any(each.valid_at(self.t) and self._signed(each, issuer) for each in lists)

@@ -1,0 +1,102 @@
+"""Bounded readers for the bytes of evidence: a cursor, and DER. They raise `UnsoundError` and nothing else."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from comity.attestation.evidence.verdict import UnsoundError, Verdict
+
+BOOLEAN, INTEGER, BITS, OCTETS, OID, SEQUENCE, SET = 0x01, 0x02, 0x03, 0x04, 0x06, 0x30, 0x31
+_LONG: Final = 0x80
+_OID_BYTES_MAX: Final = 32
+
+
+class Cursor:
+    """Reads `data` from its start. `name` is the subject of the errors, such as "The quote"."""
+
+    def __init__(self, data: bytes, name: str) -> None:
+        self.data, self.name, self.at = data, name, 0
+
+    def take(self, count: int) -> bytes:
+        start, self.at = self.at, self.at + count
+        if not start <= self.at <= len(self.data):
+            raise UnsoundError("form", f"{self.name} is cut: it ends after {len(self.data)} bytes.")
+        return self.data[start : self.at]
+
+    def little(self, size: int) -> int:
+        return int.from_bytes(self.take(size), "little")
+
+    def big(self, size: int) -> int:
+        return int.from_bytes(self.take(size), "big")
+
+    @property
+    def left(self) -> int:
+        return len(self.data) - self.at
+
+    def end(self) -> None:
+        if self.left:
+            raise UnsoundError("form", f"{self.name} has {self.left} bytes after its end.")
+
+
+class Item(NamedTuple):
+    """One value of DER: its tag, its content, and its whole encoding."""
+
+    tag: int
+    body: bytes
+    whole: bytes
+
+
+def item_at(data: bytes, at: int = 0) -> Item:
+    """Read the value that starts at `at`. More may follow it."""
+    start = at + 2
+    size = data[at + 1] if start <= len(data) else 0
+    if size > _LONG:
+        start += size - _LONG
+        size = int.from_bytes(data[at + 2 : start])
+    if start + size > len(data) or data[at + 1] == _LONG:
+        raise UnsoundError("form", "A value in a certificate is cut.")
+    return Item(data[at], data[start : start + size], data[at : start + size])
+
+
+def items(data: bytes, *tags: int) -> list[Item]:
+    """Split `data` into values. If tags are given, the values have exactly these."""
+    found: list[Item] = []
+    at = 0
+    while at < len(data):
+        found.append(item := item_at(data, at))
+        at += len(item.whole)
+    if tags and tuple(item.tag for item in found) != tags:
+        raise UnsoundError("form", "A value in a certificate has an unexpected type.")
+    return found
+
+
+def inside(data: bytes, tag: int = SEQUENCE) -> bytes:
+    """Return the content of the only value in `data`."""
+    return items(data, tag)[0].body
+
+
+@lru_cache(maxsize=256)
+def dotted(oid: bytes) -> str:
+    """Spell the content of an object identifier, such as `2.5.29.19`."""
+    if not 0 < len(oid) <= _OID_BYTES_MAX or oid[-1] & _LONG:
+        raise UnsoundError("form", "An identifier in a certificate is malformed.")
+    arcs = [0]
+    for byte in oid:
+        arcs[-1] = arcs[-1] << 7 | byte & 0x7F
+        if byte < _LONG:
+            arcs.append(0)
+    first = min(arcs[0] // 40, 2)
+    return ".".join(map(str, (first, arcs[0] - 40 * first, *arcs[1:-1])))
+
+
+def shown(text: bytes | str) -> str:
+    """Quote text from evidence for a line: in ASCII, escaped, and at most 64 characters of it."""
+    return ascii(text[:64] if isinstance(text, str) else text[:64].decode("latin-1"))
+
+
+def compare_nonce(found: bytes, nonce: bytes | None, verdict: Verdict, size: int = 0) -> None:
+    """Check that `found` is the nonce, followed by zeros up to `size` bytes."""
+    if nonce is not None and found != nonce.ljust(size, b"\0"):
+        raise UnsoundError("nonce", "The evidence contains another nonce: it was made for another request.")
+    verdict.say("nonce", "No nonce was given to compare." if nonce is None else "The evidence has the nonce.")
