@@ -139,10 +139,10 @@ def _signed(der: bytes) -> Certificate | RevocationList:
     extensions = {dotted(pair[0].body): pair[-1].body for pair in pairs if pair[-1].tag == OCTETS}
     if len(extensions) != len(pairs):
         raise UnsoundError("form", "A certificate has a repeated or malformed extension.")
-    start, end = map(_seconds, items(validity.body))
+    first, last = map(_seconds, items(validity.body))
     number, digest = int.from_bytes(serial.body), sha256(info.whole)
     return Certificate(
-        der, issuer.whole, start, end, number, subject.whole, _key(info.body), digest, extensions
+        der, issuer.whole, first, last, number, subject.whole, _key(info.body), digest, extensions
     )
 
 

@@ -7,7 +7,7 @@ Spec: docs/spec/hardware.md.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
@@ -82,7 +82,7 @@ class Walk:
         for issuer in [each for each in self.pool.certificates if each.subject == one.issuer]:
             self.step()
             if issuer.key_digest in self.roots:
-                above = iter([(issuer,)])
+                above: Iterable[tuple[Certificate, ...]] = [(issuer,)]
             elif issuer.issuer == issuer.subject:
                 gaps.append(
                     f"The root {named(issuer.subject)} is not trusted: key {issuer.key_digest.hex()}."

@@ -1,0 +1,130 @@
+"""The verifier of attestation documents of AWS Nitro Enclaves: COSE_Sign1 around a map in CBOR.
+
+Spec: docs/spec/hardware.md.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+
+from comity.attestation.evidence.certificates import Pool, certificates_in
+from comity.attestation.evidence.chains import Walk
+from comity.attestation.evidence.reading import Cursor, compare_nonce
+from comity.attestation.evidence.signatures import signs
+from comity.attestation.evidence.verdict import Given, UnsoundError, Verdict
+from comity.protocol.evidence import Quoted
+
+ROOTS: Final = (bytes.fromhex("f2caf5ecc6190b4a8399b78bc58a2bbcd0382375db8a1bfd78a82743874fd225"),)
+AGE_MAX: Final = 3 * 3600
+"""Seconds that a document counts after it was made. Its certificate lives as long."""
+AHEAD_MAX: Final = 300
+"""Seconds that the clock of an enclave may be ahead."""
+
+_ES384: Final = b"\xa1\x01\x38\x22"
+_NUMBER, _BYTES, _TEXT, _ARRAY, _MAP = 0, 2, 3, 4, 5
+_SIZED, _OPEN, _NULL, _DEPTH_MAX = 24, 31, 0xF6, 3
+
+
+class _Document(msgspec.Struct, frozen=True):
+    digest: Literal["SHA384"]
+    timestamp: int
+    pcrs: dict[int, Annotated[bytes, msgspec.Meta(min_length=48, max_length=48)]]
+    certificate: bytes
+    cabundle: Annotated[list[bytes], msgspec.Meta(max_length=16)]
+    nonce: bytes | None = None
+
+
+def _value(cursor: Cursor, depth: int = 0) -> Any:
+    """Read the part of CBOR that documents use: naturals, bytes, text, null, arrays and maps."""
+    if (first := cursor.big(1)) == _NULL:
+        return None
+    kind, size = divmod(first, 32)
+    open_ended = size == _OPEN and kind in (_ARRAY, _MAP)
+    if (
+        kind not in (_NUMBER, _BYTES, _TEXT, _ARRAY, _MAP)
+        or depth > _DEPTH_MAX
+        or (size > _SIZED + 3 and not open_ended)
+    ):
+        raise UnsoundError("form", "The document has CBOR that AWS does not write.")
+    if size >= _SIZED and not open_ended:
+        size = cursor.big(1 << size - _SIZED)
+    if kind < _ARRAY:
+        return (
+            size
+            if kind == _NUMBER
+            else cursor.take(size)
+            if kind == _BYTES
+            else cursor.take(size).decode("latin-1")
+        )
+    values: list[Any] = []
+    while (
+        cursor.data[cursor.at : cursor.at + 1] != b"\xff"
+        if open_ended
+        else len(values) < size << kind - _ARRAY
+    ):
+        values.append(_value(cursor, depth + 1))
+    cursor.take(open_ended)
+    if kind == _ARRAY:
+        return values
+    if 2 * len({key for key in values[::2] if isinstance(key, int | str)}) != len(values):
+        raise UnsoundError("form", "The document has a map with a repeated or malformed key.")
+    return dict(zip(values[::2], values[1::2], strict=True))
+
+
+def _decoded(data: bytes, form: Any) -> Any:
+    value = _value(cursor := Cursor(data, "The document"))
+    cursor.end()
+    try:
+        return msgspec.convert(value, form, builtin_types=(bytes,))
+    except msgspec.ValidationError:
+        raise UnsoundError("form", "A field of the document is missing or malformed.") from None
+
+
+def _read(report: bytes) -> tuple[_Document, bytes, bytes]:
+    """Return the document, the bytes that are signed, and the signature."""
+    protected, unprotected, payload, signature = _decoded(
+        report.removeprefix(b"\xd2"), tuple[bytes, Any, bytes, bytes]
+    )
+    document: _Document = _decoded(payload, _Document)
+    # A document is longer than 255 bytes, so its length always takes two bytes.
+    if (protected, unprotected) != (_ES384, {}) or len(payload) >> 16 or not {0, 1, 2} <= set(document.pcrs):
+        raise UnsoundError("form", "This is not a Nitro document with ES384 and the registers 0 to 2.")
+    return (
+        document,
+        b"\x84\x6aSignature1\x44%b\x40\x59%b%b" % (_ES384, len(payload).to_bytes(2), payload),
+        signature,
+    )
+
+
+def timestamp(report: bytes) -> int | None:
+    """Return the time that a document claims, in seconds, or None if it is unreadable. Nothing is verified."""
+    try:
+        return _read(report)[0].timestamp // 1000
+    except UnsoundError:
+        return None
+
+
+def verify(quoted: Quoted, given: Given, verdict: Verdict) -> None:
+    document, signed, signature = _read(quoted.report)
+    if not (leaves := certificates_in(document.certificate)):
+        raise UnsoundError("form", "The certificate of the document is unreadable.")
+    verdict.say("form", "This is an attestation document of AWS Nitro Enclaves.")
+    if not signs(leaves[0].key, signature, signed, 384):
+        raise UnsoundError("signature", "The document is not signed by the key of its certificate.")
+    verdict.say("signature", "The document is signed by the key of its certificate.")
+    made = document.timestamp // 1000
+    walk = Walk(Pool((*document.cabundle, *given.endorsements)), {*ROOTS, *given.roots}, made)
+    walk.chain(leaves[0]).tell(verdict, "AWS", ROOTS)
+    if given.t - made > AGE_MAX:
+        raise UnsoundError("chain", f"The document is {given.t - made} s old. It expires after 3 hours.")
+    if made - given.t > AHEAD_MAX:
+        raise UnsoundError("chain", f"The document is dated {made - given.t} s ahead. Check the clocks.")
+    verdict.say("chain", "The document is at most 3 hours old.")
+    compare_nonce(document.nonce or b"", given.nonce, verdict)
+    if not any(document.pcrs[0]):
+        raise UnsoundError("debug", "The enclave runs in debug mode: its register 0 is all zeros.")
+    verdict.say("debug", "The enclave does not run in debug mode.")
+    for index, value in sorted(document.pcrs.items()):
+        (verdict.boot if index in (0, 1, 2) else verdict.registers)[f"pcr{index}"] = value

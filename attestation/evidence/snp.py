@@ -1,0 +1,109 @@
+"""The verifier of AMD SEV-SNP reports, signed by the key of a chip (VCEK) or of a cloud provider (VLEK).
+
+Spec: docs/spec/hardware.md.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from comity.attestation.evidence.certificates import Certificate, Pool, common_name
+from comity.attestation.evidence.chains import Chain, Walk
+from comity.attestation.evidence.reading import Cursor, compare_nonce
+from comity.attestation.evidence.signatures import EcKey
+from comity.attestation.evidence.verdict import Given, UnsoundError, Verdict
+from comity.protocol.evidence import Quoted
+
+ROOTS: Final = {
+    bytes.fromhex("9f056bee44377e29308cb5ffa895bdfb62d18881fa6bed8d6f075b0204089cb9"): "milan",
+    bytes.fromhex("429a69c9422aa258ee4d8db5fcda9c6470ef15f8cd5a9cebd6cbc7d90b863831"): "genoa",
+    bytes.fromhex("4f125410563a2ab9a50356f9243f6fe0b6f73de98603f53f90339c70e9d7ad08"): "turin",
+}
+_AMD: Final = "1.3.6.1.4.1.3704.1."
+# For each number of the firmware: its extension in the certificate, and its byte in the report.
+_TCB: Final = {"3.1": 0x180, "3.2": 0x181, "3.3": 0x186, "3.8": 0x187}
+_TCB_TURIN: Final = {"3.1": 0x181, "3.2": 0x182, "3.3": 0x183, "3.8": 0x187, "3.9": 0x180}
+_MIGRATION, _DEBUG = 1 << 18, 1 << 19
+
+
+def verify(quoted: Quoted, given: Given, verdict: Verdict) -> None:
+    verify_report(quoted.report, quoted.certificates, None, given, verdict)
+    compare_nonce(quoted.report[0x50:0x90], given.nonce, verdict, 64)
+
+
+def verify_report(
+    report: bytes, certificates: tuple[bytes, ...], report_data: bytes | None, given: Given, verdict: Verdict
+) -> None:
+    """Check all of a report but the nonce. If `report_data` is given, the report has it, followed by zeros."""
+    cursor = Cursor(report, "The report")
+    version, _, policy, _, vmpl, algorithm = (cursor.little(size) for size in (4, 4, 8, 32, 4, 4))
+    _, r, s, reserved = (cursor.little(size) for size in (0x268, 72, 72, 368))
+    cursor.end()
+    signer = {0: "VCEK", 1: "VLEK"}.get(report[0x48] >> 2 & 7)
+    if version not in (2, 3, 4, 5) or algorithm != 1 or reserved or not signer:
+        raise UnsoundError("form", "This is not a signed SEV-SNP report of version 2 to 5.")
+    verdict.say("form", f"This is a SEV-SNP report of version {version}.")
+    walk = Walk(Pool((*certificates, *given.endorsements)), {*ROOTS, *given.roots}, given.t)
+    chain = _signing_chain(report, r, s, signer, walk)
+    leaf = chain.certificates[0]
+    product = ROOTS.get(chain.root.key_digest) or common_name(leaf.issuer).split(b"-")[-1].decode("latin-1")
+    if product.lower() not in ROOTS.values():
+        raise UnsoundError("chain", f"The issuer of the {signer} names none of Milan, Genoa and Turin.")
+    chain.tell(verdict, "AMD", ROOTS)
+    if chain.certificates[-2] in chain.unlisted:
+        verdict.say(
+            "revocation", "No current revocation list of AMD is given, so a revocation may be missed."
+        )
+    else:
+        verdict.say("revocation", "The current revocation list names none of the certificates.")
+    verdict.say("signature", f"The report is signed by the {signer}.")
+    if report_data is not None and report[0x50:0x90] != report_data.ljust(64, b"\0"):
+        raise UnsoundError("machine", "The report vouches for other data: the parts are of two machines.")
+    verdict.say("machine", f"The {signer} fits the machine and the firmware of the report.")
+    if policy & _DEBUG:
+        raise UnsoundError("debug", "The guest allows debugging, so its host can read its memory.")
+    verdict.say("debug", "The guest forbids debugging.")
+    if policy & _MIGRATION:
+        verdict.say("configuration", "The guest allows a migration agent, which can export its memory.", 2)
+    elif vmpl:
+        verdict.say("configuration", f"The report is from VMPL {vmpl}: more privileged code runs above.", 2)
+    else:
+        verdict.say("configuration", "The report is from VMPL 0, and the guest forbids a migration agent.")
+    verdict.boot["measurement"] = report[0x90:0xC0]
+    verdict.firmware = f"{product.lower()}:" + ".".join(str(report[at]) for at in _layout(leaf).values())
+
+
+def _layout(leaf: Certificate) -> dict[str, int]:
+    return _TCB_TURIN if _AMD + "3.9" in leaf.extensions else _TCB
+
+
+def _signing_chain(report: bytes, r: int, s: int, signer: str, walk: Walk) -> Chain:
+    """Choose the certificate by chip and firmware. A host may hide the chip: then the signature chooses."""
+    mark, chip = _AMD + ("4" if signer == "VCEK" else "5"), report[0x1A0:0x1E0]
+    found = [each for each in walk.pool.certificates if mark in each.extensions]
+    if not found:
+        raise UnsoundError("chain", f"The {signer} certificate is missing. Add it as an endorsement.")
+    if signer == "VCEK" and any(chip):
+        # Some certificates have two bytes of DER before the 64 bytes of the chip. Turin has 8 bytes.
+        found = [each for each in found if each.extensions[mark][-64:] in (chip, chip[:8])]
+    if not found:
+        raise UnsoundError("machine", f"Every VCEK is of another chip. Add that of {chip[:8].hex()}...")
+    found = [
+        each
+        for each in found
+        if all(
+            each.extensions.get(_AMD + oid, b"")[-1:] == report[at : at + 1]
+            for oid, at in _layout(each).items()
+        )
+    ]
+    failure = UnsoundError("signature", f"The report is not signed by the {signer}.")
+    if not found:
+        raise UnsoundError("machine", f"The {signer} is for other firmware. Fetch the current one from AMD.")
+    for leaf in found:
+        walk.step()
+        if isinstance(leaf.key, EcKey) and leaf.key.verifies(r, s, report[:0x2A0], 384):
+            try:
+                return walk.chain(leaf)
+            except UnsoundError as error:
+                failure = error
+    raise failure

@@ -1,0 +1,93 @@
+"""The verifier of Intel TDX quotes of versions 4 and 5. `tdx_collateral.py` judges the firmware.
+
+Spec: docs/spec/hardware.md.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from comity.attestation.evidence import event_log, tdx_collateral
+from comity.attestation.evidence.certificates import Pool, certificates_in
+from comity.attestation.evidence.chains import Walk
+from comity.attestation.evidence.reading import Cursor, compare_nonce
+from comity.attestation.evidence.signatures import EcKey, signs
+from comity.attestation.evidence.verdict import Given, UnsoundError, Verdict
+from comity.protocol.evidence import Quoted
+from comity.protocol.identifiers import sha256
+
+ROOTS: Final = (bytes.fromhex("a0af031289f5d5d4132f9186068a7fc13628633ba235777472e29b6b6c67a49e"),)
+ENCLAVE_SIGNER: Final = bytes.fromhex("dc9e2a7c6f948f17474e34a7fc43ed030f7c1563f1babddf6340c82e0e54a8c5")
+"""The signer of Intel's quoting enclave. A host can have its own enclave certified, so this is checked even without
+collateral."""
+
+_BODY_BYTES: Final = {2: 584, 3: 648, 4: 885}
+_ENCLAVE_DATA, _PCK_CHAIN = 6, 5
+_UNTRUSTED, _SEPT_VE_DISABLE, _MIGRATABLE = 0xFF, 1 << 28, 1 << 29
+
+
+def _last_part(cursor: Cursor, kind: int) -> Cursor:
+    if cursor.little(2) != kind:
+        raise UnsoundError("form", "The quote does not contain its PCK certificates.")
+    part = Cursor(cursor.take(cursor.little(4)), cursor.name)
+    cursor.end()
+    return part
+
+
+def verify(quoted: Quoted, given: Given, verdict: Verdict) -> None:
+    cursor = Cursor(quoted.report, "The quote")
+    version, key_type, tee, _ = (cursor.little(size) for size in (2, 2, 4, 40))
+    kind, size = (2, 584) if version == 4 else (cursor.little(2), cursor.little(4))  # noqa: PLR2004
+    if (version, key_type, tee) not in ((4, 2, 0x81), (5, 2, 0x81)) or _BODY_BYTES.get(kind) != size:
+        raise UnsoundError("form", "This is not a TDX quote of version 4 or 5 with an ECDSA P-256 key.")
+    body, signed = cursor.take(size), quoted.report[: cursor.at]
+    rest = Cursor(cursor.take(cursor.little(4)), cursor.name)
+    if any(quoted.report[cursor.at :]):
+        cursor.end()
+    signature, key, rest = rest.take(64), rest.take(64), _last_part(rest, _ENCLAVE_DATA)
+    enclave, enclave_signature, bound = rest.take(384), rest.take(64), rest.take(rest.little(2))
+    if not (certificates := certificates_in(_last_part(rest, _PCK_CHAIN).data)):
+        raise UnsoundError("form", "The PCK certificate of the quote is unreadable.")
+    verdict.say("form", f"This is a TDX quote of version {version}.")
+
+    files, statements = tdx_collateral.unpack((*quoted.certificates, *given.endorsements))
+    walk = Walk(Pool(files, certificates), {*ROOTS, *given.roots}, given.t)
+    chain = walk.chain(certificates[0])
+    chain.tell(verdict, "Intel", ROOTS)
+    if not signs(certificates[0].key, enclave_signature, enclave, 256):
+        raise UnsoundError("signature", "The report of the quoting enclave is not signed by the PCK.")
+    if enclave[320:] != sha256(key + bound) + bytes(32):
+        raise UnsoundError(
+            "machine", "The quoting enclave vouches for another key: the parts are of two machines."
+        )
+    if (enclave[128:160], enclave[256:258]) != (ENCLAVE_SIGNER, b"\2\0") or enclave[48] & 2:
+        raise UnsoundError("machine", "The quoting enclave is not Intel's, or it runs in debug mode.")
+    verdict.say("machine", "Intel's quoting enclave on this machine vouches for the attestation key.")
+    if not signs(EcKey(256, b"\4" + key), signature, signed, 256):
+        raise UnsoundError("signature", "The quote is not signed by its attestation key.")
+    verdict.say("signature", "The quote is signed by its attestation key.")
+    compare_nonce(body[520:584], given.nonce, verdict, 64)
+    _attributes(body, verdict)
+    registers = [body[at : at + 48] for at in range(328, 520, 48)]
+    if quoted.event_log:
+        event_log.replay(quoted.event_log, registers, verdict)
+    tdx_collateral.judge(statements, walk, chain, body, enclave, verdict)
+    verdict.boot.update(mrtd=body[136:184], rtmr0=registers[0], rtmr1=registers[1], rtmr2=registers[2])
+    verdict.registers["rtmr3"] = registers[3]
+
+
+def _attributes(body: bytes, verdict: Verdict) -> None:
+    attributes = int.from_bytes(body[120:128], "little")
+    if attributes & _UNTRUSTED:
+        raise UnsoundError("debug", "The guest allows debugging or profiling, so its host can observe it.")
+    verdict.say("debug", "The guest forbids debugging.")
+    if attributes & _MIGRATABLE or any(body[600:648]):
+        verdict.say(
+            "configuration", "The guest can be migrated or has a service TD, which is not verified.", 2
+        )
+    elif not attributes & _SEPT_VE_DISABLE:
+        verdict.say(
+            "configuration", "The host can inject exceptions. Start the guest with SEPT_VE_DISABLE.", 2
+        )
+    else:
+        verdict.say("configuration", "The guest cannot be migrated, and has SEPT_VE_DISABLE.")
