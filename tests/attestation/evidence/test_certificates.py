@@ -1,0 +1,172 @@
+"""Files of certificates as people save them, and the walk to a root."""
+
+from hashlib import sha256
+from urllib.parse import quote
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+
+from comity.attestation.evidence.certificates import Pool, certificates_in, named, read_file
+from comity.attestation.evidence.chains import STEPS_MAX, Walk
+from comity.attestation.evidence.reading import Cursor
+from comity.attestation.evidence.verdict import UnsoundError
+from made_evidence import _P, _Q, AUTHORITY, LEAF, Party, RsaParty, der, integer, pem, sequence
+
+T = 1_800_000_000
+ROOT, MIDDLE, END = (Party(name, 256) for name in ("root", "middle", "end"))
+TOP, ISSUER, CERTIFICATE = (
+    ROOT.certify(ROOT, AUTHORITY),
+    ROOT.certify(MIDDLE, AUTHORITY),
+    MIDDLE.certify(END, LEAF),
+)
+BOTH = pem(ISSUER, TOP)
+
+
+def walked(*files, leaf=CERTIFICATE, root=ROOT):
+    try:
+        return Walk(Pool(files), {root.digest}, T).chain(certificates_in(leaf)[0])
+    except UnsoundError as error:
+        return error.line.text
+
+
+@pytest.mark.parametrize(
+    "saved",
+    [
+        ISSUER + TOP,
+        ISSUER + TOP + b"\xff" * 9,
+        BOTH,
+        BOTH.replace(b"\n", b"\r\n"),
+        BOTH.replace(b"\n", b""),
+        b"\xef\xbb\xbf" + BOTH,
+        BOTH.decode().encode("utf-16"),
+        b"0 s:CN = middle\n" + pem(ISSUER) + b"100% text\n" + pem(b"no certificate") + pem(TOP) + b"\0",
+        b"Issuer-Chain: " + quote(BOTH).encode(),
+    ],
+    ids=range(9),
+)
+def test_a_file_is_read_however_it_was_saved(saved):
+    assert [each.der for each in read_file(saved)] == [ISSUER, TOP]
+
+
+def test_the_fields_of_a_certificate():
+    (read,) = read_file(
+        ROOT.certify(Party("a\x1b\n" * 40), {"1.3.6.1.4.1.3704.1.4": b"x"}, (5, 2**32), serial=0)
+    )
+    assert (read.serial, read.not_before, read.not_after) == (0, 5, 2**32)
+    assert read.extensions == {"1.3.6.1.4.1.3704.1.4": b"x"}
+    assert named(read.subject) == "'" + "a\\x1b\\n" * 21 + "a'"
+
+
+def test_a_repeated_extension_is_unreadable():
+    twice = ROOT.certify(END, {"2.5.29.19": b"", "2.5.29.019": b""})
+    assert read_file(twice) == ()
+
+
+def test_a_cursor_stays_within_its_bytes():
+    cursor = Cursor(b"\1\0\1\0x", "It")
+    assert (cursor.little(2), cursor.big(2)) == (1, 256)
+    with pytest.raises(UnsoundError, match="1 bytes after"):
+        cursor.end()
+    with pytest.raises(UnsoundError, match="cut"):
+        cursor.take(2)
+
+
+@pytest.mark.parametrize("algorithm", [hashes.SHA256(), hashes.SHA384(), hashes.SHA512()], ids=str)
+@pytest.mark.parametrize("curve", [None, ec.SECP256R1(), ec.SECP384R1(), ec.SECP521R1()], ids=range(4))
+def test_certificates_of_another_library_verify(curve, algorithm):
+    d = pow(65_537, -1, (_P - 1) * (_Q - 1))
+    numbers = rsa.RSAPrivateNumbers(
+        _P, _Q, d, d % (_P - 1), d % (_Q - 1), pow(_Q, -1, _P), rsa.RSAPublicNumbers(65_537, _P * _Q)
+    )
+    key = (
+        ec.derive_private_key(7, curve) if curve else numbers.private_key(unsafe_skip_rsa_key_validation=True)
+    )
+    model = x509.load_der_x509_certificate(TOP)
+    builder = x509.CertificateBuilder(
+        model.issuer,
+        model.subject,
+        key.public_key(),
+        1,
+        model.not_valid_before_utc,
+        model.not_valid_after_utc,
+    )
+    data = builder.sign(key, algorithm).public_bytes(serialization.Encoding.DER)
+    (read,), (changed,) = read_file(data), read_file(data.replace(b"root", b"toor"))
+    info = key.public_key().public_bytes(
+        serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
+    )
+    assert read.key_digest == sha256(info).digest()
+    assert (read.signed_by(read.key), changed.signed_by(read.key), read.signed_by(None)) == (
+        True,
+        False,
+        False,
+    )
+
+
+def test_a_signature_of_pss_verifies():
+    data = RsaParty("root").certify(RsaParty("root"), AUTHORITY)
+    (read,), (changed,) = read_file(data), read_file(data.replace(b"root", b"toor"))
+    assert (read.signed_by(read.key), changed.signed_by(read.key)) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("files", "words"),
+    [
+        ([ISSUER], "issuer 'root' is missing"),
+        ([TOP], "issuer 'middle' is missing"),
+        ([TOP, ROOT.certify(MIDDLE, LEAF)], "may not issue"),
+        ([TOP, ROOT.certify(MIDDLE, {})], "may not issue"),
+        ([TOP, ROOT.certify(MIDDLE, {"2.5.29.19": sequence(der(1, b"\0"))})], "may not issue"),
+        ([TOP, ROOT.certify(MIDDLE, {"2.5.29.19": sequence(integer(1))})], "may not issue"),
+        ([TOP, ROOT.certify(MIDDLE, {**AUTHORITY, "2.5.29.15": der(3, b"\7\x80")})], "may not issue"),
+        ([TOP, ROOT.certify(Party("middle", 256, "other"), AUTHORITY)], "'end' is not signed"),
+        ([TOP, Party("root", 256, "other").certify(MIDDLE, AUTHORITY)], "'middle' is not signed"),
+        ([TOP, ROOT.certify(MIDDLE, AUTHORITY, (0, T - 1))], "valid only"),
+        ([TOP, ROOT.certify(MIDDLE, AUTHORITY, (T + 1, T + 2))], "valid only"),
+        ([BOTH, ROOT.revoke([MIDDLE])], "'middle' is revoked"),
+        ([BOTH, MIDDLE.revoke([]), MIDDLE.revoke([END], (0, 1))], "'end' is revoked"),
+        ([END.certify(MIDDLE, AUTHORITY), MIDDLE.certify(END, AUTHORITY)], "may not issue"),
+    ],
+    ids=range(14),
+)
+def test_a_bad_chain_says_why(files, words):
+    assert words in walked(*files)
+
+
+def test_an_unknown_root_is_named_by_its_key():
+    assert ROOT.digest.hex() in walked(BOTH, root=END)
+
+
+def test_the_length_of_a_path_is_kept():
+    def under(most):
+        first = Party("first", 256)
+        limited = ROOT.certify(first, {"2.5.29.19": sequence(der(1, b"\xff"), integer(most))})
+        return walked(TOP, limited, first.certify(MIDDLE, AUTHORITY))
+
+    assert len(under(1).certificates) == 4
+    assert "'first' may not issue" in under(0)
+
+
+def test_a_good_chain_is_found_beside_bad_ones():
+    others = [
+        ROOT.certify(MIDDLE, AUTHORITY, (0, 1), serial=1),
+        ROOT.certify(MIDDLE, LEAF, serial=2),
+        b"junk",
+    ]
+    exact = ROOT.certify(MIDDLE, AUTHORITY, (T, T))
+    assert [each.der for each in walked(*others, TOP, exact).certificates] == [CERTIFICATE, exact, TOP]
+
+
+def test_a_list_counts_if_its_issuer_has_signed_it_and_it_is_current():
+    def unlisted(*lists):
+        return [each.der for each in walked(BOTH, *lists).unlisted]
+
+    assert unlisted(ROOT.revoke([END]), pem(MIDDLE.revoke([]), label=b"X509 CRL")) == []
+    assert unlisted(ROOT.revoke([], (0, T - 1)), MIDDLE.revoke([])) == [ISSUER]
+    assert unlisted(ROOT.revoke([]), Party("middle", 256, "other").revoke([END])) == [CERTIFICATE]
+
+
+def test_the_work_is_bounded():
+    assert "Too many" in walked(*(MIDDLE.certify(MIDDLE, AUTHORITY, serial=n) for n in range(STEPS_MAX + 1)))

@@ -1,0 +1,333 @@
+"""Good and bad evidence of SEV-SNP, TDX and Nitro under test roots: the tier, the deciding line and the facts."""
+
+import json
+from dataclasses import replace
+from hashlib import sha256, sha384
+
+import msgspec
+import pytest
+
+import made_evidence as made
+from comity.attestation.evidence import snp as snp_verifier
+from comity.attestation.evidence.nitro import timestamp
+from comity.attestation.evidence.verdict import UnsoundError, Verdict
+from comity.attestation.evidence.verifying import verify
+from made_evidence import DAY, Party, measured, nitro, snp, tcb_level, tdx, tdx_collateral
+
+T, NONCE = 1_800_000_000, bytes(range(1, 33))
+SNP, TDX, NITRO = snp(NONCE, T), tdx(NONCE, T), nitro(NONCE, T)
+LOG = TDX.quoted.event_log
+
+
+def judged(evidence, **changes):
+    return verify(evidence.kind, evidence.quoted, replace(evidence.given(T, NONCE), **changes))
+
+
+def outcome(evidence, **changes):
+    """`3`, or the tier with the check and the text of the deciding line."""
+    line = judged(evidence, **changes).deciding
+    return "3" if line.tier == 3 else f"{line.tier} {line.check}: {line.text}"
+
+
+def altered(evidence, **fields):
+    return replace(evidence, quoted=msgspec.structs.replace(evidence.quoted, **fields))
+
+
+def holds(found, wanted):
+    start, _, words = wanted.partition(": ")
+    return found.partition(":")[0] == start and words in found
+
+
+@pytest.mark.parametrize("evidence", [SNP, TDX, NITRO], ids=lambda each: each.kind)
+def test_the_rules_of_every_kind(evidence):
+    report = evidence.quoted.report
+    assert outcome(evidence) == outcome(evidence, nonce=None) == "3"
+    assert any("an added root, not" in line.text for line in judged(evidence).lines)
+    assert holds(outcome(evidence, roots=frozenset()), f"0 chain: {evidence.root.hex()}")
+    for nonce in (NONCE[::-1], NONCE[:31], NONCE + b"\1", NONCE + bytes(33), b""):
+        assert holds(outcome(evidence, nonce=nonce), "0 nonce")
+    assert holds(outcome(altered(evidence, report=report[:-1])), "0 form: cut")
+    assert holds(outcome(altered(evidence, report=report + b"\1")), "0 form: after its end")
+    assert holds(outcome(altered(evidence, report=report + b"\0")), "3" if evidence is TDX else "0 form")
+    for other in {SNP, TDX, NITRO} - {evidence}:
+        assert holds(outcome(replace(evidence, kind=other.kind)), "0 form")
+    foreign = (b"", b"{", b'{"tcbInfo":1}', b'{"a":' + b"[" * 9_999, *SNP.endorsements, *TDX.endorsements)
+    mixed = (*evidence.endorsements, *foreign, *snp(NONCE, T, machine="b").quoted.certificates)
+    assert (
+        judged(evidence, endorsements=mixed) == judged(evidence, endorsements=mixed[::-1]) == judged(evidence)
+    )
+
+
+def test_made_evidence_is_the_same_on_every_machine():
+    every = (SNP, TDX, NITRO, snp(NONCE, T, rsa=True))
+    encoded = msgspec.msgpack.encode(
+        [(each.quoted.report, each.quoted.certificates, each.endorsements) for each in every]
+    )
+    assert sha256(encoded).hexdigest()[:16] == "dfbd3f6760b60f2e"
+
+
+# SEV-SNP
+
+
+@pytest.mark.parametrize(
+    ("deviation", "wanted"),
+    [
+        *(({"patch": {0: bytes([n])}}, "3" if 2 <= n <= 5 else "0 form") for n in range(1, 7)),
+        ({"rsa": True}, "3"),
+        ({"patch": {0x1A0: bytes(64)}}, "3"),
+        ({"patch": {0x34: b"\2"}}, "0 form"),
+        ({"patch": {0x48: b"\x1c"}}, "0 form"),
+        ({"patch": {0x48: b"\4"}}, "0 chain: VLEK certificate is missing"),
+        ({"patch": {0x1DF: b"x"}}, "0 machine: another chip"),
+        *(({"patch": {at: b"c"}}, "0 machine: other firmware") for at in (0x180, 0x181, 0x186, 0x187)),
+        ({"product": "Turin", "patch": {0x180: b"c"}}, "0 machine: other firmware"),
+        ({"product": "Naples"}, "0 chain: none of Milan"),
+        ({"signer": "b"}, "0 signature"),
+        ({"signer": "b", "vlek": True}, "0 signature"),
+        ({"valid": (0, T - 1)}, "0 chain: valid only"),
+        ({"revoked": True}, "0 revocation"),
+        ({"debug": True}, "0 debug"),
+        ({"patch": {0x0A: b"\7"}}, "2 configuration: migration agent"),
+        ({"patch": {0x30: b"\1"}}, "2 configuration: VMPL 1"),
+    ],
+    ids=str,
+)
+def test_a_report_deviates(deviation, wanted):
+    assert holds(outcome(snp(NONCE, T, **deviation)), wanted)
+
+
+@pytest.mark.parametrize("vlek", [False, True])
+@pytest.mark.parametrize("firmware", ["milan:1.2.3.200", "genoa:1.2.3.200", "turin:1.2.3.200.5"])
+def test_the_facts_of_a_report(firmware, vlek):
+    verdict = judged(snp(NONCE, T, product=firmware[:5].title(), vlek=vlek, firmware=(1, 2, 3, 200, 5)))
+    assert (verdict.tier, verdict.firmware, verdict.boot) == (
+        3,
+        firmware,
+        {"measurement": measured("measurement")},
+    )
+
+
+def test_the_vcek_is_chosen_among_those_of_other_machines_and_firmware():
+    others = ({"machine": "b"}, {"firmware": (1, 0, 0, 0)}, {"valid": (0, 1)}, {})
+    files = (*SNP.endorsements, *(snp(NONCE, T, **each).quoted.certificates[0] for each in others))
+    for evidence in (SNP, snp(NONCE, T, patch={0x1A0: bytes(64)})):
+        assert outcome(altered(evidence, certificates=()), endorsements=files) == "3"
+
+
+def test_a_missing_list_of_amd_is_named_and_allows_tier_3():
+    for files, missing in ((SNP.endorsements, False), (SNP.endorsements[:1], True)):
+        (line,) = (line for line in judged(SNP, endorsements=files).lines if line.check == "revocation")
+        assert (line.tier, line.text.startswith("No current")) == (3, missing)
+
+
+def test_a_report_has_the_data_that_a_caller_expects():
+    def check(data):
+        snp_verifier.verify_report(
+            SNP.quoted.report, SNP.quoted.certificates, data, SNP.given(T, b"x"), Verdict()
+        )
+
+    check(NONCE)
+    with pytest.raises(UnsoundError, match="two machines"):
+        check(NONCE[:31])
+
+
+# TDX
+
+
+@pytest.mark.parametrize(
+    ("deviation", "wanted"),
+    [
+        *(({"body_type": n}, "3" if 2 <= n <= 4 else "0 form") for n in range(1, 6)),
+        ({"signer": "b"}, "0 machine: two machines"),
+        ({"enclave_patch": {383: b"x"}}, "0 machine: two machines"),
+        ({"enclave_patch": {128: b"x"}}, "0 machine: not Intel's"),
+        ({"enclave_patch": {256: b"\1"}}, "0 machine: not Intel's"),
+        ({"enclave_patch": {48: b"\x17"}}, "0 machine: debug"),
+        ({"enclave_patch": {48: b"\5"}}, "0 firmware: quoting enclave is not"),
+        ({"enclave_patch": {16: b"\1"}}, "0 firmware: quoting enclave is not"),
+        ({"enclave_patch": {258: b"\3"}}, "2 firmware: enclave reaches none"),
+        ({"revoked": True}, "0 revocation"),
+        ({"debug": True}, "0 debug"),
+        ({"patch": {120: b"\x10"}}, "0 debug"),
+        ({"patch": {123: b"\0"}}, "2 configuration: SEPT_VE_DISABLE"),
+        ({"patch": {123: b"\x30"}}, "2 configuration: migrated"),
+        ({"patch": {647: b"\1"}, "body_type": 3}, "2 configuration: service TD"),
+        ({"patch": {0: b"\4"}}, "2 firmware: module reaches none"),
+        ({"patch": {1: b"\2"}}, "2 firmware: module reaches none"),
+        ({"patch": {2: b"\1"}}, "2 firmware: platform reaches none"),
+        ({"patch": {0: b"\5\0"}}, "3"),
+        ({"patch": {0: b"\4\0"}}, "2 firmware: platform reaches none"),
+        ({"patch": {64: b"\1"}}, "0 firmware: TDX module is not"),
+        ({"patch": {112: b"\1"}}, "0 firmware: TDX module is not"),
+        *(({"patch": {328 + 48 * n: b"x"}}, f"0 event_log: rtmr{n}") for n in range(3)),
+        ({"patch": {472: b"x"}}, "3"),
+        ({"patch": {472: b"x"}, "events": [(3, measured("image"))]}, "0 event_log: rtmr3"),
+    ],
+    ids=lambda value: str(value)[:60],
+)
+def test_a_quote_deviates(deviation, wanted):
+    assert holds(outcome(tdx(NONCE, T, **deviation)), wanted)
+
+
+def levels(*listed):
+    return {"info": {"tcbLevels": listed}}
+
+
+@pytest.mark.parametrize(
+    ("deviation", "wanted"),
+    [
+        ({"bundle": True}, "3"),
+        *(
+            ({part: status}, wanted)
+            for part in ("status", "module_status", "enclave_status")
+            for status, wanted in (("OutOfDate", "2 firmware: OutOfDate"), ("Revoked", "0 firmware: revoked"))
+        ),
+        ({"status": "SWHardeningNeeded"}, "2 firmware"),
+        ({"status": "ConfigurationNeeded", "bundle": True}, "2 firmware"),
+        (levels(tcb_level("UpToDate", sgx=4), tcb_level("OutOfDate")), "2 firmware: OutOfDate"),
+        (levels(tcb_level("UpToDate", pcesvn=12), tcb_level("Revoked", sgx=2)), "0 firmware"),
+        (levels(tcb_level("Revoked", sgx=2), tcb_level("UpToDate")), "3"),
+        (levels(tcb_level("UpToDate", tdx=(9, 9, 2))), "3"),
+        (levels({"tcb": {}, "tcbStatus": "UpToDate"}), "2 firmware: reaches none"),
+        *(({"info": {name: "0001"}}, "2 firmware: No TCB info") for name in ("id", "fmspc", "pceId")),
+        ({"info": {"version": 4}}, "2 firmware: No TCB info"),
+        ({"info": {"unknown": json.loads("[" * 20 + "]" * 20)}}, "2 firmware: No TCB info"),
+        ({"info": {"unknown": '\\"' + "[" * 20}}, "3"),
+        ({"identity": {"id": "QE"}}, "2 firmware: No identity"),
+        ({"identity": {"isvprodid": 1}}, "0 firmware"),
+        ({"identity": {"mrsigner": "00" * 32}}, "0 firmware"),
+        ({"signer": made.pck()}, "2 firmware: No TCB info"),
+        ({"revoked": [made.TCB_SIGNER]}, "2 firmware: No TCB info"),
+        ({"revoked": [made.PCK_AUTHORITY], "bundle": True}, "0 revocation"),
+        ({"t": T - 30 * DAY}, "2 firmware: valid only"),
+        ({"t": T + 2 * DAY}, "2 firmware: valid only"),
+        ({"t": T - 30 * DAY, "status": "Revoked"}, "0 firmware"),
+    ],
+    ids=lambda value: str(value)[:60],
+)
+def test_collateral_deviates(deviation, wanted):
+    assert holds(outcome(TDX, endorsements=tdx_collateral(**{"t": T, **deviation})), wanted)
+
+
+def test_each_file_of_the_collateral_is_needed():
+    for file in TDX.endorsements:
+        assert judged(TDX, endorsements=tuple(each for each in TDX.endorsements if each != file)).tier == 2
+    info, *rest = TDX.endorsements
+    assert outcome(TDX, endorsements=(b"\xef\xbb\xbf " + info + b"\r\n", *rest)) == "3"
+    assert holds(outcome(TDX, endorsements=(info.replace(b",", b", "), *rest)), "2 firmware: unchanged")
+
+
+def test_only_the_signing_certificate_under_the_same_root_signs_collateral():
+    signer, other = Party(made.TCB_SIGNER.name, 256, "other"), Party("other root", 256)
+    for issuer, party in (
+        (made.PCK_AUTHORITY, signer),
+        (other, signer),
+        (made.INTEL_ROOT, Party("other", 256)),
+    ):
+        files = (
+            *tdx_collateral(T, signer=party),
+            issuer.certify(party, made.LEAF),
+            other.certify(other, made.AUTHORITY),
+        )
+        assert holds(
+            outcome(TDX, endorsements=files, roots={TDX.root, other.digest}), "2 firmware: No TCB info"
+        )
+
+
+def test_the_newest_valid_collateral_counts():
+    def beside(*arguments, **deviation):
+        return judged(TDX, endorsements=TDX.endorsements + tdx_collateral(*arguments, **deviation)).tier
+
+    assert beside(T - DAY, "OutOfDate") == 3
+    assert beside(T + DAY, "OutOfDate") == 2
+    assert beside(T + 2 * DAY, "OutOfDate") == 3
+    assert beside(T - DAY, "OutOfDate", info={"tcbEvaluationDataNumber": 18}) == 2
+    assert beside(T + DAY, "Revoked", signer=made.pck()) == 3
+
+
+def test_a_signature_of_another_machine_does_not_fit():
+    other, start = tdx(NONCE, T, machine="b").quoted.report, 48 + 584 + 4
+    signed = slice(start + 134, start + 134 + 448)
+    for part, wanted in (
+        (signed, "0 signature: PCK"),
+        (slice(start, start + 64), "0 signature: attestation key"),
+    ):
+        mixed = bytearray(TDX.quoted.report)
+        mixed[part] = other[part]
+        assert holds(outcome(altered(TDX, report=bytes(mixed))), wanted)
+
+
+@pytest.mark.parametrize(
+    ("log", "wanted"),
+    [
+        (b"", "3"),
+        (LOG + b"\xff" * 99, "3"),
+        (LOG + bytes(99), "3"),
+        (LOG + b"\1\0\0\0\3\0\0\0" + LOG[-62:], "3"),
+        (LOG[:-1], "0 form: event log is cut"),
+        (LOG[:-70], "0 event_log: rtmr2"),
+        (LOG + LOG[-70:], "0 event_log: rtmr2"),
+        (LOG + b"\5" + LOG[-69:], "0 event_log: unknown register"),
+        (LOG + b"\xff" * 99 + b"\1", "0 event_log"),
+        (LOG.replace(b"Event03", b"Event02"), "0 event_log: header"),
+    ],
+    ids=range(10),
+)
+def test_an_event_log_deviates(log, wanted):
+    assert holds(outcome(altered(TDX, event_log=log)), wanted)
+
+
+def test_the_facts_of_a_quote():
+    events = [(n, measured(f"{n}")) for n in range(4)]
+    verdict = judged(tdx(NONCE, T, events=events))
+    values = {f"rtmr{n}": sha384(bytes(48) + digest).digest() for n, digest in events}
+    assert verdict.registers == {"rtmr3": values.pop("rtmr3")}
+    assert verdict.boot == {"mrtd": measured("mrtd"), **values}
+    assert verdict.events == {digest: f"rtmr{n}" for n, digest in events}
+
+
+# Nitro
+
+
+@pytest.mark.parametrize(
+    ("deviation", "wanted"),
+    [
+        ({"open_map": True}, "3"),
+        ({"t": T - 3 * 3600}, "3"),
+        ({"t": T - 3 * 3600 - 1}, "0 chain: expires"),
+        ({"t": T + 300}, "3"),
+        ({"t": T + 301}, "0 chain: ahead"),
+        ({"fields": {"timestamp": (T - 4) * 1000}}, "0 chain: valid only"),
+        ({"nonce": None, "fields": {"user_data": NONCE}}, "0 nonce"),
+        ({"nonce": NONCE + b"\0"}, "0 nonce"),
+        ({"signer": "b"}, "0 signature"),
+        ({"fields": {"cabundle": [NITRO.root_pem]}}, "0 chain: missing"),
+        ({"debug": True}, "0 debug"),
+        ({"pcrs": {1: bytes(32)}}, "0 form"),
+        ({"fields": {"pcrs": {0: measured("")}}}, "0 form"),
+        ({"fields": {"digest": "SHA256"}}, "0 form"),
+        ({"fields": {"certificate": b"x"}}, "0 form: unreadable"),
+        ({"fields": {"user_data": [[[[0]]]]}}, "0 form: CBOR"),
+        ({"fields": {"user_data": bytes(65_536)}}, "0 form"),
+        ({"fields": {b"key": 0}}, "0 form: key"),
+    ],
+    ids=lambda value: str(value)[:60],
+)
+def test_a_document_deviates(deviation, wanted):
+    assert holds(outcome(nitro(**{"nonce": NONCE, "t": T, **deviation})), wanted)
+
+
+def test_the_envelope_of_a_document():
+    report = NITRO.quoted.report
+    assert outcome(altered(NITRO, report=b"\xd2" + report)) == "3"
+    assert holds(outcome(altered(NITRO, report=report[:6] + b"\xa1\0\0" + report[7:])), "0 form")
+    assert holds(
+        outcome(altered(NITRO, report=report.replace(b"\x69user_data", b"\x69module_id"))), "0 form: repeated"
+    )
+    assert (timestamp(report), timestamp(report[:-1])) == (T, None)
+
+
+def test_the_facts_of_a_document():
+    verdict = judged(nitro(NONCE, T, pcrs={16: measured("image")}))
+    assert verdict.boot == {f"pcr{n}": measured(f"pcr{n}") for n in range(3)}
+    assert verdict.registers == {**{f"pcr{n}": bytes(48) for n in range(3, 16)}, "pcr16": measured("image")}

@@ -1,0 +1,90 @@
+"""Seeded damage to every input of the SEV-SNP, TDX and Nitro verifiers. COMITY_THOROUGH=1 tries 50 times as much."""
+
+import random
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+from comity.attestation.evidence.certificates import read_file
+from comity.attestation.evidence.verifying import verify
+from made_evidence import nitro, snp, tdx, tdx_collateral
+
+T, NONCE = 1_800_000_000, bytes(range(1, 33))
+OUTDATED = tdx(NONCE, T, status="OutOfDate", body_type=3)
+EVIDENCE = {
+    "snp": snp(NONCE, T, rsa=True),
+    "turin": snp(NONCE, T, product="Turin", patch={0x30: b"\1"}),
+    "tdx": OUTDATED,
+    "bundle": replace(OUTDATED, endorsements=tdx_collateral(T, "OutOfDate", bundle=True)),
+    "nitro": nitro(NONCE, T, open_map=True),
+}
+
+
+def flipped(data, at, dice):
+    return data[:at] + bytes([data[at] ^ 1 << dice.randrange(8)]) + data[at + 1 :]
+
+
+def damaged(data, dice):
+    at, count = dice.randrange(len(data)), dice.choice((1, 2, 4, 40))
+    special = bytes([dice.choice(b"\0\x1f\x30\x7f\x80\x84\x9f\xbf\xff")])
+    inserted = dice.choice(
+        (b"", special * count, dice.randbytes(count), data[dice.randrange(len(data)) :][:count])
+    )
+    return dice.choice(
+        (
+            flipped(data, at, dice),
+            data[:at],
+            *(data[:at] + inserted + data[at + n :] for n in (0, count, count)),
+        )
+    )
+
+
+def tier(evidence, quoted=None, endorsements=None):
+    given = replace(evidence, endorsements=endorsements or evidence.endorsements).given(T, NONCE)
+    verdict = verify(evidence.kind, quoted or evidence.quoted, given)
+    for line in verdict.lines:
+        assert not line.text.startswith("The verifier failed")
+        assert line.text.isascii()
+        assert line.text.isprintable()
+    return verdict.tier
+
+
+@pytest.mark.parametrize("name", EVIDENCE)
+def test_damage_never_raises_and_never_raises_the_tier(name, thorough):
+    evidence, dice = EVIDENCE[name], random.Random(name)
+    quoted, original = evidence.quoted, tier(evidence)
+    # PEM hides the DER from most damage, so the certificates are also given in DER.
+    files = [b"".join(each.der for each in read_file(file)) or file for file in evidence.endorsements]
+    for _ in range(2_500 if thorough else 50):
+        changes = [{"report": damaged(quoted.report, dice)}]
+        changes += [{"certificates": (damaged(each, dice),)} for each in quoted.certificates]
+        changes += [{"event_log": damaged(each, dice)} for each in [quoted.event_log] if each]
+        for change in changes:
+            assert tier(evidence, msgspec.structs.replace(quoted, **change)) <= original
+        if files:
+            changed = list(dice.choice((files, evidence.endorsements)))
+            changed.append(damaged(changed.pop(dice.randrange(len(changed))), dice))
+            assert tier(evidence, endorsements=tuple(changed)) <= original
+
+
+@pytest.mark.parametrize("name", ["snp", "tdx", "nitro"])
+def test_a_flipped_bit_gives_tier_0(name, thorough):
+    evidence, dice = EVIDENCE[name], random.Random(name)
+    report = evidence.quoted.report
+    # A quote ends with certificates in PEM, whose layout and root certificate nobody has signed.
+    places = range(report.index(b"-----BEGIN") if name == "tdx" else len(report))
+    for at in places if thorough else dice.sample(places, 100):
+        assert (
+            tier(evidence, msgspec.structs.replace(evidence.quoted, report=flipped(report, at, dice))) == 0
+        ), at
+
+
+def test_a_certificate_or_list_with_a_flipped_bit_is_unreadable_or_unsigned():
+    dice, (chain, listed) = random.Random(1), snp(NONCE, T, rsa=True, revoked=True).endorsements
+    issuer, root = read_file(chain)
+    pck, authority, _ = read_file(OUTDATED.quoted.report)
+    for data, key in ((issuer.der, root.key), (listed, root.key), (pck.der, authority.key)):
+        assert read_file(data)[0].signed_by(key)
+        for at in range(len(data)):
+            assert not any(each.signed_by(key) for each in read_file(flipped(data, at, dice))), at

@@ -1,0 +1,82 @@
+"""Every genuine sample of SEV-SNP, TDX and Nitro in the vectors: its tier, and the line that decides."""
+
+import base64
+from pathlib import Path
+
+import pytest
+
+from comity.attestation.evidence import nitro, snp, tdx
+from comity.attestation.evidence.certificates import certificates_in
+from comity.attestation.evidence.verdict import Given
+from comity.attestation.evidence.verifying import verify
+from comity.protocol.evidence import Quoted
+
+JUNE_2025, YEAR = 1_750_400_000, 365 * 86_400
+MILAN = ("snp/milan_vcek.der", "snp/milan2_vcek.der", "snp/milan_cert_chain.pem")
+COLLATERAL = ("tdx/dcap_quote_collateral.json",)
+APPENDED = b"\nextra bytes(only for testing purpose)\n"
+"""The publisher of quote_v4_spr.dat has appended this to the quote."""
+
+SAMPLES = [
+    # report, endorsements, time (None: the document's own), tier, check, words of the deciding line
+    ("snp/milan_report.hex", MILAN, JUNE_2025, 3, "form", "version 2"),
+    ("snp/milan2_report.bin", MILAN, JUNE_2025, 3, "form", "version 2"),
+    ("snp/milan_report.hex", MILAN[:2], JUNE_2025, 0, "chain", "'SEV-Milan' is missing"),
+    ("snp/milan_report.hex", MILAN[1:], JUNE_2025, 0, "machine", "another chip"),
+    ("snp/milan_report.hex", (MILAN[0], "roots/amd_ask_ark_genoa.pem"), JUNE_2025, 0, "chain", "missing"),
+    ("snp/milan_report.hex", MILAN, JUNE_2025 + 6 * YEAR, 0, "chain", "to 2030-04-03"),
+    ("tdx/dcap_quote.dat", COLLATERAL, JUNE_2025, 3, "form", "version 4"),
+    ("tdx/dcap_quote.dat", COLLATERAL, JUNE_2025 + YEAR, 2, "firmware", "to 2025-07-19"),
+    ("tdx/dcap_quote.dat", (), JUNE_2025, 2, "firmware", "No TCB info for the FMSPC b0c06f000000"),
+    ("tdx/quote_v5.dat", COLLATERAL, JUNE_2025 + YEAR, 2, "firmware", "FMSPC 90c06f000000"),
+    ("tdx/quote_v4_spr.dat", COLLATERAL, JUNE_2025, 0, "form", "39 bytes after its end"),
+    ("tdx/quote_v4_spr.dat as quoted", COLLATERAL, JUNE_2025, 2, "configuration", "SEPT_VE_DISABLE"),
+    ("nitro/attestation.b64", (), None, 3, "form", "Nitro"),
+    ("nitro/attestation_2.bin", (), None, 3, "form", "Nitro"),
+    ("nitro/attestation.b64", (), JUNE_2025, 0, "chain", "expires after 3 hours"),
+]
+
+
+def report_of(vectors: Path, name: str) -> bytes:
+    data = (vectors / name.split(maxsplit=1)[0]).read_bytes()
+    if name.endswith(".hex"):
+        return bytes.fromhex(data.decode())
+    if name.endswith(".b64"):
+        return base64.b64decode(data)
+    return data.removesuffix(APPENDED) if name.endswith("as quoted") else data
+
+
+@pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: f"{sample[0]}-{sample[3]}-{sample[4]}")
+def test_a_sample_gets_its_tier(vectors, sample):
+    name, files, t, tier, check, words = sample
+    report = report_of(vectors, name)
+    given = Given(t or nitro.timestamp(report), None, tuple((vectors / file).read_bytes() for file in files))
+    kind = name.partition("/")[0]
+    verdict = verify(kind, Quoted(report=report), given)
+    assert (verdict.tier, verdict.deciding.check) == (tier, check)
+    assert words in verdict.deciding.text
+    if tier:
+        assert any("which is the root of" in line.text for line in verdict.lines)
+        other = Given(given.t, b"another nonce", given.endorsements)
+        assert verify(kind, Quoted(report=report), other).deciding.check == "nonce"
+
+
+def test_the_table_names_every_file(vectors):
+    named = {name for sample in SAMPLES for name in (sample[0].split()[0], *sample[1])}
+    there = {f"{kind}/{path.name}" for kind in ("snp", "tdx", "nitro") for path in (vectors / kind).iterdir()}
+    assert there <= named
+
+
+def test_the_facts_of_a_genuine_report(vectors):
+    given = Given(JUNE_2025, None, tuple((vectors / file).read_bytes() for file in MILAN))
+    verdict = verify("snp", Quoted(report=report_of(vectors, "snp/milan_report.hex")), given)
+    assert verdict.firmware == "milan:3.0.8.115"
+
+
+def test_the_pinned_keys_are_those_of_the_published_roots(vectors):
+    def root(name):
+        return certificates_in((vectors / "roots" / f"{name}.pem").read_bytes())[-1].key_digest
+
+    products = {root(f"amd_ask_ark_{name}"): name[:5] for name in ("milan", "genoa", "turin_vcek")}
+    assert products == snp.ROOTS
+    assert (*tdx.ROOTS, *nitro.ROOTS) == (root("intel_sgx_root"), root("aws_nitro_root_g1"))
