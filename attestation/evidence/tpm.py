@@ -1,0 +1,178 @@
+"""The verifier of TPM 2.0 quotes. The judgement adds whether the attestation key is in the certified TPM.
+
+Spec: docs/spec/tpm.md.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Final, NamedTuple
+
+from comity.attestation.evidence.certificates import Certificate, Pool, certificates_in, named
+from comity.attestation.evidence.chains import Walk
+from comity.attestation.evidence.reading import Cursor, compare_nonce
+from comity.attestation.evidence.signatures import EcKey, RsaKey
+from comity.attestation.evidence.verdict import Given, UnsoundError, Verdict
+from comity.protocol.evidence import PCRS, Quoted
+from comity.protocol.identifiers import sha256
+
+MAGIC: Final = b"\xffTCG"
+
+# Numbers from part 2 of the TPM 2.0 Library.
+_RSA, _SHA256, _NULL, _RSASSA, _RSAPSS, _ECDSA, _ECC, _QUOTE = 0x1, 0xB, 0x10, 0x14, 0x16, 0x18, 0x23, 0x8018
+_SHA2: Final = {_SHA256: 256, 0xC: 384, 0xD: 512}
+_BANK_BYTES: Final = {0x4: 20, _SHA256: 32, 0xC: 48, 0xD: 64, 0x12: 32}
+_CURVES: Final = {3: 256, 4: 384, 5: 521}
+_ENDORSEMENT: Final = bytes.fromhex("4000000b")
+_ATTRIBUTES: Final = 0x50032
+"""fixedTPM, fixedParent, sensitiveDataOrigin, restricted and sign."""
+_DECRYPT: Final = 0x20000
+_SELECTION_BYTES_MAX: Final = 8
+
+HARDWARE_MAKERS: Final = frozenset(
+    "amd atml brcm csco flys hisi hpe hpi ifx intc len nsg nsm ntc ntz qcom rocc seal sece smsc smsn sns stm txn wec".split()  # noqa: E501, SIM905
+)
+"""The makers of chips and of TPMs in processors, by TCG's vendor id."""
+SOFTWARE_MAKERS: Final = frozenset({"amzn", "goog", "ibm", "msft", "qemu", "vmw"})
+_MAKER: Final = re.compile(rb"\x06\x05\x67\x81\x05\x02\x01[\x0c\x13]\x0bid:([0-9A-Fa-f]{8})")
+_DATED: Final = re.compile(r"20[1-3]\d(0\d|1[0-2])[0-3]\d")
+"""TCG's reference code, and so libtpms and the simulators of IBM and Microsoft, has a date as its firmware version."""
+
+
+class Attest(NamedTuple):
+    """A `TPMS_ATTEST` of a quote. `selected` has the bank and the number of each register, in the digest's order."""
+
+    signer: bytes
+    nonce: bytes
+    firmware: int
+    selected: list[tuple[int, int]]
+    digest: bytes
+
+
+def _sized(cursor: Cursor) -> bytes:
+    return cursor.take(cursor.big(2))
+
+
+def attest_of(message: bytes) -> Attest:
+    cursor = Cursor(message, "The quote")
+    if cursor.take(4) != MAGIC or cursor.big(2) != _QUOTE:
+        raise UnsoundError("form", "The message is not the quote of a TPM 2.0.")
+    signer, nonce, _clock, firmware = _sized(cursor), _sized(cursor), cursor.take(17), cursor.big(8)
+    selected: list[tuple[int, int]] = []
+    for count in range(cursor.big(4)):
+        bank, size = cursor.big(2), cursor.big(1)
+        if count >= len(_BANK_BYTES) or bank not in _BANK_BYTES or size > _SELECTION_BYTES_MAX:
+            raise UnsoundError("form", "The quote selects registers that no TPM has.")
+        bits = cursor.little(size)
+        selected += [(bank, number) for number in range(8 * size) if bits >> number & 1]
+    digest = _sized(cursor)
+    cursor.end()
+    return Attest(signer, nonce, firmware, selected, digest)
+
+
+def take_registers(attest: Attest, values: bytes, sha: int, verdict: Verdict) -> None:
+    """Check the values of the registers against a signed quote, and add them to the facts."""
+    cursor = Cursor(values, "The list of register values")
+    found = {(bank, number): cursor.take(_BANK_BYTES[bank]) for bank, number in attest.selected}
+    cursor.end()
+    if hashlib.new(f"sha{sha}", values).digest() != attest.digest:
+        raise UnsoundError("signature", "The values of the registers are not those that the TPM has quoted.")
+    covered = {f"pcr{number}": found[_SHA256, number] for number in PCRS if (_SHA256, number) in found}
+    if missing := ", ".join(str(number) for number in PCRS if f"pcr{number}" not in covered):
+        verdict.say("configuration", f"The quote leaves out the SHA-256 registers {missing}.", 1)
+    else:
+        verdict.say("configuration", "The quote covers the registers of the boot, and their values match.")
+    for name, value in covered.items():
+        (verdict.registers if name == "pcr15" else verdict.boot)[name] = value
+
+
+def _key(public: bytes) -> tuple[EcKey | RsaKey, int, int]:
+    """Read a `TPMT_PUBLIC`. Return the key, its scheme of signatures, and the scheme's hash."""
+    cursor = Cursor(public, "The attestation key")
+    kind, _name, attributes, _policy = cursor.big(2), cursor.big(2), cursor.big(4), _sized(cursor)
+    if attributes & (_ATTRIBUTES | _DECRYPT) != _ATTRIBUTES:
+        raise UnsoundError(
+            "signature", "The attestation key is not a restricted signing key that stays in its TPM."
+        )
+    cipher, scheme, digest, size = (cursor.big(2) for _ in range(4))
+    key: EcKey | RsaKey | None = None
+    if kind == _RSA and scheme in (_RSASSA, _RSAPSS):
+        exponent, modulus = cursor.big(4), _sized(cursor)
+        key = RsaKey(int.from_bytes(modulus), exponent or 65_537) if size == 8 * len(modulus) else None
+    elif kind == _ECC and scheme == _ECDSA and size in _CURVES and cursor.big(2) == _NULL:
+        x, y = (_sized(cursor).rjust((_CURVES[size] + 7) // 8, b"\0") for _ in range(2))
+        key = EcKey(_CURVES[size], b"\4" + x + y)
+    if key is None or cipher != _NULL or digest not in _SHA2:
+        raise UnsoundError("form", "The attestation key is not a key for ECDSA, RSASSA or RSAPSS with SHA-2.")
+    cursor.end()
+    return key, scheme, digest
+
+
+def _check_signature(quoted: Quoted) -> int:
+    """Return the size of the hash in bits. A TPM uses the same hash for the registers."""
+    key, scheme, digest = _key(quoted.key)
+    cursor, sha = Cursor(quoted.signature, "The signature"), _SHA2[digest]
+    if (cursor.big(2), cursor.big(2)) != (scheme, digest):
+        raise UnsoundError("signature", "The signature has another algorithm than the attestation key.")
+    parts = [_sized(cursor) for _ in range(2 if scheme == _ECDSA else 1)]
+    cursor.end()
+    if isinstance(key, EcKey):
+        good = key.verifies(int.from_bytes(parts[0]), int.from_bytes(parts[1]), quoted.report, sha)
+    else:
+        # A TPM's salt is as long as the hash, or as long as the key allows.
+        salts = (sha // 8, len(parts[0]) - sha // 8 - 2) if scheme == _RSAPSS else (None,)
+        good = any(key.verifies(parts[0], quoted.report, sha, salt) for salt in salts)
+    if not good:
+        raise UnsoundError("signature", "The quote is not signed by the attestation key.")
+    return sha
+
+
+def _description(certificate: Certificate | None) -> bytes:
+    """Return the names in a certificate. TCG puts the maker and the model into the alternative name."""
+    return certificate.extensions.get("2.5.29.17", b"") + certificate.issuer if certificate else b""
+
+
+def _maker(certificate: Certificate | None) -> str:
+    found = _MAKER.search(_description(certificate))
+    name = bytes.fromhex(found[1].decode()).rstrip(b"\0 ").lower() if found else b""
+    return name.decode() if name.isalnum() else "unknown"
+
+
+def _judge_maker(quoted: Quoted, attest: Attest, leaf: Certificate | None, given: Given) -> tuple[str, int]:
+    maker, root, gap = _maker(leaf), "", "It has no endorsement certificate."
+    try:
+        if leaf:
+            walk = Walk(Pool((*quoted.certificates, *given.endorsements)), given.roots, given.t)
+            root = named(walk.chain(leaf).root.subject)
+    except UnsoundError as error:
+        if error.line.check == "revocation":
+            return error.line.text, 0
+        gap = error.line.text
+    if _DATED.fullmatch(version := f"{attest.firmware >> 32:08x}"):
+        return f"This is a software TPM: its firmware version {version} is that of a simulator.", 1
+    if maker in SOFTWARE_MAKERS or b"swtpm" in _description(leaf).lower():
+        return "This is a software TPM: its certificate names swtpm or a maker of virtual TPMs.", 1
+    if not root:
+        return f"Nothing shows that this TPM is hardware. {gap}", 1
+    if maker not in HARDWARE_MAKERS:
+        return f"The endorsement certificate names no known maker of hardware TPMs: {maker}.", 1
+    # Outside of the endorsement and platform hierarchies, a TPM adds a secret number to its firmware version.
+    if attest.signer != b"\0\x0b" + sha256(_ENDORSEMENT + b"\0\x0b" + sha256(quoted.key)):
+        return (
+            "The key is not a primary key of the endorsement hierarchy, so the firmware version is unproven.",
+            1,
+        )
+    return f"The added root {root} certifies a hardware TPM of the maker {maker.upper()}.", 2
+
+
+def verify(quoted: Quoted, given: Given, verdict: Verdict) -> None:
+    attest = attest_of(quoted.report)
+    verdict.say("form", "The evidence is a quote of a TPM 2.0.")
+    sha = _check_signature(quoted)
+    verdict.say("signature", "The quote is signed by the attestation key, a restricted signing key.")
+    compare_nonce(attest.nonce, given.nonce, verdict)
+    take_registers(attest, quoted.registers, sha, verdict)
+    leaf = next(iter(certificates_in(quoted.certificates[0])), None) if quoted.certificates else None
+    verdict.firmware = f"tpm-{_maker(leaf)}:{attest.firmware}"
+    verdict.say("maker", *_judge_maker(quoted, attest, leaf, given))

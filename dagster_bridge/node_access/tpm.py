@@ -1,0 +1,285 @@
+"""A client of a TPM 2.0, for a device of Linux or the socket of swtpm. It leaves nothing loaded in the TPM.
+
+Spec: docs/spec/tpm.md.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+import select
+import socket
+import struct
+import time
+from collections.abc import Generator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from enum import IntEnum
+from pathlib import Path
+from typing import Final
+
+from comity.protocol.errors import ConfigError
+from comity.protocol.evidence import PCRS, Hardware, Quoted
+from comity.protocol.limits import MEMBERS_MAX
+
+PATIENCE_S: Final = 120.0
+"""The time for one command. A chip can need a minute to derive an RSA key."""
+PAUSE_S: Final = 0.02
+MESSAGE_BYTES_MAX: Final = 4096
+WRAPPED_BYTES_MAX: Final = 512
+QUOTES_MAX: Final = 5
+
+# Handles and response codes, from part 2 of the TPM 2.0 Library.
+NULL, PASSWORD, ENDORSEMENT = 0x40000007, 0x40000009, 0x4000000B
+BUSY: Final = (0x908, 0x90A, 0x922)
+NO_SUCH_HANDLE: Final = 0x18B
+FULL: Final = {0x902: 0x80000000, 0x903: 0x02000000}
+"""The codes for no space for a key or for a session, each with the first handle of that kind."""
+ADVICE: Final = {
+    0x100: "Start the TPM first; swtpm needs `--flags not-need-init,startup-clear`.",
+    0x185: "Enable the endorsement hierarchy in the machine's firmware.",
+    0x9A2: "Remove the password of the endorsement hierarchy with `tpm2_changeauth -c e`.",
+}
+
+ATTESTATION_KEY: Final = bytes.fromhex("0023 000b 00050472 0000 0010 0018 000b 0003 0010 0000 0000")
+"""A restricted signing key that cannot leave the TPM: ECDSA on P-256 with SHA-256, with no lockout."""
+_STORAGE: Final = (
+    "000b 000300b2 0020 837197674484b3f81a90cc8d46a5d724fd52d76e06520b64f2a1da1b331469aa 0006 0080 0043 0010"
+)
+ENDORSEMENT_KEYS: Final = {
+    0x1C00002: (0x81010001, bytes.fromhex(f"0001 {_STORAGE} 0800 00000000"), (256,)),
+    0x1C0000A: (0x81010002, bytes.fromhex(f"0023 {_STORAGE} 0003 0010"), (32, 32)),
+}
+"""By the index of the certificate: the key's usual handle, TCG's template, and the sizes of its public numbers."""
+
+
+class Command(IntEnum):
+    CreatePrimary = 0x131
+    ActivateCredential = 0x147
+    NV_Read = 0x14E
+    PolicySecret = 0x151
+    Quote = 0x158
+    FlushContext = 0x165
+    NV_ReadPublic = 0x169
+    ReadPublic = 0x173
+    StartAuthSession = 0x176
+    GetCapability = 0x17A
+    PCR_Read = 0x17E
+
+
+class RefusedError(ConfigError):
+    """The TPM answered a command with an error code."""
+
+    def __init__(self, path: Path, command: int, code: int) -> None:
+        advice = ADVICE.get(code, f"`tpm2_rc_decode {code:#x}` explains the code.")
+        name = next((known.name for known in Command if known == command), hex(command))
+        super().__init__(f"The TPM at {path} refused {name} with the code {code:#x}. {advice}")
+        self.code = code
+
+
+def sized(data: bytes) -> bytes:
+    return struct.pack(">H", len(data)) + data
+
+
+def first_of(data: bytes) -> bytes:
+    """Return the content of the sized field at the start of the data."""
+    return bytes(struct.unpack_from(f">H{int.from_bytes(data[:2])}s", data)[1])
+
+
+def read_by(deadline: float, descriptor: int, size: int) -> bytes:
+    """Return the next bytes of a device, socket or pipe. Raise TimeoutError at the deadline."""
+    waiting = select.poll()
+    waiting.register(descriptor, select.POLLIN)
+    if not waiting.poll(max(0.0, deadline - time.monotonic()) * 1000):
+        raise TimeoutError(errno.ETIMEDOUT, "no answer in time")
+    return os.read(descriptor, size)
+
+
+class Connection:
+    """An open TPM. Its keys and sessions are flushed when `loaded` closes."""
+
+    def __init__(self, path: Path, descriptor: int) -> None:
+        self.path, self.descriptor = path, descriptor
+        self.loaded = ExitStack()
+        self.handles: set[int] = set()
+        self.waiting = False
+
+    def exchange(self, request: bytes, deadline: float) -> bytes:
+        if self.waiting:
+            raise OSError(errno.EIO, "an earlier command has no answer")
+        self.waiting = True
+        os.write(self.descriptor, request)
+        answer = b""
+        while len(answer) < (size := max(10, int.from_bytes(answer[2:6]))):
+            if size > MESSAGE_BYTES_MAX or not (
+                more := read_by(deadline, self.descriptor, MESSAGE_BYTES_MAX)
+            ):
+                raise OSError(errno.EPROTO, "the answer is not that of a TPM 2.0")
+            answer += more
+        self.waiting = False
+        return answer
+
+    def call(self, command: int, handles: Sequence[int], body: bytes = b"", *sessions: int) -> bytes:
+        """Return the answer after its header. With sessions, the size of the parameters precedes them."""
+        proofs = b"".join(struct.pack(">IHBH", session, 0, 1, 0) for session in sessions)
+        proofs = struct.pack(">I", len(proofs)) + proofs if sessions else b""
+        body = struct.pack(f">I{len(handles)}I", command, *handles) + proofs + body
+        request = struct.pack(">HI", 0x8002 if sessions else 0x8001, 6 + len(body)) + body
+        deadline = time.monotonic() + PATIENCE_S
+        while code := int.from_bytes((answer := self.exchange(request, deadline))[6:10]):
+            if time.monotonic() > deadline or not (code in BUSY or self.freed(code)):
+                raise RefusedError(self.path, command, code)
+            time.sleep(PAUSE_S)
+        return answer[10:]
+
+    def freed(self, code: int) -> bool:
+        """Flush the handles that a killed process has left in swtpm, which serves only this connection now."""
+        if code not in FULL or not self.path.is_socket():
+            return False
+        listed = self.call(Command.GetCapability, (), struct.pack(">III", 1, FULL[code], 64))[9:]
+        left = {handle for (handle,) in struct.iter_unpack(">I", listed)} - self.handles
+        for handle in left:
+            self.flush(handle)
+        return bool(left)
+
+    def flush(self, handle: int) -> None:
+        self.handles.discard(handle)
+        with suppress(OSError, RefusedError):
+            self.call(Command.FlushContext, [handle])
+
+    def held(self, answer: bytes, until: ExitStack) -> int:
+        handle = int.from_bytes(answer[:4])
+        self.handles.add(handle)
+        until.callback(self.flush, handle)
+        return handle
+
+    def primary(self, template: bytes) -> tuple[int, bytes]:
+        """Derive a key in the endorsement hierarchy. Return its handle and its `TPMT_PUBLIC`."""
+        body = sized(bytes(4)) + sized(template) + bytes(6)
+        answer = self.call(Command.CreatePrimary, [ENDORSEMENT], body, PASSWORD)
+        return self.held(answer, self.loaded), first_of(answer[8:])
+
+    def certificate(self) -> tuple[int, bytes]:
+        """Return the index of the first endorsement certificate, and the certificate without its padding."""
+        for index in ENDORSEMENT_KEYS:
+            try:
+                size = int.from_bytes(first_of(self.call(Command.NV_ReadPublic, [index]))[-2:])
+            except RefusedError as refused:
+                if refused.code != NO_SUCH_HANDLE:
+                    raise
+                continue
+            data = b""
+            for offset in range(0, min(size, MESSAGE_BYTES_MAX), 512):
+                part = struct.pack(">HH", min(512, size - offset), offset)
+                data += first_of(self.call(Command.NV_Read, [index, index], part, PASSWORD)[4:])
+            if data.startswith(b"\x30\x82"):
+                return index, data[: 4 + int.from_bytes(data[2:4])]
+        return 0, b""
+
+    def endorsement_key(self, index: int, certificate: bytes) -> int:
+        handle, template, sizes = ENDORSEMENT_KEYS[index]
+        with suppress(RefusedError):
+            public = first_of(self.call(Command.ReadPublic, [handle]))
+            if public.startswith(template) and public[-sizes[-1] :] in certificate:
+                return handle
+        return self.primary(template + b"".join(sized(bytes(size)) for size in sizes))[0]
+
+    def unwrapped(self, key: int, endorsement_key: int, wrapped: bytes) -> bytes | None:
+        with ExitStack() as session_ends:
+            policy = sized(os.urandom(16)) + bytes.fromhex("0000 01 0010 000b")
+            session = self.held(self.call(Command.StartAuthSession, [NULL, NULL], policy), session_ends)
+            self.call(Command.PolicySecret, [ENDORSEMENT, session], bytes(10), PASSWORD)
+            with suppress(RefusedError):
+                keys = [key, endorsement_key]
+                return first_of(self.call(Command.ActivateCredential, keys, wrapped, PASSWORD, session)[4:])
+        return None
+
+    def registers(self) -> bytes:
+        values = b""
+        for some in (PCRS[:8], PCRS[8:]):  # One answer has at most eight.
+            listed = self.call(Command.PCR_Read, (), _selection(some))[18:]
+            values += b"".join(listed[at + 2 : at + 34] for at in range(0, len(listed), 34))
+        if len(values) != 32 * len(PCRS):
+            raise ConfigError(
+                f"The TPM at {self.path} has no SHA-256 registers. Enable them in the firmware."
+            )
+        return values
+
+
+def _selection(registers: Sequence[int]) -> bytes:
+    return bytes.fromhex("00000001 000b 03") + sum(1 << number for number in registers).to_bytes(3, "little")
+
+
+def _opened(path: Path) -> int:
+    """Open the TPM, and wait while other processes have it."""
+    deadline = time.monotonic() + PATIENCE_S
+    while True:
+        try:
+            if path.is_socket():
+                with socket.socket(socket.AF_UNIX) as stream:
+                    stream.settimeout(PATIENCE_S)
+                    stream.connect(str(path))
+                    return stream.detach()
+            if path.exists() and not path.is_char_device():
+                raise OSError(errno.ENODEV, "it is neither a device nor a socket")
+            return os.open(path, os.O_RDWR | os.O_NONBLOCK)
+        except OSError as error:
+            if error.errno not in (errno.EAGAIN, errno.EBUSY) or time.monotonic() > deadline:
+                raise
+        time.sleep(PAUSE_S)
+
+
+@contextmanager
+def connected(path: Path) -> Generator[Connection]:
+    try:
+        connection = Connection(path, _opened(path))
+        connection.loaded.callback(os.close, connection.descriptor)
+        with connection.loaded:
+            yield connection
+    except (OSError, struct.error) as error:
+        reason = error.strerror if isinstance(error, OSError) else "its answer is cut short"
+        raise ConfigError(
+            f"The TPM at {path} cannot be used: {reason}. Name a TPM 2.0 device or the socket of a running swtpm "
+            "in COMITY_ATTESTER=tpm2:PATH. This user needs read and write access, usually by the group `tss`."
+        ) from error
+
+
+@dataclass
+class Tpm:
+    """The TPM at a path. Each call has a connection of its own, so that several processes can share the TPM."""
+
+    path: Path
+    kind: Hardware = "tpm2"
+
+    def identity(self) -> tuple[bytes, bytes]:
+        with connected(self.path) as tpm:
+            return tpm.certificate()[1], tpm.primary(ATTESTATION_KEY)[1]
+
+    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> Quoted:
+        with connected(self.path) as tpm:
+            index, certificate = tpm.certificate()
+            key, public = tpm.primary(ATTESTATION_KEY)
+            opened: list[bytes | None] = []
+            if certificate and wrapped:
+                parent = tpm.endorsement_key(index, certificate)
+                opened = [tpm.unwrapped(key, parent, one) for one in wrapped if len(one) <= WRAPPED_BYTES_MAX]
+            for _ in range(QUOTES_MAX):
+                registers = tpm.registers()
+                answer = tpm.call(
+                    Command.Quote, [key], sized(nonce) + b"\x00\x10" + _selection(PCRS), PASSWORD
+                )
+                report = first_of(answer[4:])
+                if report.endswith(hashlib.sha256(registers).digest()):
+                    return Quoted(
+                        report=report,
+                        certificates=(certificate,) if certificate else (),
+                        signature=answer[6 + len(report) : 4 + int.from_bytes(answer[:4])],
+                        key=public,
+                        registers=registers,
+                        secrets=tuple(secret for secret in opened if secret is not None)[:MEMBERS_MAX],
+                    )
+        raise ConfigError(
+            f"The registers of the TPM at {self.path} changed during each of {QUOTES_MAX} quotes. "
+            "Stop the program that extends them, or try again later."
+        )

@@ -1,0 +1,81 @@
+"""TPM2_MakeCredential without a TPM: a secret that only one TPM can unwrap, and only for one of its keys.
+
+Spec: docs/spec/tpm.md.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+from typing import Final
+
+from comity.protocol.errors import DecodeError
+from comity.protocol.identifiers import sha256
+
+SECRET_BYTES_MAX: Final = 32
+_RSA_BITS, _EXPONENT, _CURVE_BITS = 2048, 65_537, 256
+_SHA256: Final = b"\0\x0b"
+_IDENTITY: Final = b"IDENTITY\0"
+
+
+def wrapped(certificate: bytes, key: bytes, secret: bytes) -> bytes:
+    """Wrap a secret for the TPM of an endorsement certificate and the `TPMT_PUBLIC` of its attestation key.
+
+    Returns:
+        A `TPM2B_ID_OBJECT`, then a `TPM2B_ENCRYPTED_SECRET`.
+
+    Raises:
+        DecodeError: the certificate, the key or the secret is unusable.
+    """
+    from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+
+    if key[2:4] != _SHA256 or not 0 < len(secret) <= SECRET_BYTES_MAX:
+        raise DecodeError(f"a TPM unwraps 1 to {SECRET_BYTES_MAX} bytes, for a key that is named by SHA-256")
+    try:
+        seed, sealed = _seed(certificate)
+    except ValueError as error:
+        raise DecodeError("the endorsement certificate has no usable key of RSA-2048 or P-256") from error
+    name = _SHA256 + sha256(key)
+    # CFB is built from single blocks, because `cryptography` moves that mode between its versions.
+    blocks = Cipher(algorithms.AES(_derived(seed, b"STORAGE\0" + name, 16)), modes.ECB()).encryptor()  # noqa: S305
+    plain, hidden = _sized(secret), b""
+    for at in range(0, len(plain), 16):
+        stream = blocks.update(hidden[-16:] or bytes(16))
+        hidden += bytes(a ^ b for a, b in zip(plain[at : at + 16], stream, strict=False))
+    proof = hmac.digest(_derived(seed, b"INTEGRITY\0", 32), hidden + name, "sha256")
+    return _sized(_sized(proof) + hidden) + _sized(sealed)
+
+
+def _seed(certificate: bytes) -> tuple[bytes, bytes]:
+    """Return a new seed, and the bytes from which the endorsement key recovers it."""
+    from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
+    from cryptography.hazmat.primitives.hashes import SHA256
+
+    from comity.attestation.evidence.certificates import certificates_in
+    from comity.attestation.evidence.signatures import EcKey, RsaKey
+
+    key = next((found.key for found in certificates_in(certificate)), None)
+    if (
+        isinstance(key, RsaKey)
+        and key.modulus.bit_length() == _RSA_BITS
+        and key.modulus & 1
+        and key.exponent == _EXPONENT
+    ):
+        seed, scheme = os.urandom(32), padding.OAEP(padding.MGF1(SHA256()), SHA256(), _IDENTITY)
+        return seed, rsa.RSAPublicNumbers(key.exponent, key.modulus).public_key().encrypt(seed, scheme)
+    if isinstance(key, EcKey) and key.bits == _CURVE_BITS:
+        own = ec.generate_private_key(ec.SECP256R1())
+        shared = own.exchange(ec.ECDH(), ec.EllipticCurvePublicKey.from_encoded_point(own.curve, key.point))
+        point = own.public_key().public_numbers()
+        x, y = point.x.to_bytes(32), point.y.to_bytes(32)
+        return sha256(b"\0\0\0\1" + shared + _IDENTITY + x + key.point[1:33]), _sized(x) + _sized(y)
+    raise ValueError(key)
+
+
+def _derived(seed: bytes, purpose: bytes, size: int) -> bytes:
+    """KDFa of the TPM 2.0 Library, for at most one block of SHA-256."""
+    return hmac.digest(seed, b"\0\0\0\1" + purpose + (8 * size).to_bytes(4), "sha256")[:size]
+
+
+def _sized(data: bytes) -> bytes:
+    return len(data).to_bytes(2) + data

@@ -1,0 +1,216 @@
+"""The verifier of TPM quotes, on quotes of a real swtpm and of a made TPM that passes as hardware."""
+
+from __future__ import annotations
+
+import random
+import struct
+from datetime import UTC, datetime
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
+from cryptography.hazmat.primitives.hashes import SHA256
+from msgspec.structs import replace
+
+from comity.attestation.evidence.verdict import Given
+from comity.attestation.evidence.verifying import verify
+from comity.dagster_bridge.node_access.devices import device_of
+from comity.dagster_bridge.node_access.tpm import PASSWORD, Command, connected, first_of
+from comity.node.core.tpm_wrapping import wrapped
+from comity.protocol.errors import DecodeError
+from comity.protocol.evidence import PCRS, Quoted
+from made_tpm import ROOT, MadeTpm, Root, key_of, point_of, sha256, sized
+from software_tpm import software_tpm
+
+NONCE, T = bytes(range(32)), 1_800_000_000
+GOOD = MadeTpm().quote(NONCE)
+OTHER = MadeTpm("other").quote(NONCE)
+FIELDS = ("report", "signature", "key", "registers")
+ENDORSED = (ROOT.certificate,)
+
+
+def judged(quoted, *endorsements, nonce=NONCE, roots=frozenset({ROOT.digest})):
+    verdict = verify("tpm2", quoted, Given(T, nonce, (*ENDORSED, *endorsements), roots))
+    assert "The verifier failed" not in verdict.deciding.text
+    return verdict
+
+
+def decided(verdict, tier, check, words):
+    assert (verdict.tier, verdict.deciding.check) == (tier, check), verdict.deciding
+    assert words in verdict.deciding.text
+
+
+def resigned(report):
+    return replace(GOOD, report=report, signature=MadeTpm().signature(report))
+
+
+@pytest.fixture(scope="module")
+def swtpm():
+    with software_tpm("IFX", model="SLB9670", elliptic=True) as running:
+        yield running
+
+
+def test_a_hardware_tpm_gets_tier_2():
+    verdict = judged(GOOD)
+    decided(verdict, 2, "maker", "hardware TPM of the maker IFX")
+    assert verdict.boot == {f"pcr{number}": sha256(bytes([number])) for number in PCRS[:-1]}
+    assert verdict.registers == {"pcr15": bytes(32)}
+    assert verdict.firmware == f"tpm-ifx:{0x0007_0055_0011_CB00}"
+    assert MadeTpm().quote(NONCE) == GOOD
+
+
+def test_swtpm_is_software_whatever_its_certificate_claims(swtpm):
+    swtpm.extend(15, NONCE)
+    verdict = judged(device_of(swtpm.attester).quote(NONCE))
+    decided(verdict, 1, "maker", "software TPM")
+    assert verdict.registers == {"pcr15": sha256(bytes(32) + NONCE)}
+
+
+def quote_by(swtpm, template, selection, hierarchy=0x4000000B):
+    with connected(swtpm.path) as tpm:
+        body = sized(bytes(4)) + sized(bytes.fromhex(template)) + bytes(6)
+        made = tpm.call(Command.CreatePrimary, [hierarchy], body, PASSWORD)
+        asked = sized(NONCE) + b"\0\x10" + bytes.fromhex(selection)
+        answer = tpm.call(Command.Quote, [tpm.held(made, tpm.loaded)], asked, PASSWORD)[4:-5]
+        report = first_of(answer)
+        return Quoted(
+            report, (swtpm.certificate,), b"", answer[2 + len(report) :], first_of(made[8:]), tpm.registers()
+        )
+
+
+def test_swtpm_cannot_hide_its_version_in_the_owner_hierarchy(swtpm):
+    template = "0023 000b 00050472 0000 0010 0018 000b 0003 0010 0000 0000"
+    assert judged(quote_by(swtpm, template, "00000001 000b 03 fffb00", 0x40000001)).tier == 1
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "0001 000b 00050472 0000 0010 0014 000b 0800 00000000 0000",
+        "0001 000b 00050472 0000 0010 0016 000b 0800 00000000 0000",
+        "0023 000b 00050472 0000 0010 0018 000c 0004 0010 0000 0000",
+    ],
+    ids=["rsassa", "rsapss", "p384"],
+)
+def test_other_keys_and_banks_of_swtpm_verify(swtpm, template):
+    quoted = quote_by(swtpm, template, "00000002 0004 03 010000 000b 03 fffb00")
+    quoted = replace(quoted, registers=bytes(20) + quoted.registers)
+    decided(judged(quoted), 1, "maker", "software TPM")
+    forged = replace(quoted, report=quoted.report.replace(NONCE, bytes(32)))
+    decided(judged(forged, nonce=None), 0, "signature", "not signed")
+
+
+@pytest.mark.parametrize("salt", [32, 222])
+def test_both_salts_of_pss_verify(salt):
+    key = rsa.generate_private_key(65537, 2048)
+    public = bytes.fromhex("0001 000b 00050472 0000 0010 0016 000b 0800 00000000")
+    public += sized(key.public_key().public_numbers().n.to_bytes(256))
+    signature = key.sign(GOOD.report, padding.PSS(padding.MGF1(SHA256()), salt), SHA256())
+    assert judged(replace(GOOD, key=public, signature=b"\0\x16\0\x0b" + sized(signature))).tier == 1
+
+
+@pytest.mark.parametrize(
+    ("tpm", "words"),
+    [
+        *((MadeTpm(maker=maker), "software TPM") for maker in ("GOOG", "MSFT", "AMZN", "VMW", "IBM")),
+        (MadeTpm(model="swtpm"), "software TPM"),
+        (MadeTpm(root=Root("swtpm-localca")), "software TPM"),
+        *((MadeTpm(firmware=date << 32), "software TPM") for date in (0x20170619, 0x20191023, 0x20240125)),
+        (MadeTpm(maker="ACME"), "no known maker of hardware TPMs: acme"),
+        (MadeTpm(maker="\n\x1b"), "no known maker of hardware TPMs: unknown"),
+        (MadeTpm(root=Root("Another root")), "'Another root' is missing"),
+        (MadeTpm(hierarchy=0x40000001), "endorsement hierarchy"),
+    ],
+)
+def test_a_tpm_that_is_not_shown_to_be_hardware_gets_tier_1(tpm, words):
+    decided(judged(tpm.quote(NONCE)), 1, "maker", words)
+
+
+def test_the_certificate_has_to_be_there_trusted_and_valid():
+    decided(judged(GOOD, roots=frozenset()), 1, "maker", "is not trusted")
+    for certificates in ((), (b"junk", *GOOD.certificates)):
+        decided(judged(replace(GOOD, certificates=certificates)), 1, "maker", "no endorsement certificate")
+    old = ROOT.endorsing(key_of("tpm ek").public_key(), until=datetime(2020, 1, 1, tzinfo=UTC))
+    decided(judged(replace(GOOD, certificates=(old,))), 1, "maker", "valid only")
+
+
+def test_a_revoked_tpm_gets_tier_0():
+    decided(judged(GOOD, ROOT.revoking(*GOOD.certificates)), 0, "maker", "revoked")
+    assert judged(GOOD, ROOT.revoking(*OTHER.certificates), b"junk").tier == 2
+
+
+@pytest.mark.parametrize("name", FIELDS)
+def test_a_cut_or_extended_part_gets_tier_0(name):
+    part = getattr(GOOD, name)
+    for size in range(0, len(part), 3):
+        decided(judged(replace(GOOD, **{name: part[:size]})), 0, "form", "is cut")
+    decided(judged(replace(GOOD, **{name: part + b"\0"})), 0, "form", "after its end")
+
+
+@pytest.mark.parametrize(
+    ("quoted", "check", "words"),
+    [
+        (MadeTpm().quote(bytes(32)), "nonce", "another nonce"),
+        (MadeTpm().quote(NONCE + b"\0"), "nonce", "another nonce"),
+        (replace(GOOD, key=OTHER.key), "signature", "not signed"),
+        (replace(GOOD, signature=OTHER.signature), "signature", "not signed"),
+        (replace(GOOD, signature=b"\0\x18\0\x0c" + GOOD.signature[4:]), "signature", "another algorithm"),
+        (replace(GOOD, registers=bytes(32) + GOOD.registers[32:]), "signature", "values of the registers"),
+        (replace(GOOD, registers=GOOD.registers[32:]), "form", "is cut"),
+        (replace(GOOD, key=GOOD.key[:14] + b"\0\4" + GOOD.key[16:]), "form", "with SHA-2"),
+        (resigned(b"\0" + GOOD.report[1:]), "form", "not the quote"),
+        (resigned(GOOD.report[:5] + b"\x17" + GOOD.report[6:]), "form", "not the quote"),
+        (resigned(GOOD.report[:-44] + struct.pack(">I", 6) + b"\0\x0b\0" * 6), "form", "no TPM has"),
+        (resigned(GOOD.report[:-38] + b"\xff" * 256), "form", "no TPM has"),
+        *(
+            (MadeTpm(attributes=0x50472 ^ bit).quote(NONCE), "signature", "not a restricted signing key")
+            for bit in (0x2, 0x10, 0x20, 0x10000, 0x20000, 0x40000)
+        ),
+    ],
+)
+def test_bad_evidence_gets_tier_0(quoted, check, words):
+    decided(judged(quoted), 0, check, words)
+
+
+def test_a_quote_that_leaves_out_a_register_gets_tier_1():
+    tpm = MadeTpm()
+    tpm.pcrs[16] = tpm.pcrs.pop(7)
+    verdict = judged(tpm.quote(NONCE))
+    decided(verdict, 1, "configuration", "registers 7.")
+    assert not {"pcr7", "pcr16"} & {*verdict.boot, *verdict.registers}
+
+
+def changed(dice, data):
+    at = dice.randrange(len(data))
+    return data[:at] + dice.randbytes(dice.randrange(3)) + data[at + dice.randrange(3) :]
+
+
+def test_no_changed_quote_keeps_tier_2():
+    dice = random.Random(37)
+    for _ in range(1200):
+        name = dice.choice(FIELDS)
+        quoted = replace(GOOD, **{name: changed(dice, getattr(GOOD, name))})
+        assert quoted == GOOD or judged(quoted).tier < 2
+    for _ in range(300):
+        judged(resigned(changed(dice, GOOD.report)))
+        quoted = replace(GOOD, certificates=(changed(dice, GOOD.certificates[0]),))
+        assert quoted.certificates[0].startswith(GOOD.certificates[0]) or judged(quoted).tier == 1
+
+
+def test_the_made_tpm_unwraps_only_its_own_secrets():
+    (certificate, key), (other_certificate, other_key) = MadeTpm().identity(), MadeTpm("other").identity()
+    foreign = [wrapped(certificate, other_key, b"a"), wrapped(other_certificate, key, b"b"), b"", bytes(140)]
+    own = [wrapped(certificate, key, secret) for secret in (NONCE, b"c")]
+    assert MadeTpm().quote(NONCE, [*foreign, *own]).secrets == (NONCE, b"c")
+
+
+def test_nothing_is_wrapped_for_unusable_input():
+    certificate, key = MadeTpm().identity()
+    numbers = [(65537, 2**1023 + 1), (65537, 2**2047 + 2), (2**2000 + 1, 2**2047 + 1)]
+    keys = [rsa.RSAPublicNumbers(*pair).public_key() for pair in numbers]
+    keys.append(ec.derive_private_key(5, ec.SECP384R1()).public_key())
+    off_the_curve = certificate.replace(point_of("tpm ek"), bytes(64))
+    cases = [(bad, key, NONCE) for bad in (b"", certificate[:-1], off_the_curve, *map(ROOT.endorsing, keys))]
+    cases += [(certificate, b"", NONCE), (certificate, key, b""), (certificate, key, bytes(33))]
+    for case in cases:
+        with pytest.raises(DecodeError):
+            wrapped(*case)

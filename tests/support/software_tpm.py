@@ -1,0 +1,115 @@
+"""A real swtpm on a Unix socket, with a certificate under a test root. The demo uses it without pytest."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+import struct
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+
+from comity.dagster_bridge.node_access.tpm import ENDORSEMENT_KEYS, PASSWORD, connected, sized
+from made_tpm import ROOT, Root
+
+OWNER, PLATFORM = 0x40000001, 0x4000000C
+EVICT_CONTROL, NV_DEFINE_SPACE, NV_WRITE, PCR_EXTEND = 0x120, 0x12A, 0x137, 0x182
+MISSING = "no swtpm is on this machine: apt-get install swtpm"
+
+
+@dataclass(frozen=True)
+class SoftwareTpm:
+    """`root.certificate` is the root in DER, and `root.digest` its name. `certificate` is empty if there is none."""
+
+    path: Path
+    root: Root
+    certificate: bytes
+
+    @property
+    def attester(self) -> str:
+        """The value for COMITY_ATTESTER."""
+        return f"tpm2:{self.path}"
+
+    def extend(self, register: int, digest: bytes) -> None:
+        with connected(self.path) as tpm:
+            tpm.call(PCR_EXTEND, [register], struct.pack(">IH", 1, 0xB) + digest, PASSWORD)
+
+
+@contextmanager
+def software_tpm(
+    maker: str | None = "IBM", *, model: str = "swtpm", elliptic: bool = False, persistent: bool = True
+) -> Generator[SoftwareTpm]:
+    """Run a new TPM. Without swtpm, a test is skipped (it fails in CI), and other callers get FileNotFoundError.
+
+    Args:
+        maker: TCG's vendor id in the certificate, such as IFX for Infineon. With None there is no certificate.
+        model: the model in the certificate.
+        elliptic: whether the endorsement key is on P-256. Otherwise it is RSA-2048.
+        persistent: whether the endorsement key is stored. Otherwise the client derives it from the template.
+    """
+    if not shutil.which("swtpm"):
+        if "pytest" in sys.modules:
+            from machine_tools import cannot
+
+            cannot(MISSING)
+        raise FileNotFoundError(MISSING)
+    with tempfile.TemporaryDirectory(prefix="swtpm-") as folder:
+        path = Path(folder) / "socket"
+        words = [
+            "swtpm",
+            "socket",
+            "--tpm2",
+            "--tpmstate",
+            f"dir={folder}",
+            "--server",
+            f"type=unixio,path={path}",
+        ]
+        words += ["--flags", "not-need-init,startup-clear", "--log", f"file={folder}/log"]
+        with subprocess.Popen(words, stdin=subprocess.DEVNULL) as process:
+            try:
+                _await(path, process)
+                certificate = (
+                    _certify(path, maker, model, elliptic=elliptic, persistent=persistent) if maker else b""
+                )
+                yield SoftwareTpm(path, ROOT, certificate)
+            finally:
+                process.kill()
+
+
+def _await(path: Path, process: subprocess.Popen[bytes]) -> None:
+    for _ in range(6000):
+        with socket.socket(socket.AF_UNIX) as probe:
+            if probe.connect_ex(str(path)) == 0:
+                return
+        if process.poll() is not None:
+            break
+        threading.Event().wait(0.005)
+    raise OSError(f"swtpm did not start: {process.args}")
+
+
+def _certify(path: Path, maker: str, model: str, *, elliptic: bool, persistent: bool) -> bytes:
+    """Do what a maker does: derive the endorsement key, and write its certificate, padded as on some chips."""
+    index = 0x1C0000A if elliptic else 0x1C00002
+    stored, template, sizes = ENDORSEMENT_KEYS[index]
+    with connected(path) as tpm:
+        handle, public = tpm.primary(template + b"".join(sized(bytes(size)) for size in sizes))
+        if elliptic:
+            point = b"\4" + public[-66:-34] + public[-32:]
+            key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point)
+        else:
+            key = rsa.RSAPublicNumbers(65537, int.from_bytes(public[-256:])).public_key()
+        if persistent:
+            tpm.call(EVICT_CONTROL, [OWNER, handle], stored.to_bytes(4), PASSWORD)
+        certificate = ROOT.endorsing(key, maker, model)
+        padded = certificate.ljust(1000, b"\xff")
+        space = struct.pack(">IHIHH", index, 0xB, 0x42072001, 0, len(padded))
+        tpm.call(NV_DEFINE_SPACE, [PLATFORM], sized(b"") + sized(space), PASSWORD)
+        tpm.call(NV_WRITE, [PLATFORM, index], sized(padded) + bytes(2), PASSWORD)
+    return certificate
