@@ -14,19 +14,8 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Final
 
-from comity.attestation.evidence.reading import (
-    BITS,
-    INTEGER,
-    OCTETS,
-    OID,
-    SEQUENCE,
-    Item,
-    dotted,
-    inside,
-    item_at,
-    items,
-    shown,
-)  # fmt: skip
+from comity.attestation.evidence import reading
+from comity.attestation.evidence.reading import BITS, INTEGER, SEQUENCE, dotted, inside, item_at, items, shown
 from comity.attestation.evidence.signatures import EcKey, Key, RsaKey
 from comity.attestation.evidence.verdict import UnsoundError
 from comity.protocol.identifiers import sha256
@@ -86,7 +75,7 @@ class Certificate(Signed):
             usage = self.extensions.get("2.5.29.15")
             may_sign = usage is None or bool(inside(usage, BITS)[1] & 4)
             fits = all(below <= int.from_bytes(most.body) for most in limit)
-            return authority.tag == 1 and any(authority.body) and may_sign and fits
+            return authority.tag == reading.BOOLEAN and any(authority.body) and may_sign and fits
         return False
 
 
@@ -110,7 +99,7 @@ def named(name: bytes) -> str:
     return shown(common_name(name))
 
 
-def _seconds(time: Item) -> int:
+def _seconds(time: reading.Item) -> int:
     century = b"" if time.tag == _GENERAL_TIME else b"19" if time.body >= b"50" else b"20"
     if not re.fullmatch(rb"\d{8}[01]\d{5}Z|\d{8}2[0-3]\d{4}Z", text := century + time.body):
         raise UnsoundError("form", "A time in a certificate is malformed.")
@@ -122,7 +111,7 @@ def _key(info: bytes) -> Key:
     name, *parameters = items(algorithm.body)
     if dotted(name.body) in (_RSA, _PSS):
         return RsaKey(*(int.from_bytes(n.body) for n in items(inside(bits.body[1:]), INTEGER, INTEGER)))
-    curve = dotted(parameters[0].body) if dotted(name.body) == _EC and parameters[0].tag == OID else ""
+    curve = dotted(parameters[0].body) if dotted(name.body) == _EC else ""
     return EcKey(_CURVES[curve], bits.body[1:]) if curve in _CURVES else None
 
 
@@ -136,14 +125,12 @@ def _signed(der: bytes) -> Certificate | RevocationList:
     _, serial, _, issuer, validity, subject, info, *rest = parts
     listed = items(inside(rest[-1].body)) if rest and rest[-1].tag == _EXTENSIONS else []
     pairs = [items(extension.body) for extension in listed]
-    extensions = {dotted(pair[0].body): pair[-1].body for pair in pairs if pair[-1].tag == OCTETS}
+    extensions = {dotted(pair[0].body): pair[-1].body for pair in pairs if pair[-1].tag == reading.OCTETS}
     if len(extensions) != len(pairs):
         raise UnsoundError("form", "A certificate has a repeated or malformed extension.")
     first, last = map(_seconds, items(validity.body))
-    number, digest = int.from_bytes(serial.body), sha256(info.whole)
-    return Certificate(
-        der, issuer.whole, first, last, number, subject.whole, _key(info.body), digest, extensions
-    )
+    number, key, digest = int.from_bytes(serial.body), _key(info.body), sha256(info.whole)
+    return Certificate(der, issuer.whole, first, last, number, subject.whole, key, digest, extensions)
 
 
 def read_der(data: bytes) -> Iterator[Certificate | RevocationList]:

@@ -25,6 +25,7 @@ AHEAD_MAX: Final = 300
 _ES384: Final = b"\xa1\x01\x38\x22"
 _NUMBER, _BYTES, _TEXT, _ARRAY, _MAP = 0, 2, 3, 4, 5
 _SIZED, _OPEN, _NULL, _DEPTH_MAX = 24, 31, 0xF6, 3
+_Envelope = tuple[bytes, Any, bytes, bytes]
 
 
 class _Document(msgspec.Struct, frozen=True):
@@ -42,30 +43,20 @@ def _value(cursor: Cursor, depth: int = 0) -> Any:
         return None
     kind, size = divmod(first, 32)
     open_ended = size == _OPEN and kind in (_ARRAY, _MAP)
-    if (
-        kind not in (_NUMBER, _BYTES, _TEXT, _ARRAY, _MAP)
-        or depth > _DEPTH_MAX
-        or (size > _SIZED + 3 and not open_ended)
-    ):
+    known = kind in (_NUMBER, _BYTES, _TEXT, _ARRAY, _MAP) and (open_ended or size <= _SIZED + 3)
+    if not known or depth > _DEPTH_MAX:
         raise UnsoundError("form", "The document has CBOR that AWS does not write.")
     if size >= _SIZED and not open_ended:
         size = cursor.big(1 << size - _SIZED)
-    if kind < _ARRAY:
-        return (
-            size
-            if kind == _NUMBER
-            else cursor.take(size)
-            if kind == _BYTES
-            else cursor.take(size).decode("latin-1")
-        )
+    if kind == _NUMBER:
+        return size
+    if kind in (_BYTES, _TEXT):
+        return cursor.take(size) if kind == _BYTES else cursor.take(size).decode("latin-1")
     values: list[Any] = []
-    while (
-        cursor.data[cursor.at : cursor.at + 1] != b"\xff"
-        if open_ended
-        else len(values) < size << kind - _ARRAY
-    ):
+    count = size if kind == _ARRAY else 2 * size
+    while not cursor.data.startswith(b"\xff", cursor.at) if open_ended else len(values) < count:
         values.append(_value(cursor, depth + 1))
-    cursor.take(open_ended)
+    cursor.take(1 if open_ended else 0)
     if kind == _ARRAY:
         return values
     if 2 * len({key for key in values[::2] if isinstance(key, int | str)}) != len(values):
@@ -84,18 +75,13 @@ def _decoded(data: bytes, form: Any) -> Any:
 
 def _read(report: bytes) -> tuple[_Document, bytes, bytes]:
     """Return the document, the bytes that are signed, and the signature."""
-    protected, unprotected, payload, signature = _decoded(
-        report.removeprefix(b"\xd2"), tuple[bytes, Any, bytes, bytes]
-    )
+    header, unsigned, payload, signature = _decoded(report.removeprefix(b"\xd2"), _Envelope)
     document: _Document = _decoded(payload, _Document)
-    # A document is longer than 255 bytes, so its length always takes two bytes.
-    if (protected, unprotected) != (_ES384, {}) or len(payload) >> 16 or not {0, 1, 2} <= set(document.pcrs):
+    if (header, unsigned) != (_ES384, {}) or len(payload) >> 16 or not {0, 1, 2} <= set(document.pcrs):
         raise UnsoundError("form", "This is not a Nitro document with ES384 and the registers 0 to 2.")
-    return (
-        document,
-        b"\x84\x6aSignature1\x44%b\x40\x59%b%b" % (_ES384, len(payload).to_bytes(2), payload),
-        signature,
-    )
+    # A document is longer than 255 bytes, so its length always takes two bytes.
+    signed = b"\x84\x6aSignature1\x44%b\x40\x59%b%b" % (header, len(payload).to_bytes(2), payload)
+    return document, signed, signature
 
 
 def timestamp(report: bytes) -> int | None:

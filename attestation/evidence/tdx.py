@@ -57,9 +57,7 @@ def verify(quoted: Quoted, given: Given, verdict: Verdict) -> None:
     if not signs(certificates[0].key, enclave_signature, enclave, 256):
         raise UnsoundError("signature", "The report of the quoting enclave is not signed by the PCK.")
     if enclave[320:] != sha256(key + bound) + bytes(32):
-        raise UnsoundError(
-            "machine", "The quoting enclave vouches for another key: the parts are of two machines."
-        )
+        raise UnsoundError("machine", "The attestation key and the PCK are of two machines.")
     if (enclave[128:160], enclave[256:258]) != (ENCLAVE_SIGNER, b"\2\0") or enclave[48] & 2:
         raise UnsoundError("machine", "The quoting enclave is not Intel's, or it runs in debug mode.")
     verdict.say("machine", "Intel's quoting enclave on this machine vouches for the attestation key.")
@@ -72,6 +70,10 @@ def verify(quoted: Quoted, given: Given, verdict: Verdict) -> None:
     if quoted.event_log:
         event_log.replay(quoted.event_log, registers, verdict)
     tdx_collateral.judge(statements, walk, chain, body, enclave, verdict)
+    if chain.unlisted:
+        verdict.say("revocation", "Add the current revocation lists of Intel's root and PCK authority.", 2)
+    else:
+        verdict.say("revocation", "The current revocation lists name none of the certificates.")
     verdict.boot.update(mrtd=body[136:184], rtmr0=registers[0], rtmr1=registers[1], rtmr2=registers[2])
     verdict.registers["rtmr3"] = registers[3]
 
@@ -82,12 +84,8 @@ def _attributes(body: bytes, verdict: Verdict) -> None:
         raise UnsoundError("debug", "The guest allows debugging or profiling, so its host can observe it.")
     verdict.say("debug", "The guest forbids debugging.")
     if attributes & _MIGRATABLE or any(body[600:648]):
-        verdict.say(
-            "configuration", "The guest can be migrated or has a service TD, which is not verified.", 2
-        )
+        verdict.say("configuration", "The guest can be migrated, or has an unverified service TD.", 2)
     elif not attributes & _SEPT_VE_DISABLE:
-        verdict.say(
-            "configuration", "The host can inject exceptions. Start the guest with SEPT_VE_DISABLE.", 2
-        )
+        verdict.say("configuration", "The host can inject faults. Start the guest with SEPT_VE_DISABLE.", 2)
     else:
         verdict.say("configuration", "The guest cannot be migrated, and has SEPT_VE_DISABLE.")

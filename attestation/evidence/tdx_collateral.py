@@ -6,26 +6,26 @@ The files are those of Intel's service, or the bundle in JSON that dcap-qvl make
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
-from itertools import accumulate
+from itertools import accumulate, product
 from operator import ge
-from typing import Annotated, Final, NamedTuple, TypeAlias
+from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
+from msgspec.json import decode
 
 from comity.attestation.evidence.certificates import Certificate, common_name
 from comity.attestation.evidence.chains import Chain, Walk
 from comity.attestation.evidence.reading import dotted, inside, items, shown
-from comity.attestation.evidence.signatures import signs
+from comity.attestation.evidence.signatures import Key, signs
 from comity.attestation.evidence.verdict import UnsoundError, Verdict
 
-_SGX: Final = "1.2.840.113741.1.13.1"
+_SGX, _SIGNER, _BUNDLED = "1.2.840.113741.1.13.1", b"Intel SGX TCB Signing", ("tcb_info", "qe_identity")
 _DEPTH_MAX: Final = 12
 _NO_BRACKETS: Final = re.compile(rb'(?:"(?:[^"\\]++|\\.)*+"?|[^][{}"]++)++', re.DOTALL)
-_Time: TypeAlias = Annotated[datetime, msgspec.Meta(tz=True)]
 
 
 class _Json(msgspec.Struct, frozen=True, rename="camel"): ...
@@ -40,6 +40,10 @@ class _Tcb(_Json, frozen=True):
     pcesvn: int = 0
     sgxtcbcomponents: tuple[_Component, ...] = ()
     tdxtcbcomponents: tuple[_Component, ...] = ()
+
+    def numbers(self, start: int) -> list[int]:
+        sgx, tdx = self.sgxtcbcomponents, self.tdxtcbcomponents[start:]
+        return [*[each.svn for each in sgx], self.pcesvn, *[each.svn for each in tdx], self.isvsvn]
 
 
 class _Level(_Json, frozen=True):
@@ -56,13 +60,16 @@ class _Identity(_Json, frozen=True):
     attributes_mask: str = ""
     tcb_levels: tuple[_Level, ...] = ()
 
+    def describes(self, signer: bytes, flags: bytes) -> bool:
+        return self.mrsigner.lower() == signer.hex() and _masked(flags, self.attributes_mask, self.attributes)
+
 
 class _Content(_Identity, frozen=True, kw_only=True, rename="camel"):
     """The TCB info of a kind of machine, with the id `TDX`, or the identity of the quoting enclave, `TD_QE`."""
 
-    version: int
-    issue_date: _Time
-    next_update: _Time
+    version: Literal[2, 3]
+    issue_date: Annotated[datetime, msgspec.Meta(tz=True)]
+    next_update: Annotated[datetime, msgspec.Meta(tz=True)]
     tcb_evaluation_data_number: int
     fmspc: str = ""
     pce_id: str = ""
@@ -71,6 +78,10 @@ class _Content(_Identity, frozen=True, kw_only=True, rename="camel"):
     isvprodid: int = 0
     miscselect: str = ""
     miscselect_mask: str = ""
+
+    def rank(self, t: int) -> tuple[bool, int, datetime]:
+        valid = self.issue_date.timestamp() <= t <= self.next_update.timestamp()
+        return valid, self.tcb_evaluation_data_number, self.issue_date
 
 
 class Statement(NamedTuple):
@@ -88,28 +99,13 @@ def _read(data: bytes) -> tuple[list[bytes], list[Statement]]:
     if not brackets or max(accumulate(1 if byte in b"[{" else -1 for byte in brackets)) > _DEPTH_MAX:
         return [data], []
     with suppress(msgspec.MsgspecError, ValueError, KeyError):
-        raw = msgspec.json.decode(text, type=dict[str, msgspec.Raw])
-        texts = {
-            name: msgspec.json.decode(value, type=str)
-            for name, value in raw.items()
-            if bytes(value)[:1] == b'"'
-        }
-        pairs = [
-            (bytes(raw[name]), texts["signature"]) for name in ("tcbInfo", "enclaveIdentity") if name in raw
-        ]
-        pairs += [
-            (texts[name].encode(), texts[f"{name}_signature"])
-            for name in ("tcb_info", "qe_identity")
-            if name in raw
-        ]
-        files = [
-            bytes.fromhex(value) if name.endswith("_crl") else value.encode()
-            for name, value in texts.items()
-            if name.endswith(("_crl", "_chain"))
-        ]
-        return files, [
-            Statement(msgspec.json.decode(one, type=_Content), one, bytes.fromhex(by)) for one, by in pairs
-        ]
+        raw = {name: bytes(value) for name, value in decode(text, type=dict[str, msgspec.Raw]).items()}
+        texts = {name: decode(value, type=str) for name, value in raw.items() if value[:1] == b'"'}
+        pairs = [(raw[n], texts["signature"]) for n in raw.keys() & {"tcbInfo", "enclaveIdentity"}]
+        pairs += [(texts[n].encode(), texts[f"{n}_signature"]) for n in raw.keys() & _BUNDLED]
+        files = [bytes.fromhex(value) for name, value in texts.items() if name.endswith("_crl")]
+        files += [value.encode() for name, value in texts.items() if name.endswith("_chain")]
+        return files, [Statement(decode(one, type=_Content), one, bytes.fromhex(by)) for one, by in pairs]
     return [data], []
 
 
@@ -118,103 +114,60 @@ def unpack(endorsements: Iterable[bytes]) -> tuple[list[bytes], list[Statement]]
     return [file for files, _ in read for file in files], [one for _, found in read for one in found]
 
 
-def judge(
-    statements: list[Statement], walk: Walk, chain: Chain, body: bytes, enclave: bytes, verdict: Verdict
-) -> None:
-    """Add the lines on revocation and on the firmware of the platform, the TDX module and the quoting enclave."""
-    machine, numbers = _platform(chain.certificates[0])
-    signers: list[Certificate] = []
+def judge(given: list[Statement], walk: Walk, chain: Chain, body: bytes, qe: bytes, verdict: Verdict) -> None:
+    """Add the lines on the firmware of the platform, the TDX module and the quoting enclave, whose report is `qe`."""
+    fmspc, pce, numbers = _platform(chain.certificates[0])
+    signers: list[Key] = []
+    root = chain.root.key
     for each in walk.pool.certificates:
-        if statements and common_name(each.subject) == b"Intel SGX TCB Signing":
-            with suppress(UnsoundError):
-                if [above.key_digest for above in walk.chain(each).certificates[1:]] == [
-                    chain.root.key_digest
-                ]:
-                    signers.append(each)
-    wanted = ("TDX", 3, *machine)
-    fitting = [
-        one
-        for one in statements
-        if ((c := one.content).id, c.version, c.fmspc.lower(), c.pce_id.lower()) == wanted
-    ]
-    if info := _newest(fitting, signers, walk, f"TCB info for the FMSPC {machine[0]}", verdict):
+        with suppress(UnsoundError):
+            if common_name(each.subject) == _SIGNER and walk.chain(each).certificates[1].key == root:
+                signers.append(each.key)
+    wanted = f"TDX {fmspc} {pce}".upper()
+    fitting = [one for one in given if f"{(c := one.content).id} {c.fmspc} {c.pce_id}".upper() == wanted]
+    if info := _newest(fitting, signers, walk, f"TCB info for the FMSPC {fmspc}", verdict):
         # If the module has a major version, its own identity judges the first two numbers.
         start = 2 if body[1] else 0
-        _status("The platform", info.tcb_levels, [*numbers, *body[start:16], 0], start, verdict)
-        modules = {module.id.upper(): module for module in info.tdx_module_identities} if start else {}
+        _status("The platform", info, [*numbers, *body[start:16], 0], verdict, start)
+        modules = {module.id.upper(): module for module in info.tdx_module_identities if start}
         module = modules.get(f"TDX_{body[1]:02X}", info.tdx_module)
-        if module.mrsigner.lower() != body[64:112].hex() or not _masked(
-            body[112:120], module.attributes_mask, module.attributes
-        ):
+        if not module.describes(body[64:112], body[112:120]):
             raise UnsoundError("firmware", "The TDX module is not the one that Intel's TCB info describes.")
         if start:
-            _status("The TDX module", module.tcb_levels, [0, body[0]], 0, verdict)
-    fitting = [one for one in statements if one.content.id == "TD_QE"]
+            _status("The TDX module", module, [0, body[0]], verdict)
+    fitting = [one for one in given if one.content.id == "TD_QE"]
     if identity := _newest(fitting, signers, walk, "identity of the quoting enclave", verdict):
-        if not (
-            (identity.mrsigner.lower(), identity.isvprodid)
-            == (enclave[128:160].hex(), int.from_bytes(enclave[256:258], "little"))
-            and _masked(enclave[48:64], identity.attributes_mask, identity.attributes)
-            and _masked(enclave[16:20], identity.miscselect_mask, identity.miscselect)
-        ):
-            raise UnsoundError(
-                "firmware", "The quoting enclave is not the one that Intel's identity describes."
-            )
-        _status(
-            "The quoting enclave",
-            identity.tcb_levels,
-            [0, int.from_bytes(enclave[258:260], "little")],
-            0,
-            verdict,
-        )
-    if chain.unlisted:
-        verdict.say(
-            "revocation", "Add current revocation lists of Intel's root and PCK authority as endorsements.", 2
-        )
-    else:
-        verdict.say("revocation", "The current revocation lists name none of the certificates.")
+        number, svn = int.from_bytes(qe[256:258], "little"), int.from_bytes(qe[258:260], "little")
+        selected = _masked(qe[16:20], identity.miscselect_mask, identity.miscselect)
+        if not (identity.describes(qe[128:160], qe[48:64]) and selected and identity.isvprodid == number):
+            raise UnsoundError("firmware", "The quoting enclave is not the one that Intel describes.")
+        _status("The quoting enclave", identity, [0, svn], verdict)
 
 
-def _platform(pck: Certificate) -> tuple[tuple[str, str], list[int]]:
+def _fields(data: bytes) -> dict[str, bytes]:
+    pairs = [items(each.body) for each in items(data)]
+    return {dotted(name.body).removeprefix(_SGX): value.body for name, value in pairs}
+
+
+def _platform(pck: Certificate) -> tuple[str, str, list[int]]:
     """Return the FMSPC and the PCE id of a PCK certificate, and its 16 SGX components followed by the PCESVN."""
-
-    def fields(data: bytes) -> dict[str, bytes]:
-        pairs = [items(each.body) for each in items(data)]
-        return {dotted(name.body).removeprefix(_SGX): value.body for name, value in pairs}
-
-    try:
-        found = fields(inside(pck.extensions[_SGX]))
-        tcb = fields(found[".2"])
-        return (found[".4"][:6].hex(), found[".3"].hex()), [
-            int.from_bytes(tcb[f".2.{n}"]) for n in range(1, 18)
-        ]
-    except (KeyError, ValueError):
-        raise UnsoundError("chain", "The first certificate of the quote is not a PCK certificate.") from None
+    with suppress(KeyError, ValueError):
+        found = _fields(inside(pck.extensions[_SGX]))
+        tcb = _fields(found[".2"])
+        return found[".4"].hex(), found[".3"].hex(), [int.from_bytes(tcb[f".2.{n}"]) for n in range(1, 18)]
+    raise UnsoundError("chain", "The first certificate of the quote is not a PCK certificate.")
 
 
-def _newest(
-    statements: list[Statement], signers: list[Certificate], walk: Walk, name: str, verdict: Verdict
-) -> _Content | None:
+def _newest(of: list[Statement], keys: list[Key], walk: Walk, name: str, verdict: Verdict) -> _Content | None:
     """Return the newest signed statement, and prefer those valid now. An expired one can still say `Revoked`."""
-
-    def rank(one: Statement) -> tuple[bool, int, datetime, bytes, bytes]:
-        valid = one.content.issue_date.timestamp() <= walk.t <= one.content.next_update.timestamp()
-        return (
-            valid,
-            one.content.tcb_evaluation_data_number,
-            one.content.issue_date,
-            one.signed,
-            one.signature,
-        )
-
-    for one in sorted(statements, key=rank, reverse=True):
-        for signer in signers:
-            walk.step()
-            if signs(signer.key, one.signature, one.signed, 256):
-                if not rank(one)[0]:
-                    period = f"from {one.content.issue_date:%F %T} to {one.content.next_update:%F %T} UTC"
-                    verdict.say("firmware", f"The {name} is valid only {period}. Add the current one.", 2)
-                return one.content
+    ranked = sorted(of, key=lambda one: (one.content.rank(walk.t), one[1:]), reverse=True)
+    for (content, signed, signature), key in product(ranked, keys):
+        walk.step()
+        if signs(key, signature, signed, 256):
+            if not content.rank(walk.t)[0]:
+                period = f"from {content.issue_date:%F %T} to {content.next_update:%F %T} UTC"
+                verdict.say("firmware", f"The {name} is valid only {period}. Add the current one.", 2)
+            return content
     verdict.say("firmware", f"No {name} is signed by Intel. Add it unchanged, with its issuer chain.", 2)
     return None
 
@@ -223,21 +176,11 @@ def _masked(value: bytes, mask: str, wanted: str) -> bool:
     return bool(mask) and int.from_bytes(value) & int(mask, 16) == int(wanted, 16)
 
 
-def _status(name: str, levels: Sequence[_Level], reached: list[int], start: int, verdict: Verdict) -> None:
+def _status(name: str, identity: _Identity, reached: list[int], verdict: Verdict, start: int = 0) -> None:
     """Add the status of the highest level whose numbers are all reached."""
-
-    def numbers(level: _Level) -> list[int]:
-        sgx, tdx = (
-            [each.svn for each in part] for part in (level.tcb.sgxtcbcomponents, level.tcb.tdxtcbcomponents)
-        )
-        return [*sgx, level.tcb.pcesvn, *tdx[start:], level.tcb.isvsvn]
-
-    met = [
-        level
-        for level in levels
-        if len(needed := numbers(level)) == len(reached) and all(map(ge, reached, needed))
-    ]
-    status = max(met, key=numbers).tcb_status if met else None
+    levels = [(level.tcb.numbers(start), level.tcb_status) for level in identity.tcb_levels]
+    met = [level for level in levels if len(level[0]) == len(reached) and all(map(ge, reached, level[0]))]
+    status = max(met, key=lambda level: level[0])[1] if met else None
     if status == "Revoked":
         raise UnsoundError("firmware", f"{name} has firmware that Intel has revoked. Update it.")
     if status == "UpToDate":
