@@ -27,6 +27,7 @@ _SHA2: Final = {"2.16.840.1.101.3.4.2.1": 256, "2.16.840.1.101.3.4.2.2": 384, "2
 _EC, _RSA, _PSS = "1.2.840.10045.2.1", "1.2.840.113549.1.1.1", "1.2.840.113549.1.1.10"
 _UTC_TIME, _GENERAL_TIME, _VERSION, _EXTENSIONS = 0x17, 0x18, 0xA0, 0xA3
 _PEM: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]{1,32}-----([A-Za-z0-9+/\s]*+)[=\s]*+-----END")
+_PERCENT, _TIME = re.compile(rb"%([0-9A-Fa-f]{2})"), re.compile(rb"\d{8}(?:[01]\d|2[0-3])\d{4}Z")
 _UNREADABLE: Final = (UnsoundError, ValueError, LookupError)
 
 
@@ -101,7 +102,7 @@ def named(name: bytes) -> str:
 
 def _seconds(time: reading.Item) -> int:
     century = b"" if time.tag == _GENERAL_TIME else b"19" if time.body >= b"50" else b"20"
-    if not re.fullmatch(rb"\d{8}[01]\d{5}Z|\d{8}2[0-3]\d{4}Z", text := century + time.body):
+    if not _TIME.fullmatch(text := century + time.body):
         raise UnsoundError("form", "A time in a certificate is malformed.")
     return int(datetime.fromisoformat(f"{text[:8].decode()}T{text[8:].decode()}").timestamp())
 
@@ -115,6 +116,7 @@ def _key(info: bytes) -> Key:
     return EcKey(_CURVES[curve], bits.body[1:]) if curve in _CURVES else None
 
 
+@lru_cache(maxsize=256)
 def _signed(der: bytes) -> Certificate | RevocationList:
     parts = items(items(inside(der), SEQUENCE, SEQUENCE, BITS)[0].body)
     if parts[0].tag != _VERSION:
@@ -150,7 +152,7 @@ def read_file(data: bytes) -> tuple[Certificate | RevocationList, ...]:
     """
     found = list(read_der(data))
     if not found:
-        text = re.sub(rb"%([0-9A-Fa-f]{2})", lambda code: binascii.a2b_hex(code[1]), data.replace(b"\0", b""))
+        text = _PERCENT.sub(lambda code: binascii.a2b_hex(code[1]), data.replace(b"\0", b""))
         for block in _PEM.findall(text):
             with suppress(binascii.Error):
                 found += read_der(binascii.a2b_base64(block + b"=="))

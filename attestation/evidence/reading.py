@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final
 
 from comity.attestation.evidence.verdict import UnsoundError, Verdict
 
@@ -39,7 +40,8 @@ class Cursor:
             raise UnsoundError("form", f"{self.name} has {self.left} bytes after its end.")
 
 
-class Item(NamedTuple):
+@dataclass(slots=True)
+class Item:
     """One value of DER: its tag, its content, and its whole encoding."""
 
     tag: int
@@ -50,13 +52,13 @@ class Item(NamedTuple):
 def item_at(data: bytes, at: int = 0) -> Item:
     """Read the value that starts at `at`. More may follow it."""
     start = at + 2
-    size = data[at + 1] if start <= len(data) else 0
-    if size > _LONG:
-        start += size - _LONG
+    size = first = data[at + 1] if start <= len(data) else _LONG
+    if first > _LONG:
+        start += first - _LONG
         size = int.from_bytes(data[at + 2 : start])
-    if start + size > len(data) or data[at + 1] == _LONG:
+    if (end := start + size) > len(data) or first == _LONG:
         raise UnsoundError("form", "A value in a certificate is cut.")
-    return Item(data[at], data[start : start + size], data[at : start + size])
+    return Item(data[at], data[start:end], data[at:end])
 
 
 def items(data: bytes, *tags: int) -> list[Item]:
@@ -66,7 +68,7 @@ def items(data: bytes, *tags: int) -> list[Item]:
     while at < len(data):
         found.append(item := item_at(data, at))
         at += len(item.whole)
-    if tags and tuple(item.tag for item in found) != tags:
+    if tags and [item.tag for item in found] != [*tags]:
         raise UnsoundError("form", "A value in a certificate has an unexpected type.")
     return found
 

@@ -5,7 +5,6 @@ The files are those of Intel's service, or the bundle in JSON that dcap-qvl make
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
@@ -25,7 +24,7 @@ from comity.attestation.evidence.verdict import UnsoundError, Verdict
 
 _SGX, _SIGNER, _BUNDLED = "1.2.840.113741.1.13.1", b"Intel SGX TCB Signing", ("tcb_info", "qe_identity")
 _DEPTH_MAX: Final = 12
-_NO_BRACKETS: Final = re.compile(rb'(?:"(?:[^"\\]++|\\.)*+"?|[^][{}"]++)++', re.DOTALL)
+_NO_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
 
 
 class _Json(msgspec.Struct, frozen=True, rename="camel"): ...
@@ -94,7 +93,8 @@ class Statement(NamedTuple):
 def _read(data: bytes) -> tuple[list[bytes], list[Statement]]:
     """Return the files of certificates and the statements that one endorsement contains."""
     text = data.removeprefix(b"\xef\xbb\xbf").lstrip()
-    brackets = _NO_BRACKETS.sub(b"", text) if text.startswith(b"{") else b""
+    unquoted = text.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2] if text[:1] == b"{" else []
+    brackets = b"".join(unquoted).translate(None, _NO_BRACKETS)
     # The decoder's own limit depends on the free stack, which differs between peers.
     if not brackets or max(accumulate(1 if byte in b"[{" else -1 for byte in brackets)) > _DEPTH_MAX:
         return [data], []

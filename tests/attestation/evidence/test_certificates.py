@@ -1,6 +1,7 @@
 """Files of certificates as people save them, and the walk to a root."""
 
 from hashlib import sha256
+from math import prod
 from urllib.parse import quote
 
 import pytest
@@ -10,7 +11,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from comity.attestation.evidence.certificates import Pool, certificates_in, named, read_file
 from comity.attestation.evidence.chains import STEPS_MAX, Walk
-from comity.attestation.evidence.reading import Cursor
+from comity.attestation.evidence.reading import Cursor, dotted, items
+from comity.attestation.evidence.signatures import EcKey, RsaKey, signs
 from comity.attestation.evidence.verdict import UnsoundError
 from made_evidence import _P, _Q, AUTHORITY, LEAF, Party, RsaParty, der, integer, pem, sequence
 
@@ -62,6 +64,39 @@ def test_the_fields_of_a_certificate():
 def test_a_repeated_extension_is_unreadable():
     twice = ROOT.certify(END, {"2.5.29.19": b"", "2.5.29.019": b""})
     assert read_file(twice) == ()
+
+
+def test_malformed_der_is_refused():
+    for read, data in (
+        (items, b"\x30\x80" + bytes(128)),
+        (dotted, b""),
+        (dotted, b"\1" * 33),
+        (dotted, b"\x81"),
+    ):
+        with pytest.raises(UnsoundError):
+            read(data)
+    assert read_file(TOP.replace(b"700101000000Z", b"7001010000+01")) == ()
+
+
+def test_a_signature_has_one_spelling():
+    key, signature = EcKey(256, b"\4" + END.point), END.sign_raw(b"data")
+    compressed = EcKey(256, bytes([2 + END.point[-1] % 2]) + END.point[:32])
+    assert signs(key, signature, b"data", 256)
+    assert not signs(key, signature[:32] + b"\0" + signature[32:], b"data", 256)
+    assert not any(signs(other, signature, b"data", 256) for other in (compressed, RsaKey(_P * _Q), None))
+
+
+@pytest.mark.parametrize(
+    ("primes", "exponent", "good"),
+    [((_P, _Q), 65_537, True), ((_P,), 65_537, False), ((_P, _Q), 2**32 + 15, False)],
+    ids=range(3),
+)
+def test_an_rsa_key_has_a_usual_size(primes, exponent, good):
+    key, size = RsaKey(prod(primes), exponent), 128 * len(primes)
+    info = bytes.fromhex("003031300d060960864801650304020105000420") + sha256(b"data").digest()
+    padded = int.from_bytes(b"\1" + info.rjust(size - 2, b"\xff"))
+    signature = pow(padded, pow(exponent, -1, prod(p - 1 for p in primes)), key.modulus).to_bytes(size)
+    assert key.verifies(signature, b"data", 256) == good
 
 
 def test_a_cursor_stays_within_its_bytes():

@@ -169,6 +169,13 @@ def test_a_quote_deviates(deviation, wanted):
     assert holds(outcome(tdx(NONCE, T, **deviation)), wanted)
 
 
+def test_the_form_of_a_quote():
+    report = tdx(NONCE, T, body_type=2).quoted.report
+    for at in (0, 2, 4, 54 + 584 + 4 + 128, report.index(b"-----BEGIN") - 6):
+        assert holds(outcome(altered(TDX, report=report[:at] + b"\7" + report[at + 1 :])), "0 form")
+    assert holds(outcome(altered(TDX, report=report.replace(b"BEGIN", b"begin"))), "0 form: unreadable")
+
+
 def levels(*listed):
     return {"info": {"tcbLevels": listed}}
 
@@ -268,10 +275,11 @@ def test_a_signature_of_another_machine_does_not_fit():
         (LOG[:-70], "0 event_log: rtmr2"),
         (LOG + LOG[-70:], "0 event_log: rtmr2"),
         (LOG + b"\5" + LOG[-69:], "0 event_log: unknown register"),
+        (LOG + b"\1\0\0\0\1" + bytes(11), "0 event_log: SHA-384"),
         (LOG + b"\xff" * 99 + b"\1", "0 event_log"),
         (LOG.replace(b"Event03", b"Event02"), "0 event_log: header"),
     ],
-    ids=range(10),
+    ids=range(11),
 )
 def test_an_event_log_deviates(log, wanted):
     assert holds(outcome(altered(TDX, event_log=log)), wanted)
@@ -308,7 +316,7 @@ def test_the_facts_of_a_quote():
         ({"fields": {"digest": "SHA256"}}, "0 form"),
         ({"fields": {"certificate": b"x"}}, "0 form: unreadable"),
         ({"fields": {"user_data": [[[[0]]]]}}, "0 form: CBOR"),
-        ({"fields": {"user_data": bytes(65_536)}}, "0 form"),
+        ({"fields": {"user_data": bytes(65_536)}}, "0 form: not a Nitro"),
         ({"fields": {b"key": 0}}, "0 form: key"),
     ],
     ids=lambda value: str(value)[:60],
@@ -324,6 +332,8 @@ def test_the_envelope_of_a_document():
     assert holds(
         outcome(altered(NITRO, report=report.replace(b"\x69user_data", b"\x69module_id"))), "0 form: repeated"
     )
+    for header in (b"\xe0", b"\xbc" + bytes(16)):
+        assert holds(outcome(altered(NITRO, report=report[:6] + header + report[7:])), "0 form: CBOR")
     assert (timestamp(report), timestamp(report[:-1])) == (T, None)
 
 

@@ -1,0 +1,135 @@
+"""Measure each verifier of hardware evidence. The floor is its signature checks alone, with the loading of keys.
+
+Genuine samples are used if COMITY_VECTORS or ../shared/vectors has them. Other evidence is made under test roots.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa, utils
+
+import made_evidence
+import made_tpm
+from benches.figures import figure, lines, machine
+from comity.attestation.evidence import certificates, nitro, reading, tdx_collateral
+from comity.attestation.evidence.signatures import EcKey, RsaKey
+from comity.attestation.evidence.verdict import Given
+from comity.attestation.evidence.verifying import verify
+from comity.protocol.evidence import Hardware, Quoted
+
+T, NONCE = 1_750_400_000, bytes(range(32))
+HASHES = {256: hashes.SHA256(), 384: hashes.SHA384()}
+CURVES = {256: ec.SECP256R1(), 384: ec.SECP384R1()}
+CACHES = (certificates.read_file, certificates._signed, reading.dotted, tdx_collateral._read)  # noqa: SLF001
+
+
+def cases(vectors: Path) -> dict[Hardware, tuple[Quoted, Given]]:
+    root = made_tpm.ROOT
+    found = {
+        "tpm2": (
+            made_tpm.MadeTpm().quote(NONCE),
+            Given(T, NONCE, (root.certificate,), frozenset({root.digest})),
+        )
+    }
+    if not vectors.is_dir():
+        made = (make(NONCE, T) for make in (made_evidence.snp, made_evidence.tdx, made_evidence.nitro))
+        return found | {each.kind: (each.quoted, each.given(T, NONCE)) for each in made}
+
+    def read(name: str) -> bytes:
+        return (vectors / name).read_bytes()
+
+    amd, document = Given(T, None, (read("snp/milan_cert_chain.pem"),)), read("nitro/attestation_2.bin")
+    return found | {
+        "snp": (Quoted(read("snp/milan2_report.bin"), (read("snp/milan2_vcek.der"),)), amd),
+        "tdx": (
+            Quoted(read("tdx/dcap_quote.dat")),
+            Given(T, None, (read("tdx/dcap_quote_collateral.json"),)),
+        ),
+        "nitro": (Quoted(document), Given(nitro.timestamp(document))),
+    }
+
+
+def bare_ec(key: EcKey, r: int, s: int, data: bytes, sha: int) -> None:
+    loaded = ec.EllipticCurvePublicKey.from_encoded_point(CURVES[key.bits], key.point)
+    loaded.verify(utils.encode_dss_signature(r, s), data, ec.ECDSA(HASHES[sha]))
+
+
+def bare_rsa(key: RsaKey, signature: bytes, data: bytes, sha: int, salt: int | None = None) -> None:
+    scheme = padding.PKCS1v15() if salt is None else padding.PSS(padding.MGF1(HASHES[sha]), salt)
+    rsa.RSAPublicNumbers(key.exponent, key.modulus).public_key().verify(signature, data, scheme, HASHES[sha])
+
+
+def signatures_of(work: Callable[[], object]) -> list[Callable[[], None]]:
+    """Return the distinct signature checks that succeed in `work`, as bare calls. Other checks are overhead."""
+    found: dict[object, Callable[[], None]] = {}
+
+    def noting(original: Callable[..., bool], bare: Callable[..., None]) -> Callable[..., bool]:
+        def verifies(*arguments: Any, **named: Any) -> bool:
+            if good := original(*arguments, **named):
+                found[arguments] = partial(bare, *arguments, **named)
+            return good
+
+        return verifies
+
+    originals = EcKey.verifies, RsaKey.verifies
+    EcKey.verifies, RsaKey.verifies = map(noting, originals, (bare_ec, bare_rsa))
+    work()
+    EcKey.verifies, RsaKey.verifies = originals
+    return list(found.values())
+
+
+def microseconds(works: list[Callable[[], object]], calls: int, *, cold: bool) -> float:
+    total = 0.0
+    for _ in range(calls):
+        if cold:
+            for cached in CACHES:
+                cached.cache_clear()
+        began = time.process_time()
+        for work in works:
+            work()
+        total += time.process_time() - began
+    return 1e6 * total / calls
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="scripts/bench attest", description=__doc__)
+    parser.add_argument("--json", action="store_true", help="only the JSON line")
+    parser.add_argument("--rounds", type=int, default=15, help="how often each is measured, by turns")
+    parser.add_argument("--calls", type=int, default=30, help="verifications in a round")
+    options = parser.parse_args()
+    load, vectors = os.getloadavg()[0], Path(os.environ.get("COMITY_VECTORS") or "../shared/vectors")
+    taken: dict[str, list[float]] = {}
+    counts: dict[str, int] = {}
+    for kind, case in cases(vectors).items():
+        work = partial(verify, kind, *case)
+        assert work().tier >= 2, work().deciding  # noqa: PLR2004
+        floor = signatures_of(work)
+        counts[kind] = len(floor)
+        for _ in range(options.rounds):
+            for name, works in (("cold", [work]), ("warm", [work]), ("floor", floor)):
+                spent = microseconds(works, options.calls, cold=name == "cold")
+                taken.setdefault(f"{kind} {name}", []).append(spent)
+    described = machine(load, options.rounds, taken)
+    median = {name: spread[1] for name, spread in described["spread"].items()}
+    figures = [
+        figure(f"{kind} {name}", median[f"{kind} {name}"], "us", median[f"{kind} floor"])
+        for kind in counts
+        for name in ("cold", "warm")
+    ]
+    if not options.json:
+        print(lines(figures))
+    facts = {"genuine": vectors.is_dir(), "signatures": counts}
+    print(json.dumps({"bench": "attest", "machine": described, **facts, "figures": figures}))
+
+
+if __name__ == "__main__":
+    main()
