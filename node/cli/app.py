@@ -21,6 +21,7 @@ from comity.node.cli import credential as cli_credential
 from comity.node.cli import custody as cli_custody
 from comity.node.cli import dev as cli_dev
 from comity.node.cli import doctor as cli_doctor
+from comity.node.cli import evidence as cli_evidence
 from comity.node.cli import exec as cli_exec
 from comity.node.cli import init as cli_init
 from comity.node.cli import intent as cli_intent
@@ -91,6 +92,7 @@ for group in (
     cli_publish.transition,
     cli_publish.owner_policy,
     cli_publish.reference,
+    cli_evidence.app,
     cli_publish.record,
     cli_release.app,
     cli_lineage.app,

@@ -1,0 +1,80 @@
+"""The verifier of Azure's evidence: an SEV-SNP report vouches for the key of a virtual TPM, which quotes the nonce.
+
+Spec: docs/spec/tpm.md.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from typing import Final, Literal
+
+import msgspec
+
+from comity.attestation.evidence import snp, tpm
+from comity.attestation.evidence.reading import Cursor, compare_nonce, shown
+from comity.attestation.evidence.signatures import RsaKey
+from comity.attestation.evidence.verdict import Given, UnsoundError, Verdict
+from comity.protocol.evidence import Quoted
+
+_BRACKETS_MAX: Final = 64
+"""Bounds the depth of JSON, so that no result depends on the size of a stack."""
+
+
+class _Quote(msgspec.Struct, frozen=True):
+    message: str
+    signature: str
+    pcrs: list[str]
+
+
+class _Evidence(msgspec.Struct, frozen=True):
+    version: Literal[1, 2]
+    hcl_report: str
+    tpm_quote: _Quote
+    vcek: str = ""
+
+
+def _shallow(text: bytes) -> bytes:
+    if text.count(b"[") + text.count(b"{") > _BRACKETS_MAX:
+        raise ValueError("too many brackets")
+    return text
+
+
+def _base64(text: str) -> bytes:
+    return base64.b64decode(text.rstrip("=") + "=" * (-len(text.rstrip("=")) % 4), b"-_", validate=True)
+
+
+def _attestation_key(runtime: bytes) -> RsaKey:
+    try:
+        keys = msgspec.json.decode(_shallow(runtime))["keys"]
+        (key,) = (each for each in keys if each["kid"] == "HCLAkPub")
+        return RsaKey(int.from_bytes(_base64(key["n"])), int.from_bytes(_base64(key["e"])))
+    except (msgspec.DecodeError, ValueError, LookupError, TypeError, AttributeError):
+        raise UnsoundError("form", "The runtime data does not have exactly one RSA key HCLAkPub.") from None
+
+
+def verify(quoted: Quoted, given: Given, verdict: Verdict) -> None:
+    try:
+        evidence = msgspec.json.decode(_shallow(quoted.report), type=_Evidence)
+        hcl, vcek = Cursor(_base64(evidence.hcl_report), "The HCL report"), _base64(evidence.vcek)
+        quote = evidence.tpm_quote
+        message, signature, values = map(bytes.fromhex, (quote.message, quote.signature, "".join(quote.pcrs)))
+    except (msgspec.DecodeError, ValueError) as error:
+        raise UnsoundError("form", f"This is not Azure's JSON evidence: {shown(str(error))}.") from None
+    _, report, _, runtime = hcl.take(32), hcl.take(1184), hcl.take(16), hcl.take(hcl.little(4))
+    # The header names the hash, but nobody signs the header.
+    digests = [hashlib.new(name, runtime).digest() for name in ("sha256", "sha384", "sha512")]
+    digest = next((each for each in digests if report.startswith(each, 0x50)), digests[0])
+    snp.verify_report(report, (vcek, *quoted.certificates), digest, given, verdict)
+    if any(report[0x30:0x34]):
+        raise UnsoundError(
+            "machine", "The report is not from VMPL 0, so the guest could have chosen the key."
+        )
+    if not _attestation_key(runtime).verifies(signature, message, 256):
+        raise UnsoundError(
+            "machine", "The quote is not signed by the virtual TPM that the report vouches for."
+        )
+    verdict.say("machine", "The report vouches for the virtual TPM that has signed the quote.")
+    attest = tpm.attest_of(message)
+    compare_nonce(attest.nonce, given.nonce, verdict, 0 if attest.nonce == given.nonce else 64)
+    tpm.take_registers(attest, values, 256, verdict)

@@ -1,0 +1,160 @@
+"""`comity evidence check`, on the real samples and on a made TPM, in the forms in which people save them."""
+
+from __future__ import annotations
+
+import base64
+import struct
+import subprocess
+import sys
+
+import pytest
+
+import made_evidence
+from comity.attestation.evidence.verdict import Given, platform_of
+from comity.attestation.evidence.verifying import verify
+from comity.protocol.encoding import encode
+from command_line import comity
+from json_page import fields_said
+from made_tpm import ROOT, MadeTpm, sized
+
+NONCE, T, AT = bytes(range(32)), 1_767_225_600, "2026-01-01"
+QUOTED = MadeTpm().quote(NONCE)
+
+
+@pytest.fixture
+def saved(tmp_path):
+    def save(*contents):
+        paths = [tmp_path / f"file{len(list(tmp_path.iterdir()))}-{n}" for n in range(len(contents))]
+        for path, content in zip(paths, contents, strict=True):
+            path.write_bytes(content)
+        return paths
+
+    return save
+
+
+def check(*words, status=0):
+    return comity("evidence", "check", *words, status=status)
+
+
+@pytest.mark.parametrize(
+    ("files", "at", "kind", "tier"),
+    [
+        ("snp/milan_report.hex snp/milan_vcek.der snp/milan_cert_chain.pem", AT, "snp", 3),
+        ("snp/milan2_report.bin snp/milan_vcek.der snp/milan_cert_chain.pem", AT, "snp", 0),
+        ("azure_snp_vtpm/evidence_v1.json roots/amd_ask_ark_milan.pem", AT, "snp_vtpm", 3),
+        ("tdx/dcap_quote.dat tdx/dcap_quote_collateral.json", "2025-06-20", "tdx", 3),
+        ("tdx/quote_v5.dat", "2026-12-01", "tdx", 2),
+        ("nitro/attestation.b64", "2024-09-07T15:00", "nitro", 3),
+    ],
+)
+def test_the_kind_of_a_sample_is_found(vectors, files, at, kind, tier):
+    result = check(
+        *(vectors / name for name in files.split()), "--at", at, "--json", status=int(not tier)
+    ).json
+    assert (result["kind"], result["tier"], result["hint"]) == (kind, tier, "")
+    assert [line["tier"] for line in result["lines"] if line["deciding"]] == [tier] * (tier < 3)
+    assert bool(result["platform"]) == bool(result["boot"]) == bool(tier)
+    assert set(result) == fields_said("evidence check")
+
+
+def test_evidence_that_fails_by_time_names_the_option(vectors):
+    old = vectors / "nitro/attestation_2.bin"
+    at = check(old, status=1).output.partition("--at ")[2].strip().rstrip(".")
+    assert check(old, "--at", at, "--json").json["tier"] == 3
+    assert (
+        "--at TIME"
+        in check(vectors / "tdx/dcap_quote.dat", vectors / "tdx/dcap_quote_collateral.json").output
+    )
+    snp = (
+        vectors / "snp" / name for name in ("milan2_report.bin", "milan2_vcek.der", "milan_cert_chain.pem")
+    )
+    assert "--at TIME" in check(*snp, "--at", "2040-01-01", status=1).output
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        bytes,
+        lambda data: b"0x" + data.hex().encode() + b"\r\n",
+        lambda data: data.hex(":").upper().encode("utf-8-sig"),
+        lambda data: data.hex(" ").encode("utf-16"),
+        lambda data: base64.encodebytes(data).replace(b"\n", b"\r\n"),
+        lambda data: b'"' + base64.urlsafe_b64encode(data).rstrip(b"=") + b'"',
+    ],
+)
+def test_files_are_read_as_people_save_them(saved, form):
+    made = made_evidence.snp(NONCE, T)
+    chain = made.endorsements[0].decode().replace("\n", "\r\n").encode("utf-16")
+    *files, root = saved(form(made.quoted.report), form(made.quoted.certificates[0]), chain, made.root_pem)
+    result = check(*files, "--root", root, "--nonce", NONCE.hex(), "--json").json
+    assert result["platform"] == platform_of("snp", verify("snp", made.quoted, made.given(T, NONCE))).hex()
+
+
+def test_only_the_root_of_a_chain_is_trusted(saved):
+    made = made_evidence.snp(NONCE, T, revoked=True)
+    quoted, chain, revoked = saved(encode(made.quoted), *made.endorsements)
+    assert "is revoked" in check(quoted, revoked, chain, "--root", chain, "--at", AT, status=1).output
+
+
+def test_the_lines_and_the_next_step_are_printed(saved):
+    quoted, root = saved(encode(QUOTED), ROOT.certificate)
+    said = " ".join(check(quoted, "--root", root).output.split())
+    verdict = verify("tpm2", QUOTED, Given(T))
+    assert said.count("decides") == said.count("decides tier 2 maker") == 1
+    assert "at most tier 2." in said
+    assert "challenges" in said
+    assert f"pcr7 {verdict.boot['pcr7'].hex()}" in said
+    assert said.endswith(f"--platform {platform_of('tpm2', verdict).hex()} --firmware {verdict.firmware}")
+    assert "decides tier 1  maker" in check(quoted).output
+    assert (
+        "decides tier 1  firmware" in check(quoted, "--root", root, "--firmware", f"tpm-ifx:{2**60}").output
+    )
+    refused = check(quoted, "--nonce", "0xabcd", status=1).output
+    assert "decides tier 0  nonce" in refused
+    assert "--platform" not in refused
+
+
+def test_the_files_of_tpm2_quote_are_joined(saved):
+    slots = [struct.pack("<H64s", 32, QUOTED.registers[at : at + 32]) for at in range(0, 15 * 32, 32)]
+    serialized = struct.pack("<IHB3s122xI", 1, 0xB, 3, b"\xff\xfb\0", 2)
+    serialized += struct.pack("<I528sI528s", 8, b"".join(slots[:8]), 7, b"".join(slots[8:]))
+    for values, key in ((QUOTED.registers, QUOTED.key), (serialized, sized(QUOTED.key))):
+        *files, root = saved(
+            QUOTED.report,
+            ROOT.certificate,
+            values,
+            *QUOTED.certificates,
+            key,
+            QUOTED.signature,
+            ROOT.certificate,
+        )
+        assert check(*files, "--root", root, "--json").json["tier"] == 2
+    assert "lacks its signature" in check(*files[:-1], status=2).errors
+
+
+def test_wrong_input_is_explained(saved, tmp_path):
+    quoted, empty, certificate, large = saved(encode(QUOTED), b"", ROOT.certificate, bytes(4 * 2**20 + 1))
+    for words, said in (
+        ((empty,), "is no evidence"),
+        ((certificate, quoted), "Name the evidence first"),
+        ((large,), "more than"),
+        ((tmp_path / "absent",), "No such file"),
+        ((quoted, "--root", empty), "has no certificate"),
+        ((quoted, "--nonce", "abc"), "is not hex"),
+        ((quoted, "--nonce", ""), "is not hex"),
+        ((quoted, "--firmware", "3.0.8"), "milan:3.0.8.115"),
+        ((quoted, "--at", "yesterday"), "is not a time"),
+    ):
+        assert said in check(*words, status=2).errors
+
+
+def test_it_needs_no_home_and_no_packages_of_a_node(saved, tmp_path):
+    program = (
+        "import sys; from comity.node.cli.terminal import EXTRAS; sys.modules.update(dict.fromkeys(EXTRAS));"
+        " from comity.node.cli import main; main()"
+    )
+    words = [sys.executable, "-P", "-c", program, "evidence", "check", *saved(encode(QUOTED))]
+    done = subprocess.run(
+        words, capture_output=True, text=True, check=True, env={"HOME": str(tmp_path / "no")}
+    )
+    assert "at most tier 1" in done.stdout
