@@ -21,7 +21,7 @@ AUTHORITIES_MAX: Final = 4
 """Authorities between a leaf and its root. AWS Nitro has three."""
 
 STEPS_MAX: Final = 128
-"""Issuers and signatures that one verification tries. Genuine evidence needs fewer than 20."""
+"""Certificates and signatures that one verification tries."""
 
 
 def day(t: int) -> str:
@@ -60,6 +60,7 @@ class Walk:
 
     def chain(self, leaf: Certificate) -> Chain:
         """Return the first chain that is valid and not revoked, or raise the reason why there is none."""
+        self.step()
         gaps: list[str] = []
         failures: list[UnsoundError] = []
         for path in self._paths(leaf, 0, gaps):
