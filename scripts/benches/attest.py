@@ -1,6 +1,7 @@
 """Measure each verifier of hardware evidence. The floor is its signature checks alone, with the loading of keys.
 
-Genuine samples are used if COMITY_VECTORS or ../shared/vectors has them. Other evidence is made under test roots.
+Genuine samples are used if COMITY_VECTORS or ../shared/vectors has them. Otherwise evidence is made under test
+roots, and Azure's is left out. The TPM quote is always made.
 """
 
 from __future__ import annotations
@@ -50,6 +51,10 @@ def cases(vectors: Path) -> dict[Hardware, tuple[Quoted, Given]]:
     amd, document = Given(T, None, (read("snp/milan_cert_chain.pem"),)), read("nitro/attestation_2.bin")
     return found | {
         "snp": (Quoted(read("snp/milan2_report.bin"), (read("snp/milan2_vcek.der"),)), amd),
+        "snp_vtpm": (
+            Quoted(read("azure_snp_vtpm/evidence_v1.json")),
+            Given(1_790_000_000, None, amd.endorsements),
+        ),
         "tdx": (
             Quoted(read("tdx/dcap_quote.dat")),
             Given(T, None, (read("tdx/dcap_quote_collateral.json"),)),
@@ -87,17 +92,18 @@ def signatures_of(work: Callable[[], object]) -> list[Callable[[], None]]:
     return list(found.values())
 
 
-def microseconds(works: list[Callable[[], object]], calls: int, *, cold: bool) -> float:
-    total = 0.0
+def one_round(work: Callable[[], object], floor: list[Callable[[], None]], calls: int) -> dict[str, float]:
+    """Return the microseconds of a call. The three take turns, so that the machine's load is the same for all."""
+    spent = {"cold": 0.0, "warm": 0.0, "floor": 0.0}
     for _ in range(calls):
-        if cold:
-            for cached in CACHES:
-                cached.cache_clear()
-        began = time.process_time()
-        for work in works:
-            work()
-        total += time.process_time() - began
-    return 1e6 * total / calls
+        for cached in CACHES:
+            cached.cache_clear()
+        for name, works in (("cold", [work]), ("warm", [work]), ("floor", floor)):
+            began = time.process_time()
+            for each in works:
+                each()
+            spent[name] += 1e6 * (time.process_time() - began) / calls
+    return spent
 
 
 def main() -> None:
@@ -115,8 +121,7 @@ def main() -> None:
         floor = signatures_of(work)
         counts[kind] = len(floor)
         for _ in range(options.rounds):
-            for name, works in (("cold", [work]), ("warm", [work]), ("floor", floor)):
-                spent = microseconds(works, options.calls, cold=name == "cold")
+            for name, spent in one_round(work, floor, options.calls).items():
                 taken.setdefault(f"{kind} {name}", []).append(spent)
     described = machine(load, options.rounds, taken)
     median = {name: spread[1] for name, spread in described["spread"].items()}
