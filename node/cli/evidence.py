@@ -163,7 +163,9 @@ def check(
         "platform": platform_of(kind, verdict).hex() if sound else "",
         "firmware": verdict.firmware if sound else "",
         "boot": {name: value.hex() for name, value in verdict.boot.items() if sound},
-        "hint": f"To judge it at another time, add --at {when(made) if made else 'TIME'}." if late else "",
+        "hint": f"To judge it at another time, add --at {when(min(made, 2**37)) if made else 'TIME'}."
+        if late
+        else "",
     }
     show(result, as_json, lambda out: _say(out, result))
     if not sound:

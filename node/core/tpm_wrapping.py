@@ -13,7 +13,7 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.identifiers import sha256
 
 SECRET_BYTES_MAX: Final = 32
-_RSA_BITS, _EXPONENT, _CURVE_BITS = 2048, 65_537, 256
+_RSA_BITS, _EXPONENT = 2048, 65_537
 _SHA256: Final = b"\0\x0b"
 _IDENTITY: Final = b"IDENTITY\0"
 
@@ -63,7 +63,7 @@ def _seed(certificate: bytes) -> tuple[bytes, bytes]:
     ):
         seed, scheme = os.urandom(32), padding.OAEP(padding.MGF1(SHA256()), SHA256(), _IDENTITY)
         return seed, rsa.RSAPublicNumbers(key.exponent, key.modulus).public_key().encrypt(seed, scheme)
-    if isinstance(key, EcKey) and key.bits == _CURVE_BITS:
+    if isinstance(key, EcKey):
         own = ec.generate_private_key(ec.SECP256R1())
         shared = own.exchange(ec.ECDH(), ec.EllipticCurvePublicKey.from_encoded_point(own.curve, key.point))
         point = own.public_key().public_numbers()

@@ -108,7 +108,12 @@ def test_unsigned_bytes_change_nothing_and_signed_bytes_do(samples, amd):
 def test_malformed_json_gets_tier_0(samples, amd):
     sample, text = samples[1], json.dumps(samples[1]).encode()
     deep = text[:-1] + b', "more": ' + b"[" * 100 + b"]" * 100 + b"}"
-    changes = ({"version": 3}, {"vcek": "é"}, {"hcl_report": "!" + sample["hcl_report"]}, {"tpm_quote": {}})
+    changes = (
+        {"version": 3},
+        {"vcek": "é"},
+        {"hcl_report": "!!!!" + sample["hcl_report"]},
+        {"tpm_quote": {}},
+    )
     for bad in (b"", text[:-1], text + b"x", deep, *(sample | change for change in changes)):
         unsound(judged(bad, amd), "form", "not Azure's JSON")
 

@@ -106,6 +106,7 @@ def test_both_salts_of_pss_verify(salt):
     public += sized(key.public_key().public_numbers().n.to_bytes(256))
     signature = key.sign(GOOD.report, padding.PSS(padding.MGF1(SHA256()), salt), SHA256())
     assert judged(replace(GOOD, key=public, signature=b"\0\x16\0\x0b" + sized(signature))).tier == 1
+    decided(judged(replace(GOOD, key=public[:16] + b"\4" + public[17:])), 0, "form", "with SHA-2")
 
 
 @pytest.mark.parametrize(
@@ -157,6 +158,7 @@ def test_a_cut_or_extended_part_gets_tier_0(name):
         (replace(GOOD, registers=bytes(32) + GOOD.registers[32:]), "signature", "values of the registers"),
         (replace(GOOD, registers=GOOD.registers[32:]), "form", "is cut"),
         (replace(GOOD, key=GOOD.key[:14] + b"\0\4" + GOOD.key[16:]), "form", "with SHA-2"),
+        (replace(GOOD, key=GOOD.key[:10] + b"\0\6" + GOOD.key[12:]), "form", "with SHA-2"),
         (resigned(b"\0" + GOOD.report[1:]), "form", "not the quote"),
         (resigned(GOOD.report[:5] + b"\x17" + GOOD.report[6:]), "form", "not the quote"),
         (resigned(GOOD.report[:-44] + struct.pack(">I", 6) + b"\0\x0b\0" * 6), "form", "no TPM has"),

@@ -90,6 +90,11 @@ def test_nothing_stays_loaded_after_an_error(swtpm):
     assert loaded(swtpm.path) == b""
 
 
+def test_a_connection_keeps_its_own_keys_when_the_tpm_is_full(swtpm):
+    with connected(swtpm.path) as tpm, pytest.raises(ConfigError, match="code 0x902"):
+        list(map(tpm.primary, [client.ATTESTATION_KEY] * 4))
+
+
 def test_the_handles_of_a_killed_process_are_flushed(swtpm):
     device = device_of(swtpm.attester)
     secret = wrapped(*device.identity(), b"s")
@@ -169,6 +174,14 @@ def test_a_bad_answer_is_explained(monkeypatch, answers, said):
     monkeypatch.setattr(client, "PATIENCE_S", 0.1 if "time" in said else 30)
     with answering(answers) as path, pytest.raises(ConfigError, match=said):
         device_of(f"tpm2:{path}").identity()
+
+
+def test_a_late_answer_is_not_taken_for_the_next(monkeypatch):
+    monkeypatch.setattr(client, "PATIENCE_S", 0.05)
+    with answering([None]) as path, connected(path) as tpm:
+        for said in ("in time", "an earlier command"):
+            with pytest.raises(OSError, match=said):
+                tpm.registers()
 
 
 def test_a_tpm_without_the_bank_is_explained():
