@@ -40,6 +40,7 @@ from comity.protocol.limits import (
     RELIED_MAX,
     SCOPES_MAX,
     SEALED_SHARE_BYTES_MAX,
+    SIGNED_NOTE_BYTES_MAX,
     TERMS_MAX,
 )
 from comity.protocol.outcome import Cause, Extent, Mode, Obligation, Outcome, Parameter
@@ -214,7 +215,8 @@ class ContextMeasurement(Form, frozen=True):
     """The measurements that a Python process took of itself (evidence of tier 1).
 
     `distributions` is the digest of the sorted list of installed distributions with the digests of their RECORD
-    files, `code` that of the sorted list of the code location's files. Spec: docs/spec/evidence.md.
+    files, `code` that of the sorted list of the code location's files. `lock` is the digest of the project's lock file.
+    `image` is the digest of the container image, by the operator's word. Spec: docs/spec/evidence.md.
     """
 
     python: ShortText
@@ -224,13 +226,14 @@ class ContextMeasurement(Form, frozen=True):
     code: Digest
     code_files: Natural
     image: Digest | None = None
+    lock: Digest | None = None
 
 
 class Attestation(Form, frozen=True):
     """Evidence of an execution context, bound to one intent (RFC 9334, section 8.1).
 
     `binding` is the digest that ties it to intent, node key, context key, measurement and challenges.
-    `blob` is the quote or report of a hardware root, in the form that `type` names.
+    `blob` is the encoded evidence of a device (`Quoted`), of the kind that `type` names.
     """
 
     salt: Salt
@@ -264,10 +267,16 @@ class Appraisal(Form, frozen=True):
 
 
 class Challenge(Form, frozen=True):
-    """Random bytes of a member. Evidence of the next minute names them, which shows that it was not prepared ahead."""
+    """Random bytes of a member. Evidence of the next minute names them, which shows that it was not prepared ahead.
+
+    A challenge for a TPM has a secret in `wrapped`, and its digest as `nonce`. `tpm` names an endorsement certificate
+    and an attestation key. Only a TPM that has both keys can unwrap the secret.
+    """
 
     salt: Salt
     nonce: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+    tpm: Digest | None = None
+    wrapped: Annotated[bytes, msgspec.Meta(max_length=1_024)] = b""
     critical: tuple[ShortText, ...] = ()
 
 
@@ -440,6 +449,7 @@ class Actuation(Form, frozen=True):
     The header's outcome is the state of the output: `staged`, `promoted`, `rolled_back` or `quarantined`. The
     governance state of the data is in the header, so it remains when the body is erased. `subjects` is the digest of an
     index of the people about whom the data hold decisions. Only the writer has the index, and no judgement reads it.
+    From tier 2 on, `signature` is that of the context's key over the content.
     """
 
     salt: Salt
@@ -458,6 +468,7 @@ class Actuation(Form, frozen=True):
     transitions: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=64)] = ()
     subjects: Digest | None = None
     pseudonym_keys: Annotated[tuple[ShortText, ...], msgspec.Meta(max_length=2)] = ()
+    signature: Annotated[bytes, msgspec.Meta(max_length=SIGNED_NOTE_BYTES_MAX)] = b""
     critical: tuple[ShortText, ...] = ()
 
 

@@ -122,7 +122,7 @@ class OfferFrame(Form, frozen=True, tag="offer", tag_field="frame"):
 
 
 class RecordsFrame(Form, frozen=True, tag="records", tag_field="frame"):
-    """The answer to fetch, head and offer. The answer to an offer has no records."""
+    """The answer to fetch, head, offer and ask_challenge. The answer to an offer has no records."""
 
     records: _Records = ()
 
@@ -152,6 +152,13 @@ class VotesFrame(Form, frozen=True, tag="votes", tag_field="frame"):
     more: Lost | None = None
 
 
+class AskChallengeFrame(Form, frozen=True, tag="ask_challenge", tag_field="frame"):
+    """Please send a new challenge. With an endorsement certificate and an attestation key, it is for that TPM."""
+
+    certificate: Annotated[bytes, msgspec.Meta(max_length=8_192)] = b""
+    key: Annotated[bytes, msgspec.Meta(max_length=1_024)] = b""
+
+
 class ProblemFrame(Form, frozen=True, tag="problem", tag_field="frame"):
     """The request could not be answered."""
 
@@ -160,7 +167,14 @@ class ProblemFrame(Form, frozen=True, tag="problem", tag_field="frame"):
 
 
 Request: TypeAlias = (
-    AskFrame | FetchFrame | FeedFrame | HeadFrame | OfferFrame | AskStatementFrame | AskVotesFrame
+    AskFrame
+    | FetchFrame
+    | FeedFrame
+    | HeadFrame
+    | OfferFrame
+    | AskStatementFrame
+    | AskVotesFrame
+    | AskChallengeFrame
 )
 Answer: TypeAlias = (
     VoteFrame | DeclineFrame | PageFrame | RecordsFrame | StatementFrame | VotesFrame | ProblemFrame

@@ -10,6 +10,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from comity.protocol.encoding import Form
+from comity.protocol.evidence import Hardware
 from comity.protocol.identifiers import (
     SHOWN,
     AssetPattern,
@@ -49,6 +50,7 @@ Salt: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=SALT_BYTES, max_lengt
 Suite: TypeAlias = Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9][a-z0-9+-]{0,31}\Z")]
 ColumnName: TypeAlias = Annotated[str, msgspec.Meta(pattern=SHOWN, min_length=1, max_length=COLUMN_CHARS_MAX)]
 Patterns: TypeAlias = Annotated[tuple[AssetPattern, ...], msgspec.Meta(max_length=PATTERNS_MAX)]
+_Listed: TypeAlias = Annotated[tuple[Digest, ...], msgspec.Meta(max_length=256)]
 RuleText: TypeAlias = Annotated[str, msgspec.Meta(max_length=STRING_BYTES_MAX)]
 OwnerRuleText: TypeAlias = Annotated[str, msgspec.Meta(max_length=OWNER_RULES_BYTES_MAX)]
 BALLOT_CERTIFICATE_BYTES_MAX: Final = 16_384
@@ -324,7 +326,7 @@ class Endorsement(Form, frozen=True):
     """
 
     salt: Salt
-    type: Literal["tpm2", "snp", "snp_vtpm", "tdx", "nitro"]
+    type: Hardware
     media_type: ShortText
     blob: Annotated[bytes, msgspec.Meta(min_length=1, max_length=ENDORSEMENT_BYTES_MAX)]
     not_before: Timestamp
@@ -333,12 +335,24 @@ class Endorsement(Form, frozen=True):
 
 
 class ReferenceValues(Form, frozen=True):
-    """Measurements of execution contexts that the publisher recognises."""
+    """Measurements of execution contexts that the publisher recognises.
+
+    `distributions`, `code` and `locks` are about software. The other fields are about machines whose evidence is of the
+    kind `type`. `platforms` are digests of what they may start, `images` the container images that they may run, and
+    `firmware` the lowest versions. `roots` name the keys of roots beside those of AMD, Intel and AWS. If `locks`,
+    `images` or `firmware` is empty, nothing is asked of these.
+    """
 
     salt: Salt
     distributions: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=256)] = ()
     code: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=1_024)] = ()
     not_after: Timestamp = 0
+    locks: _Listed = ()
+    type: Hardware | None = None
+    platforms: _Listed = ()
+    images: _Listed = ()
+    roots: _Listed = ()
+    firmware: Annotated[tuple[ShortText, ...], msgspec.Meta(max_length=16)] = ()
     critical: tuple[ShortText, ...] = ()
 
 

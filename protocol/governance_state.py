@@ -24,7 +24,8 @@ class GovernanceState(Form, frozen=True):
     `owners` are the organizations that decide about the use of the data: the writer, and the owners of its inputs
     until they release it. `tier` is the trust tier of the context that made the data. `restrictions` are the
     obligations under which the data and its inputs were made. `column_classes` are the classes of its columns; editions
-    before the third leave them out.
+    before the third leave them out. From tier 2 on, votes and permits have `context_key`, the key that has to sign the
+    output. The state of the output itself does not.
     """
 
     tier: Annotated[int, msgspec.Meta(ge=0, le=3)]
@@ -36,3 +37,4 @@ class GovernanceState(Form, frozen=True):
     authority_classes: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
     restrictions: Annotated[tuple[Obligation, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
     column_classes: Annotated[tuple[ClassedColumns, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
+    context_key: Annotated[bytes, msgspec.Meta(max_length=32)] = b""

@@ -147,7 +147,7 @@ _TABLE: Final = (
     _kind(14, "comment", governance.Comment, "neutral", "any", "shown"),
     _kind(15, "reference_values", governance.ReferenceValues, "favourable", "organization",
           "submitted signed_again revocable"),
-    _kind(16, "endorsement", governance.Endorsement, "favourable", "any"),
+    _kind(16, "endorsement", governance.Endorsement, "favourable", "any", "submitted revocable"),
     # Execution
     _kind(32, "intent", execution.Intent, "favourable", "node", "shown revocable"),
     _kind(33, "observation", execution.Observation, "by_outcome", "any",

@@ -104,6 +104,12 @@ ASK_BACKOFF_S_MAX: Final = 600
 # Evidence
 ENDORSEMENT_BYTES_MAX: Final = 262_144
 """A chain of certificates with its revocation lists, of the largest vendor some 100 kB."""
+ENDORSEMENTS_MAX: Final = 16
+"""Endorsements that the appraisal of one attestation reads. One of them holds the certificates of some 150 machines."""
+
+CHALLENGE_AGE_S_MAX: Final = 60
+"""Evidence is fresh if its challenges are at most so much older than t."""
+
 CLAIMS_MAX: Final = 16
 """Claims of one appraisal: the trustworthiness vector of AR4SI has eight."""
 SEALED_SHARE_BYTES_MAX: Final = 4_096

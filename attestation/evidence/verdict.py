@@ -94,11 +94,11 @@ def platform_of(kind: str, verdict: Verdict) -> bytes:
 
 
 def firmware_line(found: str, least: Iterable[str]) -> Line:
-    """Compare firmware with the lowest versions that a publisher accepts. One of the same name has to be reached."""
-    name, _, version = found.partition(":")
-    named = sorted(each for each in least if each.partition(":")[0] == name)
-    if not named:
-        return Line("firmware", TIER_MAX, f"The firmware is {found}. No lowest version is named for it.")
+    """Compare firmware with the lowest versions that a publisher accepts. If any are named, one has to be reached."""
+    name, _, version = found.lower().partition(":")
+    if not (listed := sorted(least)):
+        return Line("firmware", TIER_MAX, f"The firmware is {found}. No lowest version is named.")
+    named = [each for each in listed if each.lower().partition(":")[0] == name]
     own = [int(number) for number in version.split(".")]
     for each in named:
         wanted = each.partition(":")[2].split(".")
@@ -109,4 +109,7 @@ def firmware_line(found: str, least: Iterable[str]) -> Line:
             return Line("firmware", TIER_MAX, f"The firmware is {found}, which is at least {each}.")
     # An outdated TPM has nothing else that would make it a root of trust.
     tier = 1 if name.startswith("tpm") else 2
-    return Line("firmware", tier, f"The firmware {found} is outdated: the lowest version is {named[0]}.")
+    said = (
+        f"is outdated: the lowest version is {named[0]}" if named else f"is of another kind than {listed[0]}"
+    )
+    return Line("firmware", tier, f"The firmware {found} {said}.")

@@ -83,6 +83,7 @@ class Grants:
 
     approvals: frozenset[str] = frozenset()
     tier: int = 0
+    fresh: bool = False
     weight: bool = False
     ticket: bool = False
     trust: frozenset[str] = frozenset()

@@ -1,116 +1,283 @@
 """Appraisal of evidence: from an attestation to a trust tier that every peer derives for itself.
 
-The roles are those of RFC 9334; the vector's claims and values follow draft-ietf-rats-ar4si. This version
-appraises software measurement: tier 1 says what a Python process measured of itself, signed by its node. It
-protects against remote tampering and mix-ups, not against the operator of that node, and is never called
-hardware.
+The roles are those of RFC 9334. Each check gives a line with the highest tier that it allows, and the lowest of these
+is the tier. The verifiers in `evidence/` check the bytes of a device. The checks here need the records of a coalition.
 
 Spec: docs/spec/evidence.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, Final, Literal
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from typing import Final, Literal, TypeAlias
+
+import msgspec
 
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding, refuse
-from comity.protocol.encoding import Form, encode
-from comity.protocol.execution import Attestation, ContextMeasurement, Intent
-from comity.protocol.governance import ReferenceValues
-from comity.protocol.identifiers import Int, sha256
-from comity.protocol.verified import VerifiedRecord
+from comity.attestation.authority.signing import ED25519, key_problem
+from comity.attestation.evidence.verdict import TIER_MAX, Given, Line, Verdict, firmware_line, platform_of
+from comity.attestation.evidence.verifying import verify
+from comity.protocol.editions import Edition
+from comity.protocol.encoding import decode
+from comity.protocol.errors import DecodeError
+from comity.protocol.evidence import QUOTED_BYTES_MAX, Hardware, Quoted, binding_of, tpm_named
+from comity.protocol.execution import Attestation, Challenge, ContextMeasurement, Intent
+from comity.protocol.governance import Endorsement, PublicKey, ReferenceValues
+from comity.protocol.identifiers import sha256
+from comity.protocol.limits import ASK_AHEAD_S, CHALLENGE_AGE_S_MAX, ENDORSEMENTS_MAX
+from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 AFFIRMING: Final = 2
 NONE: Final = 0
 UNRECOGNISED: Final = 33
 
-_BINDING_DOMAIN: Final = "comity evidence binding v1"
+Freshness: TypeAlias = Literal["none", "fresh", "stale"]
 
 
-class EvidenceResult(Form, frozen=True):
+@dataclass(frozen=True, slots=True)
+class EvidenceResult:
     """The result of appraising one piece of evidence.
 
-    `executables` is the AR4SI claim: 2 recognised by reference values, 0 nothing to compare with, 33 compared and
-    not recognised. Freshness is `none` if the evidence contains no challenge.
+    Attributes:
+        executables: the AR4SI claim: 2 recognised by reference values, 0 nothing to compare with, 33 compared and not
+            recognised.
+        freshness: `none` if the evidence contains no challenge.
+        context_key: from tier 2 on, the key that has to sign the output.
+        lines: the checks, for people.
+        platform, firmware: those of a device whose evidence is sound, for publishers.
     """
 
-    tier: Int
-    executables: Int = 0
-    freshness: Literal["none", "fresh", "stale"] = "none"
+    tier: int
+    executables: int = NONE
+    freshness: Freshness = "none"
+    context_key: bytes = b""
+    lines: tuple[Line, ...] = field(default=(), compare=False)
+    platform: bytes = b""
+    firmware: str = ""
 
 
-def binding_of(
-    intent: bytes,
-    node_key: bytes,
-    context_key: bytes,
-    context: ContextMeasurement,
-    challenges: tuple[bytes, ...],
-) -> bytes:
-    """The digest that ties evidence to one intent, one node, one context and the challenges that it answers."""
-    return sha256(
-        encode(
-            {
-                "challenges": list(challenges),
-                "context": sha256(encode(context)),
-                "context_key": context_key,
-                "domain": _BINDING_DOMAIN,
-                "intent": intent,
-                "node_key": node_key,
-            }
-        )
-    )
+@dataclass(frozen=True, slots=True)
+class _Held:
+    """The records that an ask relies on, and the epoch and time at which they have to count."""
+
+    relied: Mapping[bytes, AnyRecord]
+    epoch: EpochState
+    t: int
+    requester: str
+
+    def references(self) -> list[ReferenceValues]:
+        return [
+            record.body
+            for record in self.relied.values()
+            if isinstance(record.body, ReferenceValues)
+            and record.member in self.epoch.body.publishers
+            and record.header.key in self.epoch.organization_keys(record.member)
+            and (record.body.not_after == 0 or self.t < record.body.not_after)
+        ]
+
+    def endorsements(self, kind: str) -> tuple[bytes, ...]:
+        """The files for a kind of evidence. Their makers have signed them, so anybody may have published them."""
+        bodies = (self.relied[i].body for i in sorted(self.relied))
+        found = (b for b in bodies if isinstance(b, Endorsement) and b.not_before <= self.t < b.not_after)
+        return tuple(each.blob for each in found if each.type == kind)[:ENDORSEMENTS_MAX]
+
+    def challenges(self, evidence: Attestation) -> list[VerifiedRecord[Challenge]]:
+        """The challenges of other members that evidence is bound to."""
+        return [
+            record
+            for i in evidence.challenges
+            if (record := self.relied.get(i)) is not None
+            and isinstance(record.body, Challenge)
+            and record.member != self.requester
+            and record.root_key in self.epoch.organization_keys(record.member)
+            and record.in_force(self.t)
+        ]
+
+
+def challengers_needed(epoch: EpochState) -> int:
+    """f+1: so many other members include an honest one."""
+    return (len(epoch.members) - 1) // 3 + 1
 
 
 def appraise(
     intent: VerifiedRecord[Intent],
-    relied: Mapping[bytes, VerifiedRecord[Any]],
+    relied: Mapping[bytes, AnyRecord],
     epoch: EpochState,
     t: int,
+    edition: Edition,
 ) -> tuple[EvidenceResult, Finding | None]:
     """Appraise the evidence that an ask names for its intent.
 
     Without evidence the context is self-asserted, tier 0. If evidence is bound to another intent, key or context, the
     ask is refused: the evidence was spliced in.
     """
-    best: EvidenceResult | None = None
+    held, results = _Held(relied, epoch, t, intent.member), list[EvidenceResult]()
+    is_third = edition >= Edition.THIRD
+    # One device for each ask: its signatures take milliseconds to check.
+    devices_left = int(is_third)
     for record_id in sorted(relied):
         record = relied[record_id]
         body = record.body
         if not isinstance(body, Attestation):
             continue
-        if body.intent != intent.id or record.header.key != intent.header.key:
+        # Earlier editions do not know the lock file.
+        context = body.context if is_third else msgspec.structs.replace(body.context, lock=None)
+        expected = binding_of(intent.id, intent.header.key, body.context_key, context, body.challenges)
+        if (body.intent, record.header.key, body.binding) != (intent.id, intent.header.key, expected):
             return EvidenceResult(tier=0), refuse("evidence_spliced")
-        expected = binding_of(intent.id, intent.header.key, body.context_key, body.context, body.challenges)
-        if body.binding != expected:
-            return EvidenceResult(tier=0), refuse("evidence_spliced")
-        if body.type != "software":
-            # Hardware roots are not appraised in this version; unappraised evidence lends nothing.
+        found = _of_software(context, held, compares_locks=is_third)
+        if body.type == "software":
+            lines = (
+                *found.lines,
+                *_image_lines(context, Verdict(), ()),
+                _NO_DEVICE if is_third else _TOO_EARLY,
+            )
+            found = replace(found, tier=min(found.tier, 1), lines=lines)
+        elif devices_left:
+            found, devices_left = _with_device(found, body, body.type, held), 0
+        else:
             continue
-        found = _appraise_software(body.context, relied, epoch, t)
-        if best is None or found.tier > best.tier:
-            best = found
+        results.append(_with_freshness(found, body, held) if is_third else found)
+    best = max(results, key=lambda each: (each.tier, each.freshness == "fresh"), default=None)
     return best or EvidenceResult(tier=0), None
 
 
-def _appraise_software(
-    context: ContextMeasurement,
-    relied: Mapping[bytes, VerifiedRecord[Any]],
-    epoch: EpochState,
-    t: int,
+_NO_DEVICE: Final = Line("platform", 1, "The process has measured itself, and no device vouches for it.")
+_TOO_EARLY: Final = Line(
+    "platform", 1, "The coalition judges by an edition that knows neither devices nor challenges."
+)
+
+
+def names_software(values: ReferenceValues, context: ContextMeasurement) -> bool:
+    return context.distributions in values.distributions and context.code in values.code
+
+
+def _of_software(context: ContextMeasurement, held: _Held, *, compares_locks: bool) -> EvidenceResult:
+    """The highest tier that the measurement allows: any if reference values recognise it, 1 if nobody publishes any."""
+
+    def result(executables: int, line: Line) -> EvidenceResult:
+        return EvidenceResult(line.tier, executables, lines=(line,))
+
+    if not held.epoch.body.publishers:
+        return result(
+            NONE, Line("code", 1, "The coalition names no publisher of reference values to compare with.")
+        )
+    references = held.references()
+    naming = [each for each in references if names_software(each, context)]
+    if not naming:
+        return result(UNRECOGNISED, Line("code", 0, "No publisher recognises this code with these packages."))
+    if compares_locks and all(each.locks and context.lock not in each.locks for each in naming):
+        found = (
+            f"the lock file {context.lock.hex()[:16]}" if context.lock else "a project without a lock file"
+        )
+        return result(UNRECOGNISED, Line("lock", 0, f"No publisher recognises {found} for this code."))
+    return result(AFFIRMING, Line("code", TIER_MAX, "A publisher recognises this code with these packages."))
+
+
+@lru_cache(maxsize=16)
+def _verified(kind: Hardware, blob: bytes, given: Given) -> tuple[Quoted, Verdict]:
+    """The verdict on the bytes of a device. It is kept, because one ask may be judged hundreds of times."""
+    try:
+        quoted = decode(blob, Quoted, QUOTED_BYTES_MAX)
+    except DecodeError:
+        return Quoted(b""), Verdict([Line("form", 0, "The evidence is not encoded as Comity encodes it.")])
+    return quoted, verify(kind, quoted, given)
+
+
+def _with_device(
+    software: EvidenceResult, evidence: Attestation, kind: Hardware, held: _Held
 ) -> EvidenceResult:
-    """Tier 1 if reference values recognise the measurement, or if the epoch names no publisher; otherwise tier 0."""
-    if not epoch.body.publishers:
-        return EvidenceResult(tier=1, executables=NONE)
-    for record in relied.values():
-        body = record.body
-        if (
-            isinstance(body, ReferenceValues)
-            and record.member in epoch.body.publishers
-            and record.header.key in epoch.organization_keys(record.member)
-            and (body.not_after == 0 or t < body.not_after)
-            and context.distributions in body.distributions
-            and context.code in body.code
-        ):
-            return EvidenceResult(tier=1, executables=AFFIRMING)
-    return EvidenceResult(tier=0, executables=UNRECOGNISED)
+    references = [each for each in held.references() if each.type == kind]
+    roots = frozenset(root for each in references for root in each.roots)
+    quoted, verdict = _verified(
+        kind, evidence.blob, Given(held.t, evidence.binding, held.endorsements(kind), roots)
+    )
+    if not verdict.tier:
+        return replace(software, tier=0, lines=(*verdict.lines, *software.lines))
+    platform = platform_of(kind, verdict)
+    lines = [*verdict.lines, *software.lines]
+    if kind == "tpm2":
+        lines.append(_enrolment(quoted, evidence, held))
+    naming = [each for each in references if platform in each.platforms]
+    lines += max(
+        (list(_platform_lines(each, platform, verdict, evidence.context)) for each in naming),
+        key=lambda some: min(line.tier for line in some),
+        default=[
+            Line("platform", 1, f"No publisher recognises the platform {platform.hex()[:16]}."),
+            *_image_lines(evidence.context, verdict, ()),
+        ],
+    )
+    if key_problem(PublicKey(suite=ED25519, value=evidence.context_key)) is not None:
+        lines.append(Line("context_key", 1, "The context has no key with which it could sign its output."))
+    tier = min(line.tier for line in lines)
+    key = evidence.context_key if tier > 1 else b""
+    return EvidenceResult(tier, software.executables, "none", key, tuple(lines), platform, verdict.firmware)
+
+
+def _platform_lines(
+    values: ReferenceValues, platform: bytes, verdict: Verdict, context: ContextMeasurement
+) -> Iterator[Line]:
+    yield Line("platform", TIER_MAX, f"A publisher recognises the platform {platform.hex()[:16]}.")
+    if verdict.firmware:
+        yield firmware_line(verdict.firmware, values.firmware)
+    yield from _image_lines(context, verdict, values.images)
+
+
+def _image_lines(context: ContextMeasurement, verdict: Verdict, wanted: Sequence[bytes]) -> Iterator[Line]:
+    """An image counts only if a register has it. Without `wanted`, no tier depends on it."""
+    otherwise = 1 if wanted else TIER_MAX
+    if context.image is None:
+        if wanted:
+            yield Line(
+                "image", otherwise, "The publisher asks for a container image, and the context names none."
+            )
+        return
+    image, register = f"The image sha256:{context.image.hex()[:16]}", _register_of(context.image, verdict)
+    if not register:
+        yield Line("image", otherwise, f"{image} is the operator's word: no register of a device has it.")
+    elif wanted and context.image not in wanted:
+        yield Line("image", otherwise, f"{image} is in {register}, and the publisher does not recognise it.")
+    else:
+        yield Line("image", TIER_MAX, f"{image} is in {register}.")
+
+
+def _register_of(image: bytes, verdict: Verdict) -> str:
+    """The register that was extended with an image: by an event of a log, or as its only event. Else empty."""
+    wide = hashlib.sha384(image).digest()
+    alone = (sha256(bytes(len(image)) + image), hashlib.sha384(bytes(len(wide)) + wide).digest())
+    return next(
+        (name for name, value in verdict.registers.items() if value in alone), verdict.events.get(wide, "")
+    )
+
+
+def _enrolment(quoted: Quoted, evidence: Attestation, held: _Held) -> Line:
+    """Whether the key of a quote is in the TPM that the certificate is for: that TPM alone unwraps a challenge."""
+    named = tpm_named(quoted.certificates[0] if quoted.certificates else b"", quoted.key)
+    opened = {sha256(secret) for secret in quoted.secrets}
+    count = len(
+        {r.member for r in held.challenges(evidence) if r.body.tpm == named and r.body.nonce in opened}
+    )
+    needed = challengers_needed(held.epoch)
+    said = f"The TPM has unwrapped the challenges of {_of_members(count, needed)}."
+    return Line("enrolment", TIER_MAX if count >= needed else 1, said)
+
+
+def _with_freshness(found: EvidenceResult, evidence: Attestation, held: _Held) -> EvidenceResult:
+    """Add whether f+1 other members gave challenges in the last minute. That changes no tier."""
+    ages = [(record.member, held.t - record.header.at) for record in held.challenges(evidence)]
+    count = len({member for member, age in ages if -ASK_AHEAD_S <= age <= CHALLENGE_AGE_S_MAX})
+    needed = challengers_needed(held.epoch)
+    freshness: Freshness = "fresh" if count >= needed else "stale" if evidence.challenges else "none"
+    said = f"It answers challenges of the last minute by {_of_members(count, needed)}."
+    if len(held.epoch.members) == 1:
+        said = "A coalition of one has nobody who could give a challenge."
+    text = f"The evidence is {'fresh' if count >= needed else 'not fresh'}. {said}"
+    return replace(found, freshness=freshness, lines=(*found.lines, Line("freshness", TIER_MAX, text)))
+
+
+def _of_members(count: int, needed: int) -> str:
+    return f"{count} other member{'' if count == 1 else 's'}, and needs {needed}"

@@ -121,6 +121,8 @@ def grant(need: Need) -> Grants | None:
             return Grants(approvals=frozenset({str(parameters["class"])}))
         case "tier" if parameters.get("at_least") in _TIERS:
             return Grants(tier=int(parameters["at_least"]))
+        case "fresh":
+            return Grants(fresh=True)
         case "corroboration":
             return Grants(weight=True)
         case "launch_ticket":
@@ -146,6 +148,7 @@ def both(one: Grants, other: Grants) -> Grants:
     return Grants(
         approvals=one.approvals | other.approvals,
         tier=max(one.tier, other.tier),
+        fresh=one.fresh or other.fresh,
         weight=one.weight or other.weight,
         ticket=one.ticket or other.ticket,
         trust=one.trust | other.trust,

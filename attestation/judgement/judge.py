@@ -214,10 +214,14 @@ def _bearing(case: Case, adverse: Adverse) -> _Bearing:
             ticket = ticket_for(intent, chain, relied, t)
             findings.add(ticket if isinstance(ticket, Finding) else None)
             ticketed = isinstance(ticket, VerifiedRecord)
-    appraisal, spliced = appraise(intent, relied, governance.epoch, t)
+    appraisal, spliced = appraise(intent, relied, governance.epoch, t, governance.edition)
     findings.add(spliced)
+    if struck and governance.edition >= Edition.THIRD:
+        # The state follows from the ask alone, so it would have the tier that the struck records have given.
+        alone, _ = appraise(intent, case.relied, governance.epoch, t, governance.edition)
+        findings.add(defer("evidence_struck", tier=alone.tier) if alone.tier > appraisal.tier else None)
     if case.granted.tier > appraisal.tier:
-        appraisal = EvidenceResult(tier=case.granted.tier)
+        appraisal = EvidenceResult(case.granted.tier, freshness=appraisal.freshness)
     approvals, notes = (
         approvals_for(intent, held, relied, governance.epoch, governance.taxonomy, t)
         if held is not None
@@ -306,7 +310,7 @@ def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Par
         inputs=sources,
         weight=weight,
         tier=bearing.appraisal.tier,
-        fresh=bearing.appraisal.freshness == "fresh",
+        fresh=bearing.appraisal.freshness == "fresh" or case.granted.fresh,
         ticketed=bearing.ticketed,
         approvals=bearing.approvals,
         input_checks=_input_checks(bearing, inputs),
@@ -563,4 +567,5 @@ def _state(
         data_classes=request.data_classes()[:TERMS_MAX],
         authority_classes=tuple(sorted(bearing.chain.classes)) if bearing.chain is not None else (),
         restrictions=restrictions,
+        context_key=bearing.appraisal.context_key,
     )

@@ -18,12 +18,14 @@ import msgspec
 from comity.attestation.authority.credentials import Relied
 from comity.attestation.authority.epochs import EpochState, successor_of
 from comity.attestation.authority.findings import Finding, defer, refuse, short, version_named
+from comity.attestation.authority.signing import ED25519, verify_signature
 from comity.attestation.judgement.tally import is_superseded, permit_problem
 from comity.protocol.column_classes import column_key, keys_withheld
 from comity.protocol.editions import BOUNDS, Edition
 from comity.protocol.errors import LocalProtocolError
+from comity.protocol.evidence import output_statement
 from comity.protocol.execution import Actuation, Claim, Intent, ItemClass, Permit, Start, Transition
-from comity.protocol.governance import Consent, OwnerPolicy
+from comity.protocol.governance import Consent, OwnerPolicy, PublicKey
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import PRODUCTION, pattern_matches
 from comity.protocol.outcome import Need, Obligation, Outcome, indices_of, union
@@ -266,7 +268,18 @@ def _content_problem(
         return refuse("governance_state_wrong", asset=body.asset)
     if actuation.header.realm != claim.state.realm:
         return refuse("governance_state_wrong", asset=body.asset)
+    if actuation.header.outcome == "promoted" and lacks_signature(body, claim):
+        return refuse("output_unsigned", asset=body.asset)
     return None
+
+
+def lacks_signature(made: Actuation, claim: Claim) -> bool:
+    """Whether the voters have attested the key of a context, and that key has not signed the content."""
+    if not claim.state.context_key:
+        return False
+    content, key = made.content, PublicKey(suite=ED25519, value=claim.state.context_key)
+    said = output_statement(made.asset, made.partition, content.digest, content.size, content.bound_by)
+    return not verify_signature(key, said, made.signature)
 
 
 def state_after(claim: Claim) -> GovernanceState:
@@ -275,8 +288,10 @@ def state_after(claim: Claim) -> GovernanceState:
 
 
 def with_obligations(state: GovernanceState, obligations: tuple[Obligation, ...]) -> GovernanceState:
-    """A governance state whose restrictions have these obligations, too."""
-    return msgspec.structs.replace(state, restrictions=union(state.restrictions, obligations))
+    """A governance state whose restrictions have these obligations, too, as an output has it."""
+    return msgspec.structs.replace(
+        state, restrictions=union(state.restrictions, obligations), context_key=b""
+    )
 
 
 def realm_problem(realm: str, inputs: Iterable[Source]) -> Finding | None:

@@ -14,6 +14,7 @@ from typing import Final
 
 from comity.attestation.judgement.adverse import weigh_adverse
 from comity.attestation.judgement.approvals import DECLINED
+from comity.attestation.judgement.evidence import names_software
 from comity.attestation.judgement.reporting_rights import Speakers
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.voter import adverse_to
@@ -22,15 +23,20 @@ from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import (
     Actuation,
     Attestation,
-    ContextMeasurement,
     Intent,
     Observation,
     Transition,
     Verification,
 )
-from comity.protocol.governance import ReferenceValues
 from comity.protocol.identifiers import pattern_matches
-from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, ASK_BYTES_MAX, ASK_RECORDS_MAX, CHAIN_MAX, RELIED_MAX
+from comity.protocol.limits import (
+    ADVERSE_PER_VOTE_MAX,
+    ASK_BYTES_MAX,
+    ASK_RECORDS_MAX,
+    CHAIN_MAX,
+    ENDORSEMENTS_MAX,
+    RELIED_MAX,
+)
 from comity.protocol.relied import lineage_of
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 
@@ -53,7 +59,8 @@ class Gathered:
     Attributes:
         named: the records that the ask names, by id, at most `RELIED_MAX`.
         lineage: the lineage of the intent's inputs, by id. Empty if the ask names these records, too.
-        awaited: other things that new records may speak of: the intent, missing records, owners of inputs, and code.
+        awaited: other things that new records may speak of: the intent, missing records, owners of inputs, code, and
+            the kind of evidence.
     """
 
     named: dict[bytes, AnyRecord]
@@ -88,6 +95,8 @@ def gather(
             take(holdings.get(link.body.previous))
     for record in offered:
         take(record)
+        for challenge in record.body.challenges if isinstance(record.body, Attestation) else ():
+            take(holdings.get(challenge))
     inputs = sorted(intent.body.inputs())
     lineage, missing = lineage_of(inputs, holdings.get)
     if holdings.edition is Edition.FIRST or missing:
@@ -105,7 +114,9 @@ def gather(
     helpful = _bearable(_helpful(intent, inputs, owners, chosen, holdings, t), intent, holdings, t)
     for record in _in_fair_shares(helpful, len(chosen), holdings):
         take(record)
-    awaited.update(missing, owners, (context.code for context in _contexts(chosen)))
+    awaited.update(
+        missing, owners, (key for each in _evidence(chosen) for key in (each.context.code, each.type))
+    )
     return Gathered(chosen, lineage, frozenset(awaited))
 
 
@@ -128,7 +139,11 @@ def _helpful(
     return [
         *(r for r in about if r.body.claim == "approval" and r.body.shown == intent.header.body.digest),
         *(r for r in transitions if r.member in owners),
-        *_reference_values(chosen, holdings),
+        *(
+            record
+            for record in (*_reference_values(chosen, holdings), *_endorsements(chosen, intent, holdings, t))
+            if holdings.edition < Edition.THIRD or not _names_against(record, intent, holdings, t)
+        ),
         *about,
         *_found_good(input_ids, holdings),
         *transitions,
@@ -190,22 +205,36 @@ def _in_fair_shares(records: Iterable[AnyRecord], taken: int, holdings: Holdings
     return [*first, *later]
 
 
-def _contexts(chosen: Mapping[bytes, AnyRecord]) -> list[ContextMeasurement]:
-    """The execution contexts in the evidence at hand."""
-    return [record.body.context for record in chosen.values() if isinstance(record.body, Attestation)]
+def _evidence(chosen: Mapping[bytes, AnyRecord]) -> list[Attestation]:
+    return [record.body for record in chosen.values() if isinstance(record.body, Attestation)]
 
 
 def _reference_values(chosen: Mapping[bytes, AnyRecord], holdings: Holdings) -> list[AnyRecord]:
-    """The reference values by the epoch's publishers that match a context in the evidence at hand."""
-    contexts = _contexts(chosen)
+    """The reference values by the epoch's publishers that are about the software or the kind of evidence at hand."""
+    evidence = _evidence(chosen)
     publishers = holdings.epoch.body.publishers
     return [
         record
         for record in holdings.state.of_kind("reference_values")
         if record.member in publishers
-        and isinstance(record.body, ReferenceValues)
-        and any(c.distributions in record.body.distributions and c.code in record.body.code for c in contexts)
+        and any(
+            each.type == record.body.type or names_software(record.body, each.context) for each in evidence
+        )
     ]
+
+
+def _endorsements(
+    chosen: Mapping[bytes, AnyRecord], intent: AnyRecord, holdings: Holdings, t: int
+) -> list[AnyRecord]:
+    """The newest endorsements for the evidence at hand, by the requester or a publisher. Others crowd none out."""
+    kinds = {each.type for each in _evidence(chosen)} - {"software"}
+    authors = {intent.member, *holdings.epoch.body.publishers}
+    found = [
+        record
+        for record in (holdings.state.of_kind("endorsement") if kinds else ())
+        if record.member in authors and record.body.type in kinds and t < record.body.not_after
+    ]
+    return sorted(found, key=lambda record: record.header.at, reverse=True)[:ENDORSEMENTS_MAX]
 
 
 def chain_of(credential: bytes, holdings: Holdings) -> list[AnyRecord]:

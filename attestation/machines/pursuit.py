@@ -12,8 +12,8 @@ from typing import Final, Literal, TypeAlias
 from comity.attestation.judgement.tally import VoteRecord
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import LocalProtocolError
-from comity.protocol.execution import Ask, ClassJudgement, Intent, Permit, Refusal, Transition
-from comity.protocol.governance import OwnerPolicy, ReferenceValues
+from comity.protocol.execution import Ask, Attestation, ClassJudgement, Intent, Permit, Refusal, Transition
+from comity.protocol.governance import Endorsement, OwnerPolicy, ReferenceValues
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.limits import ASK_AGE_S_MAX, ASK_BACKOFF_S_MAX, ASK_BACKOFF_S_MIN, ASKS_PER_INTENT_MAX
 from comity.protocol.outcome import Cause, Need
@@ -78,6 +78,10 @@ class Pursuit:
     def is_waiting(self) -> bool:
         return self.standing in ("deferred", "held")
 
+    def evidence(self) -> VerifiedRecord[Attestation] | None:
+        """The evidence that the next ask names."""
+        return next((record for record in self.offered if isinstance(record.body, Attestation)), None)
+
     def is_old(self, now: float) -> bool:
         return now - self.intent.header.at > ASK_AGE_S_MAX
 
@@ -127,7 +131,9 @@ class News:
         if isinstance(body, OwnerPolicy):
             self._keys.add(record.member)
         elif isinstance(body, ReferenceValues):
-            self._keys.update(body.code)
+            self._keys.update((*body.code, body.type or ""))
+        elif isinstance(body, Endorsement):
+            self._keys.add(body.type)
         elif isinstance(body, Transition):
             self._patterns.add(body.asset)
 

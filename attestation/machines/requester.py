@@ -36,6 +36,7 @@ from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.pursuit import UNDECIDED, Pursuit, Standing, decisive, pause_after, some_of
 from comity.attestation.machines.requester_events import (
     AskAgain,
+    Attested,
     Declined,
     Effect,
     Event,
@@ -68,6 +69,9 @@ from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 NEWS_GAP_S: Final = 1.0
 """Least time between two asks of one intent when news arrives: t is a whole second and never used twice."""
+
+EVIDENCE_WAIT_S: Final = 30.0
+"""How long the first ask waits for a device. Otherwise the intent could be permitted below the tier of its context."""
 
 HURRIES_MAX: Final = 5
 """Asks of one intent that come early because a member says that it is starting, or lacks a part of the lineage.
@@ -151,6 +155,8 @@ class Requester:
         match event:
             case IntentFiled():
                 return self._file(now, event)
+            case Attested():
+                return self._attested(now, event)
             case VoteArrived():
                 return self._count(now, event)
             case Declined():
@@ -192,7 +198,25 @@ class Requester:
             # The process is starting and sends nothing yet. The wait for votes begins when the ask can be sent.
             pursuit.standing, pursuit.ask_next = "held", now
             return (stored, WakeAt(now))
+        if event.attests:
+            pursuit.standing, pursuit.ask_next = "held", now + EVIDENCE_WAIT_S
+            return (stored, WakeAt(pursuit.ask_next))
         return (stored, *self._ask(now, pursuit))
+
+    def _attested(self, now: float, event: Attested) -> tuple[Effect, ...]:
+        """Take new evidence. A deferred intent is asked for again if that changes the own judgement."""
+        pursuit = self.pursuit(event.intent)
+        if pursuit is None or pursuit.standing in ("refused", "expired", "withdrawn"):
+            return ()
+        self._holdings.admit((event.attestation,))
+        evidence = self._holdings.get(event.attestation.id)
+        if evidence is None:
+            raise LocalProtocolError("evidence that was written here does not verify")
+        pursuit.offered = (*(r for r in pursuit.offered if r.header.kind != "attestation"), evidence)
+        if pursuit.standing == "asking" and not event.asks:
+            pursuit.meanwhile = pursuit.meanwhile or set()
+        asks = event.asks or (pursuit.is_waiting() and self._is_news(now, pursuit))
+        return (StoreOwn((event.attestation,)), *(self._ask(now, pursuit) if asks else ()))
 
     def _ask(self, now: float, pursuit: Pursuit) -> tuple[Effect, ...]:
         """Open a new t."""
@@ -444,6 +468,9 @@ class Requester:
         effects: list[Effect] = [WakeAt(now)] if len(chosen) < len(concerned) else []
         for pursuit in chosen:
             back, pursuit.meanwhile = pursuit.meanwhile, None
+            if not pursuit.asks:
+                # Its first ask is due already, or waits for a device.
+                continue
             effects.extend(self._hear(now, pursuit, back or set()))
         return tuple(effects)
 

@@ -18,6 +18,7 @@ class IntentFiled:
         after: the last t of an ask in an earlier process. New asks have a later t.
         asks: the number of asks in earlier processes. The limit of asks and the growing pauses apply to all processes.
         together: as in `Pursuit`.
+        attests: whether a device is about to give evidence. The first ask waits for it, for a limited time.
     """
 
     intent: SignedRecord
@@ -25,6 +26,16 @@ class IntentFiled:
     after: int = 0
     asks: int = 0
     together: bool = False
+    attests: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Attested:
+    """New evidence replaces that of an intent. With `asks`, the members are asked again in any case."""
+
+    intent: bytes
+    attestation: SignedRecord
+    asks: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +89,15 @@ class TimePassed:
 
 
 Event: TypeAlias = (
-    IntentFiled | VoteArrived | Declined | NewsArrived | AskAgain | Withdrawn | Narrowed | TimePassed
+    IntentFiled
+    | Attested
+    | VoteArrived
+    | Declined
+    | NewsArrived
+    | AskAgain
+    | Withdrawn
+    | Narrowed
+    | TimePassed
 )
 
 

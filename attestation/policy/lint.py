@@ -36,7 +36,6 @@ from comity.attestation.policy.vocabulary import (
     KIND_OF,
     SETS,
     TEXTS,
-    TIER_ATTESTED_MAX,
     Kind,
     PolicyNames,
     fits,
@@ -82,18 +81,12 @@ def names_in_rules(text: str, kind: Kind) -> frozenset[str]:
 
 
 class _Known:
-    """The assumptions about requests: by the language, by this version, and by the published names.
-
-    Each of them includes the assumptions before it.
-    """
+    """The assumptions about requests: by the language alone, and by the published names, too."""
 
     def __init__(self, names: PolicyNames) -> None:
         self.names = names
         self.language: _Premises = {action: Premises(action) for action in ACTIONS}
-        self.version: _Premises = {action: Premises(action, this_version=True) for action in ACTIONS}
-        self.published: _Premises = {
-            action: Premises(action, this_version=True, names=names) for action in ACTIONS
-        }
+        self.published: _Premises = {action: Premises(action, names) for action in ACTIONS}
 
 
 # All rules together
@@ -239,8 +232,6 @@ class _Doubts:
 
         if not ever(self._known.language):
             self._warn(effect, "never_satisfied", "no request satisfies this rule")
-        elif not ever(self._known.version):
-            self._warn(effect, "never_satisfied", "no request satisfies this rule in this version")
         elif all(each.code != "name_unpublished" for each in self._problems) and not ever(
             self._known.published
         ):
@@ -267,11 +258,6 @@ class _Doubts:
             name = str(need.parameters.get("class", ""))
             if need.code == "approval" and (name or self._names.authority_classes is not None):
                 self._name(_Word(name, values["needs"], "class", ("authority class",)))
-            at_least = need.parameters.get("at_least")
-            if need.code == "tier" and isinstance(at_least, int) and at_least > TIER_ATTESTED_MAX:
-                what = f"nothing meets this need: {_VERSION_LIMITS['tier']}"
-                self._warn(values["needs"], "constant_in_version", what)
-                continue
             fact = _LIFTED_BY.get(need.code, "")
             if fact and fact not in self._written.rule.facts:
                 what = f"the rule defers for ever: it does not read `context.{fact}`, so this need changes nothing"
@@ -377,24 +363,14 @@ class _Doubts:
     # Conditions that have the same value for every request
 
     def _constant(self, atom: Expression) -> None:
-        for premises, code in (
-            (self._known.language, "comparison_constant"),
-            (self._known.version, "constant_in_version"),
-        ):
-            values = {constant(premises[action], atom) for action in self._written.rule.actions}
-            if len(values) != 1 or None in values:
-                continue
-            (value,) = values
-            said = f"{_said(atom)} {'always' if value else 'never'} holds"
-            limits = self._limits(atom, this_version=premises is self._known.version)
-            self._warn(self._places.of(atom), code, f"{said}: {limits}" if limits else said)
-            return
+        values = {constant(self._known.language[action], atom) for action in self._written.rule.actions}
+        if len(values) == 1 and None not in values:
+            said, limits = f"{_said(atom)} {'always' if values.pop() else 'never'} holds", self._limits(atom)
+            self._warn(self._places.of(atom), "comparison_constant", f"{said}: {limits}" if limits else said)
 
-    def _limits(self, atom: Expression, *, this_version: bool) -> str:
+    def _limits(self, atom: Expression) -> str:
         """Why an atom is constant, by the attributes in it."""
         names = {attribute(part) for part in parts(atom)} - {""}
-        if this_version:
-            return "; ".join(_VERSION_LIMITS[name] for name in sorted(names & _VERSION_LIMITS.keys()))
         if names == {"member", "writer"}:
             return "the writer of an output is the organization of who asks"
         if names == {"columns"} and self._written.rule.actions == ("include",):
@@ -407,14 +383,10 @@ class _Doubts:
         return f"`{name}` is {' or '.join(CHOICES[name])}" if name in CHOICES else ""
 
 
-_VERSION_LIMITS: Final[Mapping[str, str]] = {
-    "fresh": "in this version no evidence is fresh",
-    "input_tier_min": "this version attests tier 0 and 1 only, and 3 stands for no inputs",
-    "tier": "this version attests tier 0 and 1 only",
-}
 _LIFTED_BY: Final[Mapping[str, str]] = {
     "approval": "approvals",
     "corroboration": "weight",
+    "fresh": "fresh",
     "launch_ticket": "ticket",
     "tier": "tier",
 }

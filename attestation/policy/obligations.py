@@ -152,7 +152,7 @@ def obligations_of(text: str, names: PolicyNames) -> tuple[Obliged, ...]:
 
 def obliged(written: Iterable[Written], names: PolicyNames) -> Iterator[Obliged]:
     """The obligations of valid rules, by the entries that they can apply to."""
-    premises = Premises("materialize", this_version=True, names=names)
+    premises = Premises("materialize", names=names)
     for rule in written:
         for obligation in rule.rule.effects.obliges:
             if names.assets is None:

@@ -22,8 +22,6 @@ from comity.attestation.policy.vocabulary import (
     INTEGERS,
     SETS,
     TEXTS,
-    TIER_ATTESTED_MAX,
-    TIER_WITHOUT_INPUTS,
     Glob,
     PolicyNames,
     glob,
@@ -50,12 +48,10 @@ class Premises:
     """The assumptions about a request.
 
     Attributes:
-        this_version: assume the limits of this version: no evidence is fresh, and no tier is above 1.
         names: the published names. Only names that no other bundle can add limit the possible values.
     """
 
     action: Action
-    this_version: bool = False
     names: PolicyNames = PolicyNames()  # noqa: RUF009  # frozen
 
     @cached_property
@@ -97,12 +93,6 @@ class Premises:
         if self.action == "include":
             # `include` is evaluated once for each group of columns, so there is at least one column.
             state["columns"] = Whole(((1, COLUMNS_MAX),))
-        if self.this_version:
-            state["fresh"] = Truth(frozenset({False}))
-            state["tier"] = Whole(((0, TIER_ATTESTED_MAX),))
-            state["input_tier_min"] = Whole(
-                ((0, TIER_ATTESTED_MAX), (TIER_WITHOUT_INPUTS, TIER_WITHOUT_INPUTS))
-            )
         return state
 
     def _unclassed(self, rules: tuple[AssetRule, ...]) -> State:

@@ -53,10 +53,6 @@ INTEGERS: Final[Mapping[str, tuple[int, int]]] = {
     "weight": (0, PPM),
 }
 """Least and greatest value of each integer of the vocabulary."""
-TIER_ATTESTED_MAX: Final = 1
-"""The highest tier that evidence gives in this version: docs/spec/evidence.md section 3."""
-TIER_WITHOUT_INPUTS: Final = 3
-"""`input_tier_min` of outputs without inputs."""
 
 TEXTS: Final[Mapping[str, Kind]] = {
     "column_class": "column class",

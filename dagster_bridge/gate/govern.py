@@ -30,6 +30,7 @@ from comity.dagster_bridge.gate.kept_content import DataPlace
 from comity.dagster_bridge.gate.output_stores import PreviewWrites, Reads, Unbound, Writes
 from comity.dagster_bridge.gate.project_stores import ProjectStores
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial, with_samples
+from comity.dagster_bridge.node_access.attesting_client import with_device
 from comity.dagster_bridge.node_access.measurement import (
     CELLS,
     CodeMeasurement,
@@ -139,7 +140,7 @@ def _facts(gate: Gate) -> GateFacts:
     options = gate.options
     return GateFacts(
         code=options.code.digest,
-        context=measure_context(options.code),
+        context=with_device(measure_context(options.code)),
         purpose=options.purpose.otherwise,
         credential=options.credential,
         location=options.location,

@@ -55,6 +55,7 @@ from comity.dagster_bridge.gate.subject_columns import require_tables
 from comity.dagster_bridge.gate.verified_read import Reader
 from comity.dagster_bridge.gate.watched_results import WatchedResults, value_of
 from comity.dagster_bridge.gate.withheld_metadata import without_metadata
+from comity.dagster_bridge.node_access.loaded_files import LoadedFiles, require_unchanged
 from comity.dagster_bridge.node_access.measurement import CodeMeasurement
 from comity.dagster_bridge.node_access.patient_client import PatientClient
 from comity.dagster_bridge.node_access.permitted_work import BegunOutput, NotBegunError, begin_work
@@ -125,6 +126,7 @@ class GovernedStep:
     checks: CheckReports = field(init=False)
     _begun: dict[tuple[str, str], BegunOutput] = field(default_factory=dict[tuple[str, str], BegunOutput])
     _begun_at: float | None = None
+    _loaded: LoadedFiles | None = None
     """When the step's function was called, by the monotonic clock."""
     _slots: tuple[StepAnswer | None, dict[tuple[str, str], PermittedOutput]] = (None, {})
     """An answer, and its outputs by asset and partition."""
@@ -232,15 +234,8 @@ class GovernedStep:
         Raises:
             UnwritableError: files of the code location have changed.
         """
-        if self.code is None:
-            return
-        try:
-            changed = self.code.changed(ran=self._begun_at is not None)
-        except ConfigError as exc:
-            raise UnwritableError(TermForm("context_drifted", message=str(exc))) from exc
-        if changed:
-            message = f"{changed} was changed after the definitions were loaded from {self.code.root}"
-            raise UnwritableError(TermForm("context_drifted", message=message))
+        if self.code is not None:
+            require_unchanged(self.code, self._loaded)
 
     def _check_code(self) -> None:
         """Refuse a step before its work if its result could not be written.
@@ -272,7 +267,7 @@ class GovernedStep:
             if self.withholds:
                 self._check_types(context)
             self._begin_outputs(context)
-            self._begun_at = time.monotonic()
+            self._begun_at, self._loaded = time.monotonic(), LoadedFiles()
             self.client.work_begins(context.log.warning)
         return self.watch(context)
 

@@ -6,6 +6,7 @@ protect against the operator of the machine. docs/spec/evidence.md specifies the
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import hashlib
 import os
@@ -35,6 +36,12 @@ DISTRIBUTIONS_MAX: Final = 4_000
 """Distributions on the import path: an image with every package of a large company has some hundred."""
 RECORD_BYTES_MAX: Final = 64 * 1_048_576
 """One RECORD: the largest packages list some ten thousand files."""
+
+LOCK_FILES: Final = (
+    "uv.lock", "poetry.lock", "pdm.lock", "pylock.toml", "Pipfile.lock", "pixi.lock", "conda-lock.yml",
+    "requirements.lock", "requirements.txt",
+)  # fmt: skip
+IMAGE_VARIABLE: Final = "COMITY_IMAGE"
 
 CELLS: Final = "In"
 """The name of a notebook's cells among the files, and in the names of IPython. No Python file has this name."""
@@ -214,7 +221,7 @@ def measure_distributions(search_path: Sequence[str]) -> DistributionsMeasuremen
 
 
 @functools.cache
-def _own_distributions() -> DistributionsMeasurement:
+def own_distributions() -> DistributionsMeasurement:
     """The distributions, measured once per process: imported modules do not change with the disk."""
     return measure_distributions(sys.path)
 
@@ -223,9 +230,9 @@ def measure_context(code: CodeMeasurement) -> ContextForm:
     """The evidence of this process. What is installed is measured once: imported modules do not change.
 
     Raises:
-        ConfigError: as `measure_distributions`.
+        ConfigError: as `measure_distributions`, or the image is named without its digest.
     """
-    distributions = _own_distributions()
+    distributions = own_distributions()
     digest, files = code.whole or (code.digest, code.files)
     return ContextForm(
         python=f"{platform.python_implementation()} {platform.python_version()}",
@@ -234,25 +241,62 @@ def measure_context(code: CodeMeasurement) -> ContextForm:
         distributions_count=distributions.count,
         code=digest,
         code_files=files,
+        lock=_lock_of(code.root),
+        image=_image(),
     )
+
+
+@functools.cache
+def _lock_of(root: Path) -> str:
+    """The digest of the nearest lock file, up to the top of the project; empty if there is none."""
+    folders = [root.resolve(), *root.resolve().parents]
+    repository = [i for i, folder in enumerate(folders) if os.path.lexists(folder / ".git")]
+    projects = [i for i, folder in enumerate(folders) if os.path.lexists(folder / "pyproject.toml")]
+    top = repository[0] if repository else max(projects, default=1)
+    for path in (folder / name for folder in folders[: top + 1] for name in LOCK_FILES):
+        with contextlib.suppress(OSError):
+            if path.is_file():
+                # Git may change the ends of lines.
+                return sha256(path.read_bytes().replace(b"\r\n", b"\n")).hex()
+    return ""
+
+
+def _image() -> str:
+    """The digest of the container image that the operator names; empty if there is none.
+
+    Raises:
+        ConfigError: the variable holds no digest.
+    """
+    named = os.environ.get(IMAGE_VARIABLE, "").strip()
+    found = re.search(r"(?:^|@)sha256:([0-9a-f]{64})$", named or os.environ.get("DAGSTER_CURRENT_IMAGE", ""))
+    if named and found is None:
+        raise ConfigError(
+            f"{IMAGE_VARIABLE} has to end with the digest of the image: NAME@sha256:HEX. A tag can move"
+        )
+    return found[1] if found is not None else ""
 
 
 def _digest(domain: str, name: str, listed: list[list[str | bytes]]) -> str:
     return sha256(encode({"domain": domain, name: sorted(listed, key=lambda row: row[0])})).hex()
 
 
-def _loaded(root: Path, main: Path | None) -> frozenset[str]:
-    """The files below a directory that this process has loaded as modules, by their path from there."""
+def module_files() -> set[str]:
+    """The files of the modules that this process has loaded."""
     modules: dict[str, object] = dict(sys.modules)
     # Reading an attribute of a module that is loaded lazily would load it.
-    names = {
+    names = (
         object.__getattribute__(module, "__dict__").get("__file__")
         for name, module in modules.items()
         if issubclass(type(module), ModuleType) and name != "__main__"
-    }
+    )
+    return {name for name in names if isinstance(name, str)}
+
+
+def _loaded(root: Path, main: Path | None) -> frozenset[str]:
+    """The files below a directory that this process has loaded as modules, by their path from there."""
     base, found = f"{_real(str(root.absolute()))}{os.sep}", set[str]()
-    for name in (*names, str(main or "")):
-        folder, _, file = (name or "").rpartition(os.sep)
+    for name in (*module_files(), str(main or "")):
+        folder, _, file = name.rpartition(os.sep)
         found.add(f"{_real(folder) if folder.startswith(os.sep) else os.path.realpath(folder)}{os.sep}{file}")
     return frozenset(path.removeprefix(base) for path in found if path.startswith(base))
 

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from comity.dagster_bridge.node_access.attesting_client import AttestingClient
 from comity.node.client import (
     AnswerInvalidError,
     NodeClient,
@@ -26,7 +27,7 @@ PAUSE_S: Final = 0.5
 """Pause between two attempts to connect. A refused connection is cheap."""
 
 
-class PatientClient(NodeClient):
+class PatientClient(AttestingClient):
     """A client with the address and token of another one, which waits for the node.
 
     Args:

@@ -105,9 +105,10 @@ def decided(
 
 
 def _may_change(answer: StepAnswer) -> bool:
-    """Whether an answer may change while the step waits."""
+    """Whether an answer may change while the step waits. In a coalition of one no evidence becomes fresh."""
+    fixed = (_FIXED, "fresh") if len(answer.votes) == 1 else (_FIXED,)
     return answer.outcome == "held" or (
-        answer.outcome == "defer" and all(need.code != _FIXED for need in answer.needs)
+        answer.outcome == "defer" and all(need.code not in fixed for need in answer.needs)
     )
 
 

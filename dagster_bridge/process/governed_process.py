@@ -19,6 +19,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from comity.dagster_bridge.node_access.measurement import measure_distributions, own_distributions
 from comity.dagster_bridge.node_access.node_place import client_of, node_place
 from comity.dagster_bridge.node_access.patient_client import PatientClient
 from comity.dagster_bridge.node_access.permitted_work import (
@@ -195,12 +196,13 @@ class _Process:
         return report
 
     def _same_code(self, measured: ProcessMeasurement) -> bool:
-        """Whether the code is unchanged since the intent. Code that can no longer be measured counts as changed."""
+        """Whether code and packages are as in the intent. Code that can no longer be measured counts as changed."""
         try:
             again = measure_process(self.plan.command, Path(self.plan.folder), self.plan.code)
+            installed = measured.context is None or measure_distributions(sys.path) == own_distributions()
         except ConfigError:
             return False
-        return again.digest == measured.digest
+        return again.digest == measured.digest and installed
 
     def _report(self, answer: StepAnswer) -> ProcessReport:
         """The report before the command is started."""
@@ -386,7 +388,7 @@ class _Output:
         try:
             found = replace(storage.verify(staged, permitted, NOTHING), dataset=storage.dataset(slot))
             if not self.same:
-                message = "files of the code were changed while it ran"
+                message = "files of the code were changed while it ran, or its packages"
                 raise UnwritableError(TermForm("context_drifted", message=message))
             made.became = "not_made" if self.way == "dry_run" else "unanswered"
         except UnwritableError as exc:

@@ -21,6 +21,7 @@ from comity import __version__
 from comity.node.api import agent_routes as api_agents
 from comity.node.api import audit_routes as api_audit
 from comity.node.api import bridge_routes as api_bridge
+from comity.node.api import evidence_routes as api_evidence
 from comity.node.api import governance_routes as api_governance
 from comity.node.api import launch_routes as api_launches
 from comity.node.api import operator_routes as api_operator
@@ -50,6 +51,7 @@ def create_app(desk: RequestContext) -> ApiAccess:
         *api_audit.routes.listed,
         *api_subjects.routes.listed,
         *api_values.routes.listed,
+        *api_evidence.routes.listed,
         *api_subjects.reader_routes.listed,
         *api_reader.routes.listed,
         *api_governance.trials.listed,
@@ -77,6 +79,7 @@ def create_worker_app(desk: RequestContext) -> WorkersAccess:
         api_agents.routes,
         api_subjects.routes,
         api_values.routes,
+        api_evidence.routes,
     )
     app = application(operation for group in groups for operation in group.listed)
     app.state.desk = desk

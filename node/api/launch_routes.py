@@ -26,6 +26,7 @@ from comity.node.client.problems import Refused
 from comity.node.core.service import Service
 from comity.node.home.config import Config
 from comity.node.intents import held_runs, launches
+from comity.node.intents.evidence import has_device
 from comity.node.intents.launches import RefusedRepeats
 
 UNDECIDED = frozenset({"defer", "held"})
@@ -100,6 +101,14 @@ async def ask_for_run(
         for unit in form.steps
     ]
     decided = await _decided(service, answers, min(form.wait_s, config.wait_max_s))
+    decided = await service.call(
+        lambda: [
+            held_runs.at_launch(
+                core, each, has_device=any(has_device(c, form.context) for c in core.coalitions)
+            )
+            for each in decided
+        ]
+    )
     pairs: list[tuple[LaunchedStep, StepAnswer]] = list(zip(form.steps, decided, strict=True))
     await service.call(partial(launches.note_refusals, core, form, pairs, defaults, repeats))
     held_already = await service.call(partial(held_runs.remember, core, form, pairs))

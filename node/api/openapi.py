@@ -43,6 +43,7 @@ _TYPES: Final = tuple(
         "agent_forms",
         "audit_forms",
         "value_forms",
+        "evidence_forms",
         "subject_forms",
     )
 )

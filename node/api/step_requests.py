@@ -10,6 +10,7 @@ from typing import Final
 
 import trio
 
+from comity.node.api.step_challenges import recent_challenges
 from comity.node.client.forms import ReadAnswer, ReadForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
@@ -94,7 +95,7 @@ async def read(service: Service, form: ReadForm) -> ReadAnswer:
 
 
 async def prepare(service: Service, *forms: StepForm) -> None:
-    """Fetch the newest versions of the partners' inputs of some steps, from writers that are online.
+    """Fetch the newest versions of the partners' inputs of some steps, and challenges for their evidence.
 
     Raises:
         Refused: a sidecar is invalid.
@@ -111,6 +112,8 @@ async def prepare(service: Service, *forms: StepForm) -> None:
     for each, slots in zip(services, wanted, strict=True):
         if slots:
             await fetch_heads(each, slots)
+        if any(form.context is not None and form.outputs for form in forms):
+            await recent_challenges(each)
 
 
 async def look_around(service: Service) -> None:

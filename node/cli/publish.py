@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal, TypeAlias
 
 from comity.node.cli.listing import page_of, show_listed
 from comity.node.cli.terminal import (
@@ -36,6 +36,9 @@ if TYPE_CHECKING:
 
     from comity.node.signing.hand import Hand
     from comity.protocol.envelope import SignedRecord
+
+Hardware: TypeAlias = Literal["tpm2", "snp", "snp_vtpm", "tdx", "nitro"]
+"""As in `protocol/evidence.py`, which `comity --help` does not import."""
 
 transition = new_app("transition", "Release an owner's say over data, or let its trust tier fall.")
 owner_policy = new_app("owner-policy", "Say how an owner consents to the use of its data.")
@@ -230,6 +233,8 @@ def publish_owner_policy(
     "publish",
     "comity reference publish --distributions HEX --code HEX --days 30",
     "comity reference publish --from-intent INTENT",
+    "comity reference publish --type snp --platform HEX --firmware milan:3.0.8.115",
+    "comity reference publish --type tpm2 --root maker-root.pem",
 )
 def publish_reference(
     at: Signer,
@@ -239,9 +244,28 @@ def publish_reference(
     code: Annotated[
         list[str] | None, option("HEX", "A digest of a code location's files. May be repeated.")
     ] = None,
+    lock: Annotated[list[str] | None, option("HEX", "The digest of a lock file; without it, any.")] = None,
     from_intent: Annotated[
-        str, option("INTENT", "Take both digests from the evidence of this intent, at the local node.")
+        str,
+        option(
+            "INTENT", "Take code, packages, lock file, platform and firmware from this intent's evidence."
+        ),
     ] = "",
+    kind: Annotated[
+        Hardware | None, flag("--type", "The kind of machine that the next options are about.")
+    ] = None,
+    platform: Annotated[list[str] | None, option("HEX", "A digest of what such a machine may start.")] = None,
+    firmware: Annotated[
+        list[str] | None, option("NAME:N.N", "The lowest firmware on these platforms.")
+    ] = None,
+    image: Annotated[
+        list[str] | None,
+        option("DIGEST", "A container image that has to be in a register of these platforms."),
+    ] = None,
+    root: Annotated[
+        list[Path] | None,
+        option("FILE", "A root to trust beside those of AMD, Intel and AWS: a TPM maker's."),
+    ] = None,
     days: DaysOption = 90,
     out: OutOption = None,
 ) -> None:
@@ -250,20 +274,78 @@ def publish_reference(
     They count only if the epoch names the organization as a publisher. A newer record does not withdraw an older one:
     each is valid until its own end.
     """
-    from comity.node.signing.publications import measured_for, publisher_warnings, reference_record
+    from comity.node.signing.publications import Machines, measured_for, publisher_warnings, reference_record
 
-    hand = at.hand()
-    installed, files = list(distributions or ()), list(code or ())
+    hand, warnings = at.hand(), list[str]()
+    installed, files, locks, platforms = (list(each or ()) for each in (distributions, code, lock, platform))
     if from_intent:
         measured = measured_for(hand, from_intent)
-        installed.append(measured[0])
-        files.append(measured[1])
+        installed.append(measured["distributions"])
+        files.append(measured["code"])
+        locks += [measured["lock"]] if "lock" in measured else []
+        if (machine := measured.get("machine")) is not None and kind in (None, measured["type"]):
+            kind, platforms = measured["type"], [*platforms, machine["platform"]]
+            firmware = firmware or list(filter(None, [machine["firmware"]]))
+        elif measured["type"] != "software":
+            warnings.append(
+                f"the platform is not taken over: `comity why {from_intent}` says what its evidence lacks"
+            )
+    if kind is None and (platforms or firmware or image or root):
+        raise ConfigError("--platform, --firmware, --image and --root need --type, such as --type tpm2")
+    machines = (
+        Machines(kind, platforms, firmware or (), image or (), root or ()) if kind is not None else None
+    )
     author = hand.organization(at.organization_key, hand.coalition_id())
-    signed = reference_record(author, installed, files, days=days)
-    warnings = publisher_warnings(hand, author.member)
+    signed = reference_record(author, installed, files, days=days, locks=locks, machines=machines)
+    warnings += publisher_warnings(hand, author.member)
     warn(warnings, strict=False)
-    sentence = f"{author.member} recognises {counted(len(files), 'code measurement')}."
+    counts = {
+        "code measurement": len(files),
+        f"{kind} platform": len(platforms),
+        "root file": len(root or ()),
+    }
+    sentence = (
+        f"{author.member} recognises {' and '.join(counted(n, what) for what, n in counts.items() if n)}."
+    )
     _deliver(hand, signed, out, sentence, as_json=at.as_json, warnings=warnings)
+
+
+@command(reference, "endorse", "comity reference endorse --type snp vcek-and-chain.pem")
+def endorse(
+    at: Signer,
+    file: Annotated[Path, argument("FILE", "Certificates, a revocation list, or collateral of Intel.")],
+    kind: Annotated[Hardware, flag("--type", "The kind of evidence that the file is for.")],
+    days: DaysOption = 90,
+    out: OutOption = None,
+) -> None:
+    """Publish a file of a hardware maker, so that every member can check evidence without a network.
+
+    The maker's signature counts, not yours. A request relies on the newest 16 files by its own organization and by the
+    publishers.
+    """
+    from comity.node.signing.publications import endorsement_record
+
+    hand = at.hand()
+    author = hand.organization(at.organization_key, hand.coalition_id())
+    signed = endorsement_record(author, kind, file, days)
+    _deliver(hand, signed, out, f"{author.member} passes on a file for {kind} evidence.", as_json=at.as_json)
+
+
+@command(reference, "withdraw", "comity reference withdraw RECORD")
+def withdraw_reference(
+    at: Signer,
+    named: Annotated[
+        str, argument("RECORD", "Its file, or its id at the local node or at least the first 6 digits.")
+    ],
+    out: OutOption = None,
+) -> None:
+    """Withdraw reference values or an endorsement with the organization's key. Decisions that used them stand."""
+    from comity.node.signing.credentials import revoked
+
+    hand, kinds = at.hand().holding(named), ("reference_values", "endorsement")
+    signed = revoked(hand, named, "withdrawn", organization_key=at.organization_key, kinds=kinds)
+    sentence = f"{signed.header.member} withdraws {short(signed.header.subject[0].hex())}."
+    _deliver(hand, signed, out, sentence, as_json=at.as_json)
 
 
 @command(record, "submit", "comity record submit approval.bin")

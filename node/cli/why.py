@@ -274,6 +274,7 @@ def _say_told(out: Console, each: ReasonIntent, found: Reasons) -> None:
         _say_decided(out, decided, asked, decided["quorum"], has_failed=has_failed)
     if decided is None or standing in STANDINGS_OPEN:
         _say_open(out, asked)
+    _say_evidence(out, asked)
     _say_work(out, each, found, has_failed=has_failed)
 
 
@@ -433,10 +434,21 @@ def _say_open(out: Console, asked: IntentDetails) -> None:
             _say_unrecognised(out, asked)
 
 
+def _say_evidence(out: Console, asked: IntentDetails) -> None:
+    """Print the checks of the evidence if a device gave it, or if the intent lacks a tier or freshness."""
+    from comity.node.cli.working import say_lines
+
+    terms = {term["code"] for term in (*asked.get("needs", ()), *asked.get("causes", ()))}
+    for each in asked["evidence"]:
+        if "lines" in each and (each["type"] != "software" or terms & {"tier", "fresh", "trust_slope"}):
+            out.print(f"  evidence: {each['type']}, tier {each['tier']}")
+            say_lines(out, each["lines"])
+
+
 def _say_unrecognised(out: Console, asked: IntentDetails) -> None:
     """Print which part of a measured context no publisher recognises: the code, the packages, or their combination."""
     for each in asked["evidence"]:
-        if "code_recognised" not in each:
+        if "code_recognised" not in each or each.get("tier"):
             continue
         known = each["code_recognised"], each["distributions_recognised"]
         if known == (True, False):

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any, Final
 from comity.node.cli.terminal import counted, short, slot_of, when
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
     from rich.console import Console
 
     from comity.node.client.answers import Term
@@ -21,6 +23,7 @@ if TYPE_CHECKING:
         WorkingEvidence,
     )
 
+TIER_MAX: Final = 3
 _MODES: Final = {
     "execute": "may be made",
     "restrict": "may be made in part",
@@ -131,9 +134,22 @@ def _say_evidence(out: Console, said: WorkingEvidence) -> None:
         found = _RECOGNISED.get(said["executables"], f"The result for the code is {said['executables']}")
         age = {"fresh": " The measurement is fresh.", "stale": " The measurement is too old."}
         out.print(f"  {found}: trust tier {said['tier']}.{age.get(said['freshness'], '')}")
+        if any(each["type"] != "software" for each in said["attestations"]):
+            say_lines(out, said["lines"])
     else:
         out.print(f"  Nobody measured the process that does the work: trust tier {said['tier']}.")
     _say_problem(out, said["problem"])
+
+
+def say_lines(out: Console, lines: Iterable[Mapping[str, Any]]) -> None:
+    """Print the checks of evidence. An arrow marks the one that decides the tier."""
+    for line in lines:
+        limit = (
+            f" (tier {line['tier']}{' at most' if line['tier'] else ''})" if line["tier"] < TIER_MAX else ""
+        )
+        out.print(
+            f"  {'->' if line['decides'] else '  '} {line['check'].replace('_', ' ')}: {line['text']}{limit}"
+        )
 
 
 def _say_adverse(out: Console, said: WorkingAdverse) -> None:

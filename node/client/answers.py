@@ -314,7 +314,7 @@ class IntentDetails(IntentSummary, KnownOfIntent, PursuedIntent):
     digest: str
     """The digest of the intent's body. An approval names it as `shown`."""
     evidence: list[dict[str, Any]]
-    """The measurements of the process that does the work."""
+    """The measurement of the process that does the work, with `tier`, `freshness` and `lines` as in the working."""
     approvals: list[ApprovalSummary]
     """The approvals of the intent."""
     record: NotRequired[str]

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
+from comity.node.client.evidence_forms import ContextForm as ContextForm  # noqa: PLC0414
 from comity.node.client.lineage_forms import DatasetForm
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.column_classes import names_without
@@ -89,18 +90,6 @@ class InputForm:
     asset: str
     partition: str = ""
     sidecar: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class ContextForm:
-    """The measurement of the process that will run the step (docs/spec/evidence.md)."""
-
-    python: str
-    platform: str
-    distributions: str
-    distributions_count: int
-    code: str
-    code_files: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,6 +227,8 @@ class StepAnswer:
     replaces the version before."""
     records_unbound: bool = False
     """Whether the node can record versions whose content no digest binds (see `ActuationForm`)."""
+    attest: bool = False
+    """Whether the step should give new evidence, because it waits and a rule reads freshness."""
 
     @property
     def waits_for(self) -> list[TermForm]:
@@ -366,6 +357,8 @@ class ActuationForm:
     """The digest of the version's index of subjects, which the node has got before; empty if there is no index."""
     pseudonym_keys: list[str] = field(default_factory=list[str])
     """The ids of the keys of the version's pseudonyms, in hex."""
+    signature: bytes = b""
+    """The signature of the context's key over the content. From tier 2 on the node records nothing without it."""
 
 
 @dataclass(frozen=True, slots=True)

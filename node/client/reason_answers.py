@@ -221,6 +221,8 @@ class WorkingEvidence(TypedDict):
     """The result for the code: 2 recognised, 0 not compared, 33 not recognised."""
     freshness: str
     """How fresh the measurements are."""
+    lines: list[dict[str, Any]]
+    """The checks: `check`, the highest `tier` that it allows, its `text`, and whether it `decides` the tier."""
     problem: ReasonedTerm | None
     """The problem with the measurements; null if there is none."""
 

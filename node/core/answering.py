@@ -11,6 +11,7 @@ from typing import Final
 from comity.attestation.machines.gathering import certificate_records
 from comity.attestation.machines.voter import AskArrived
 from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX, Brought, are_dear
+from comity.node.core.challenges import challenge_for
 from comity.node.core.core import Core
 from comity.node.core.heads import standing
 from comity.node.core.lost_records import lost_records
@@ -21,6 +22,7 @@ from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError
 from comity.protocol.frames import (
     Answer,
+    AskChallengeFrame,
     AskFrame,
     AskStatementFrame,
     AskVotesFrame,
@@ -99,6 +101,8 @@ def _answer(core: Core, request: Request, peer: str, *, admitted: bool) -> Answe
             return Brought(request.records, encode_frame(RecordsFrame()))
         case AskVotesFrame():
             return votes_cast(core, request.votes)
+        case AskChallengeFrame():
+            return challenge_for(core, request)
         case AskStatementFrame():
             statement = statement_for_peer(core, request.intent)
             return StatementFrame(statement) if statement is not None else ProblemFrame(code="no_answer")

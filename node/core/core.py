@@ -40,6 +40,7 @@ from comity.node.client.observed import Observed
 from comity.node.clock import Clock
 from comity.node.core.aftermath import Unsettled, aftermath_to_publish
 from comity.node.core.batches import admit_unharmed, in_frames
+from comity.node.core.challenges import RecentChallenges
 from comity.node.core.choosing import Choosing, stored_commits
 from comity.node.core.coalitions import Coalitions
 from comity.node.core.crossed import crossed_into, key_of
@@ -127,6 +128,7 @@ class Core:
         self.outbox: list[Outgoing] = []
         self.node_versions: dict[str, str] = {}
         """The versions of Comity that other members' nodes say they run; empty for a release that does not say it."""
+        self.challenges = RecentChallenges()
         self.waited: frozenset[bytes] = frozenset()
         self._asked_of_people: AskedOfPeople | None = None
         self._untold = False
@@ -470,16 +472,14 @@ class Core:
 
     # Intents
 
-    def file(
-        self, intent: SignedRecord, offered: tuple[SignedRecord, ...], *, together: bool = False
-    ) -> None:
-        """Ask for an intent of this node, from now on; `together` as in `Pursuit`."""
+    def file(self, intent: SignedRecord, offered: tuple[SignedRecord, ...], **how: Any) -> None:
+        """Ask for an intent of this node, from now on. `how` are fields of `IntentFiled`."""
         if len(intent.body_bytes or b"") > LARGE_INTENT_BYTES:
             # Reading thousands of inputs from the store takes seconds. Members vote on an ask for half a minute, so the
             # inputs are read before the ask gets its time.
             body: Any = decode_body(intent)
             lineage_of(body.inputs(), self.holdings.get)
-        self.request(IntentFiled(intent, offered, together=together))
+        self.request(IntentFiled(intent, offered, **how))
 
     def _keep(self, records: Iterable[SignedRecord]) -> bool:
         """Store the records of the requester: this node's own records in its logs, the votes of others beside them.

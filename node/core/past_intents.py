@@ -136,10 +136,11 @@ def _past(row: IntentRow, intent: AnyRecord, store: Store, holdings: Holdings, a
     about = [record for each in said if (record := holdings.get(each.id)) is not None]
     state = decode_state(row.state)
     ticket = holdings.get(state.ticket) if state.ticket else None
+    evidence = [record for record in about if record.header.kind == "attestation"]
     return PastIntent(
         intent=intent,
         offered=(
-            *(record for record in about if record.header.kind == "attestation"),
+            *sorted(evidence, key=lambda each: each.header.at)[-1:],
             *((ticket,) if ticket is not None else ()),
         ),
         own=tuple(record for record in about if _is_of_node(record, holdings, author)),

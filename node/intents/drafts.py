@@ -16,10 +16,9 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.verification import verify
 from comity.attestation.judgement.case import Case, Governance
-from comity.attestation.judgement.evidence import binding_of
 from comity.attestation.machines.gathering import gather
 from comity.attestation.machines.voter import build_case
-from comity.node.client.forms import ContextForm, OutputForm, StepForm
+from comity.node.client.forms import OutputForm, StepForm
 from comity.node.client.launch_forms import continues
 from comity.node.client.problems import Refused, first_of, id_in_form
 from comity.node.core.core import Core
@@ -27,6 +26,7 @@ from comity.node.core.heads import generation_made, is_previewed, replaced, stan
 from comity.node.intents.authorities import Defaults, credential_of, ticket_of
 from comity.node.intents.bounds import require_bounds
 from comity.node.intents.column_notes import with_notes
+from comity.node.intents.evidence import attestation
 from comity.node.intents.outdated_versions import columns_outdated, require_up_to_date
 from comity.node.intents.purposes import purpose_of, require_purpose
 from comity.node.intents.shares import Share
@@ -39,9 +39,7 @@ from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
 from comity.protocol.execution import (
     Ask,
-    Attestation,
     CodeReference,
-    ContextMeasurement,
     Crossing,
     Intent,
     Item,
@@ -248,7 +246,7 @@ def draft(core: Core, form: StepForm, defaults: Defaults, way: Way = "staged") -
         raise Refused("intent_unwritable", misfit(exc, body), 422) from exc
     offered = [ticket] if ticket is not None else []
     if form.context is not None:
-        offered.append(_evidence(core, intent, form.context, now))
+        offered.append(attestation(core, intent.id, form.context))
     return Draft(intent, tuple(offered), dedup, before)
 
 
@@ -447,23 +445,6 @@ def input_hint(core: Core, asset: str, realm: str, partition: str = "", others: 
     return (
         f"materialize it under governance first, or bring its data in with `comity adopt {name} --file FILE`"
     )
-
-
-def _evidence(core: Core, intent: SignedRecord, form: ContextForm, now: int) -> SignedRecord:
-    context = ContextMeasurement(
-        python=form.python[:255],
-        platform=form.platform[:255],
-        distributions=id_in_form(form.distributions, "context.distributions"),
-        distributions_count=form.distributions_count,
-        code=id_in_form(form.code, "context.code"),
-        code_files=form.code_files,
-    )
-    try:
-        binding = binding_of(intent.id, core.identity.author.signer.key_id, b"", context, ())
-        body = Attestation(salt=NO_SALT, type="software", intent=intent.id, context=context, binding=binding)
-        return core.identity.author.write("attestation", body, now, subject=(intent.id,))
-    except (LocalProtocolError, DecodeError) as exc:
-        raise Refused("evidence_unwritable", misfit(exc), 422) from exc
 
 
 def case_of(core: Core, drafted: Draft) -> Case:

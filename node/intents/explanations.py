@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.judgement.case import Case, Fault, Grants, Judgement
+from comity.attestation.judgement.case import Case, Fault, Judgement
 from comity.attestation.judgement.explain import Explanation, both, explain, supposing
 from comity.attestation.judgement.following import listing, packed
 from comity.attestation.judgement.judge import judge
@@ -41,6 +41,7 @@ from comity.node.intents.authorities import Defaults, realm_foreseen
 from comity.node.intents.causes_shown import causes_shown
 from comity.node.intents.column_notes import with_notes
 from comity.node.intents.drafts import asset_id, case_of, columns_made, is_governed, missing_inputs
+from comity.node.intents.evidence import foreseen
 from comity.node.intents.filing import claimed_outputs
 from comity.node.intents.ways import Chosen, draft_least_harmful, outcome_of, reason_of
 from comity.node.messages.sentences import cause_sentence, need_sentence
@@ -168,7 +169,9 @@ def supposed_case(
             case, intent=replace(case.intent, body=msgspec.structs.replace(case.intent.body, classes=classes))
         )
     # An agent signs a ticket with each call. The ticket of a call that only explains is not kept.
-    granted = Grants(tier=tier, ticket=form.orchestrator == extracts.ORCHESTRATOR, inputs=inputs)
+    granted = replace(
+        foreseen(core, form.context, tier), ticket=form.orchestrator == extracts.ORCHESTRATOR, inputs=inputs
+    )
     return replace(case, granted=granted), chosen
 
 

@@ -14,6 +14,7 @@ from comity.attestation.judgement.tally import refused_classes
 from comity.attestation.machines.pursuit import UNDECIDED, Pursuit
 from comity.attestation.machines.requester_events import Withdrawn
 from comity.node.client.forms import (
+    ContextForm,
     LeftOut,
     PermittedOutput,
     SlotForm,
@@ -29,6 +30,7 @@ from comity.node.intents.authorities import Defaults, realm_foreseen
 from comity.node.intents.causes_shown import causes_shown
 from comity.node.intents.declined import declined, declined_causes
 from comity.node.intents.drafts import RUN_CHARS, Draft, asset_id, case_of, is_governed, is_observed, run_of
+from comity.node.intents.evidence import attestation, has_device, is_aging, is_of_another, replace_evidence
 from comity.node.intents.permit_use import doubtful, is_spoken_against
 from comity.node.intents.shares import Share
 from comity.node.intents.unnamed_runs import is_apart
@@ -80,15 +82,28 @@ def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
         left = f"{core.identity.member} has left the coalition: it is no member of epoch {core.holdings.epoch.number}"
         raise Refused("member_left", left, 409, "comity coalition show")
     intent = file_step(core, form, draft_least_harmful(core, form, defaults))
-    ask_if_lapsed(core, intent)
+    ask_if_lapsed(core, intent, form.context)
     return answer(core, intent)
 
 
-def ask_if_lapsed(core: Core, intent: bytes) -> None:
-    """Ask again for an intent whose permit can no longer be used, and for those of its run whose permits ran out."""
-    if wants_asking(core, intent):
+def ask_if_lapsed(core: Core, intent: bytes, context: ContextForm | None) -> None:
+    """Ask again for an intent whose permit can no longer be used, and for those of its run whose permits ran out.
+
+    If the context has a device, the ask follows its evidence.
+    """
+    if not has_device(core, context) and wants_asking(core, intent):
         for lapsed in (intent, *_lapsed_beside(core, intent)):
             core.ask_again(lapsed)
+
+
+def _measured_again(core: Core, intent: bytes, context: ContextForm | None) -> None:
+    """Give a resumed intent the evidence of the context that asks now, which may have other packages."""
+    pursuit = core.requester.pursuit(intent)
+    if pursuit is None or context is None or has_device(core, context):
+        return
+    will_ask = pursuit.standing != "permitted" or wants_asking(core, intent)
+    if is_of_another(core, pursuit, context) or (will_ask and is_aging(core, pursuit)):
+        replace_evidence(core, intent, attestation(core, intent, context))
 
 
 def file_step(core: Core, form: StepForm, chosen: Chosen) -> bytes:
@@ -97,6 +112,7 @@ def file_step(core: Core, form: StepForm, chosen: Chosen) -> bytes:
     known = _resumable(core, drafted, form)
     if known is not None:
         _let_begin(core, known, form.run)
+        _measured_again(core, known, form.context)
         return known
     crossed = (
         {origin.hex(): list(slots) for origin, slots in form.crossed.items()}
@@ -117,7 +133,9 @@ def file_step(core: Core, form: StepForm, chosen: Chosen) -> bytes:
     # In one batch: a row is useless without its intent, and nobody would pursue an intent without its row.
     with core.store.batch():
         core.store.save_intent(row)
-        core.file(drafted.intent, drafted.offered, together=form.together)
+        core.file(
+            drafted.intent, drafted.offered, together=form.together, attests=has_device(core, form.context)
+        )
         _let_begin(core, drafted.intent.id, form.run)
     return drafted.intent.id
 
@@ -344,7 +362,14 @@ def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: b
     wanted = frozenset(str(need.parameters.get("class")) for need in pursuit.needs if need.code == "approval")
     causes += declined_causes(declined(core, pursuit.intent, wanted))
     left_out = _left_out(core, pursuit, ()) if by_asset else []
-    return StepAnswer(outcome=outcome, causes=causes, needs=needs, left_out=left_out, **common)
+    return StepAnswer(
+        outcome=outcome,
+        causes=causes,
+        needs=needs,
+        left_out=left_out,
+        attest=is_aging(core, pursuit),
+        **common,
+    )
 
 
 def _left_waiting(core: Core, intent: Intent, permit: Permit) -> list[SlotForm]:

@@ -24,7 +24,8 @@ from comity.node.core.heads import is_overtaken
 from comity.node.intents.authorities import realm_foreseen
 from comity.node.intents.causes_shown import with_modes
 from comity.node.intents.drafts import asset_id, columns_made
-from comity.node.intents.filing import WITHDRAWN, withdraw
+from comity.node.intents.evidence import has_device, is_challenged
+from comity.node.intents.filing import UNGOVERNED, WITHDRAWN, withdraw
 from comity.node.intents.joint_decisions import answer, lacking_inputs
 from comity.node.messages.sentences import deed_for
 from comity.node.store.port import RunRow, Store
@@ -84,6 +85,7 @@ class HeldRun:
         makes: every asset that the run would make, also in later steps. Runs that earlier versions held list none.
         ticket: the launch ticket that somebody has signed for the run since it is held, in base64.
         asked_with: the tickets that the run was asked for with, in base64. They are for some of its coalitions.
+        has_device: whether its steps will give the evidence of a device.
         purposes: whether its steps have different purposes, so that its ticket cannot name one.
     """
 
@@ -98,6 +100,7 @@ class HeldRun:
     ticket: str = ""
     purposes: bool = False
     asked_with: str = ""
+    has_device: bool = False
 
     @property
     def wanted_by(self) -> frozenset[str]:
@@ -164,6 +167,7 @@ def remember(core: Core, form: LaunchForm, answers: Iterable[tuple[LaunchedStep,
         ticket,
         purposes=len(purposes) > 1,
         asked_with=form.ticket,
+        has_device=any(has_device(c, form.context) for c in core.coalitions),
     )
     state, updated = msgspec.json.encode(held), core.clock.now()
     _store(core).save_run(RunRow(form.run, same=same, state=state, updated=updated))
@@ -311,7 +315,7 @@ def standing_of(core: Core, run: str) -> RunStanding | None:
         return RunStanding(run, "ready", ticket=held.ticket)
     if any(_is_lost(core, each) for each in held.steps):
         return RunStanding(run, "unknown")
-    steps = {each.step: _said(core, each) for each in held.steps}
+    steps = {each.step: at_launch(core, _said(core, each), has_device=held.has_device) for each in held.steps}
     if any(WITHDRAWN in said.causes for said in steps.values()):
         return RunStanding(run, "withdrawn", steps)
     if any(
@@ -320,6 +324,19 @@ def standing_of(core: Core, run: str) -> RunStanding | None:
         return RunStanding(run, "ready", steps)
     waits = any(said.outcome in _UNDECIDED for said in steps.values())
     return RunStanding(run, "waits" if waits else "decided", steps)
+
+
+def at_launch(core: Core, said: StepAnswer, *, has_device: bool) -> StepAnswer:
+    """The answer to a step before its run is launched. A run is not held for evidence that only its steps can give."""
+
+    def step_can_meet(need: TermForm) -> bool:
+        if need.code == "fresh":
+            return any(map(is_challenged, core.coalitions))
+        return has_device and (need.code == "tier" or need.parameters.get("type") == "trust")
+
+    goes_on = said.outcome == "defer" and said.needs and all(map(step_can_meet, said.needs))
+    # The step resumes the intent, with its approvals.
+    return replace(UNGOVERNED, intent=said.intent) if goes_on else said
 
 
 def _is_lost(core: Core, step: HeldStep) -> bool:

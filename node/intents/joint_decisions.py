@@ -133,7 +133,7 @@ def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
     # Asks are limited. So a permit that has lapsed is not asked for again while another coalition defers.
     if not any(pursuit.is_waiting() for _, pursuit in _pursuits(*filed[0])):
         for each, intent in filed:
-            filing.ask_if_lapsed(each, intent)
+            filing.ask_if_lapsed(each, intent, form.context)
     return answer(*filed[0])
 
 
@@ -221,6 +221,7 @@ def answer(core: Core, intent: bytes, *, by_asset: bool = False) -> StepAnswer:
         left_out=[out for each in said for out in each.left_out]
         if by_asset or outcome not in UNSETTLED
         else [],
+        attest=not goes_on and any(each.attest for each in said),
         records_unbound=all(each.records_unbound for each in said),
     )
 

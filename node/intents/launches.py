@@ -25,6 +25,8 @@ from comity.node.core.core import Core
 from comity.node.intents import held_runs
 from comity.node.intents.authorities import Defaults
 from comity.node.intents.drafts import Draft, case_of
+from comity.node.intents.evidence import has_device
+from comity.node.intents.filing import UNGOVERNED
 from comity.node.intents.joint_decisions import Part, answer, drafted, is_under_observation, submit
 from comity.node.intents.joint_forecasts import explain_jointly
 from comity.protocol.encoding import pack
@@ -148,6 +150,13 @@ def submit_unit(
     asked = step_form(form, unit)
 
     def answered() -> StepAnswer:
+        nonlocal asked
+        if asked.context is not None and any(has_device(each, asked.context) for each in core.coalitions):
+            # The run has no process yet that could attest. If nothing else is missing, the step asks by itself.
+            everybody = frozenset(name for each in core.coalitions for name in each.holdings.epoch.members)
+            if explain_unit(core, form, unit, defaults, everybody).outcome in ("execute", "restrict"):
+                return UNGOVERNED
+            asked = replace(asked, context=replace(asked.context, device=""))
         parts = drafted(core, asked, defaults) if form.recurring else []
         known = (
             repeats.standing(parts[0].chosen.draft.dedup, core.clock.now(), _basis(parts)) if parts else None

@@ -11,6 +11,7 @@ from dataclasses import replace
 from comity.attestation.judgement.adverse import weigh_adverse
 from comity.attestation.judgement.case import Case, Fault
 from comity.attestation.judgement.judge import judge
+from comity.attestation.judgement.lineage import columns_beyond, lacks_signature
 from comity.attestation.judgement.tally import doubtful_voters
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.voter import build_case
@@ -114,6 +115,17 @@ def permitted_slot(
         if index is not None and any(first <= index <= last for first, last in claim.extent.items):
             return group, group.items[index], claim
     return None
+
+
+def require_within(made: Actuation, claim: Claim, group: ItemClass) -> None:
+    """Refuse a version with a column that is not permitted, or without the signature of the attested context."""
+    if beyond := columns_beyond(made.content.columns, claim, group):
+        raise Refused("column_not_permitted", f"{beyond[0]} is outside of the permitted extent")
+    if lacks_signature(made, claim):
+        said = f"the context that was attested for tier {claim.state.tier} has not signed {made.asset}"
+        raise Refused(
+            "output_unsigned", said, hint="run the step again: the process that attests has to write"
+        )
 
 
 def require_free_slot(core: Core, intent: AnyRecord, asset: str, partition: str) -> None:

@@ -21,6 +21,7 @@ from comity.node.core.intent_state import decode_state
 from comity.node.intents.authorities import Defaults, defaults_in
 from comity.node.intents.causes_shown import causes_shown
 from comity.node.intents.drafts import Draft, case_of, draft, run_of
+from comity.node.intents.evidence import foreseen
 from comity.node.intents.purposes import purpose_of
 from comity.node.intents.shares import Share
 from comity.node.messages.terms import need_form
@@ -73,8 +74,9 @@ def draft_least_harmful(core: Core, form: StepForm, defaults: Defaults, tier: in
         asked = _asked_for(core, drafted, form)
         if asked is not None:
             return Chosen(drafted, way, tuple(decode_state(asked.state).ways))
+    granted = foreseen(core, form.context, tier)
     outcomes: dict[Way, WayTried] = {
-        way: lacking[way] if way in lacking else _foreseen(core, way, drafts[way], tier) for way in ways
+        way: lacking[way] if way in lacking else _foreseen(core, way, drafts[way], granted) for way in ways
     }
     chosen = _choice(tuple(drafts), outcomes)
     tried = tuple(
@@ -105,8 +107,9 @@ def way_for_all(shares: Mapping[Core, StepForm], defaults: Defaults) -> Way:
     outcomes: dict[Way, WayTried] = {way: WayTried(way, "execute") for way in ways}
     for core, share in shares.items() if len(ways) > 1 else ():
         drafts, lacking = _drafts(core, share, defaults_in(core, defaults), ways)
+        granted = foreseen(core, share.context)
         for way in ways:
-            said = lacking[way] if way in lacking else _foreseen(core, way, drafts[way], 0)
+            said = lacking[way] if way in lacking else _foreseen(core, way, drafts[way], granted)
             outcomes[way] = min(outcomes[way], said, key=lambda each: _RISING.index(each.outcome))
     return _choice(ways, outcomes)
 
@@ -207,9 +210,9 @@ def _choice(ways: tuple[Way, ...], outcomes: dict[Way, WayTried]) -> Way:
     return ways[-1]
 
 
-def _foreseen(core: Core, way: Way, drafted: Draft, tier: int) -> WayTried:
+def _foreseen(core: Core, way: Way, drafted: Draft, granted: Grants) -> WayTried:
     """Predict this node's own vote on one way. If the way lacks only a person's approval, the outcome is `confirm`."""
-    judgement = judge(replace(case_of(core, drafted), granted=Grants(tier=tier)))
+    judgement = judge(replace(case_of(core, drafted), granted=granted))
     if isinstance(judgement, Fault):
         return WayTried(way, "defer", causes=[TermForm(judgement.code, message=judgement.detail)])
     outcomes = [each.outcome for each in judgement.classes]

@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.findings import Finding, refuse, version_named
-from comity.attestation.judgement.lineage import Epochs, actuation_problem, columns_beyond, state_after
+from comity.attestation.judgement.lineage import Epochs, actuation_problem, state_after
 from comity.attestation.machines.aftermath import taken_back, weighed
 from comity.attestation.machines.gathering import certificate_records
 from comity.node.client.forms import (
@@ -35,6 +35,7 @@ from comity.node.intents.permit_use import (
     promoted_partitions,
     require_free_slot,
     require_nothing_adverse,
+    require_within,
 )
 from comity.node.intents.unnamed_runs import usual_realm
 from comity.node.messages.escaping import named
@@ -490,9 +491,6 @@ def _begun(core: Core, form: ActuationForm | DiscardForm) -> tuple[str, AnyRecor
 def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
     form, asset, permit, intent = version.form, version.asset, version.permit, version.intent
     group, item, claim = _slot(intent.body, permit.body, asset, form.partition)
-    columns = tuple(map(column_spelled, form.columns))
-    if outcome == "promoted" and (beyond := columns_beyond(columns, claim, group)):
-        raise Refused("column_not_permitted", f"{beyond[0]} is outside of the permitted extent")
     body = Actuation(
         salt=NO_SALT,
         intent=intent.id,
@@ -506,7 +504,7 @@ def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
             size=form.size,
             media_type=form.media_type,
             rows=form.rows,
-            columns=columns,
+            columns=tuple(map(column_spelled, form.columns)),
             bound_by=_bound_by(core, form),
         ),
         metering=Metering(
@@ -519,9 +517,11 @@ def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
         previous=item.previous,
         subjects=id_in_form(form.subjects, "subjects") if form.subjects else None,
         pseudonym_keys=tuple(form.pseudonym_keys),
+        signature=form.signature if claim.state.context_key else b"",
     )
-    found = excess(body, core.holdings.edition)
-    if found is not None:
+    if outcome == "promoted":
+        require_within(body, claim, group)
+    if (found := excess(body, core.holdings.edition)) is not None:
         what = f"{found.count} {found.what} where the epoch's engines read {found.most}"
         raise Refused("actuation_unwritable", what, 422)
     try:

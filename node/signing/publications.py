@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -15,14 +17,16 @@ from comity.node.client.plain_values import plain
 from comity.node.coalition.founding import epoch_of
 from comity.node.coalition.governance_files import read_rules
 from comity.node.coalition.view import policies_of, taxonomy_of
+from comity.node.home.owner_files import read_file
 from comity.node.signing.credentials import sequence_number
 from comity.node.signing.hand import DAY_S, Hand, now
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError, DecodeError
+from comity.protocol.evidence import Hardware
 from comity.protocol.execution import Transition
-from comity.protocol.governance import OWNER_POLICY_NAME, Consent, OwnerPolicy, ReferenceValues
+from comity.protocol.governance import OWNER_POLICY_NAME, Consent, Endorsement, OwnerPolicy, ReferenceValues
 from comity.protocol.identifiers import ClassName, Digest
-from comity.protocol.limits import OWNER_RULES_BYTES_MAX
+from comity.protocol.limits import ENDORSEMENT_BYTES_MAX, OWNER_RULES_BYTES_MAX
 from comity.protocol.records import decode_body
 from comity.protocol.spelling import whole_pattern
 
@@ -139,7 +143,14 @@ def _consent(text: str) -> Consent:
 
 
 def reference_record(
-    author: Author, distributions: Sequence[str], code: Sequence[str], *, days: int, seen: Sequence[str] = ()
+    author: Author,
+    distributions: Sequence[str],
+    code: Sequence[str],
+    *,
+    days: int,
+    seen: Sequence[str] = (),
+    locks: Sequence[str] = (),
+    machines: Machines | None = None,
 ) -> SignedRecord:
     """Sign the measurements that a publisher recognises.
 
@@ -147,20 +158,85 @@ def reference_record(
         seen: the ids of the versions that the publisher has seen these contexts make.
 
     Raises:
-        ConfigError: no measurements are given, or one of them is not a digest.
+        ConfigError: no measurements are given, or one of them is malformed.
     """
-    if not distributions or not code:
+    if not (distributions and code) and (machines is None or distributions or code or locks):
         raise ConfigError("give at least one --distributions and one --code, or --from-intent")
     body = ReferenceValues(
         salt=NO_SALT,
         distributions=_digests(distributions),
         code=_digests(code),
         not_after=now() + days * DAY_S,
+        locks=_digests(locks),
     )
     subject = tuple(sorted(map(bytes.fromhex, seen)))
+    body = body if machines is None else machines.added_to(body)
     return author.write(
         "reference_values", body, now(), subject=subject, name="contexts", number=sequence_number()
     )
+
+
+@dataclass(frozen=True, slots=True)
+class Machines:
+    """The options of a command that say which machines a publisher recognises."""
+
+    kind: Hardware
+    platforms: Sequence[str]
+    firmware: Sequence[str]
+    images: Sequence[str]
+    roots: Sequence[Path]
+
+    def added_to(self, body: ReferenceValues) -> ReferenceValues:
+        """Raises: ConfigError: an option is malformed, or would have no effect."""
+        if not self.platforms and (self.firmware or self.images or not self.roots):
+            raise ConfigError(
+                "--firmware and --image limit a platform: give --platform or --from-intent, or only --root"
+            )
+        for each in self.firmware:
+            if not re.fullmatch(r"[A-Za-z0-9-]{1,32}:[0-9]{1,20}(\.[0-9]{1,20}){0,7}", each):
+                raise ConfigError(
+                    f"--firmware {each!r}: write it as `comity evidence check` does: milan:3.0.8.115"
+                )
+        return msgspec.structs.replace(
+            body,
+            type=self.kind,
+            platforms=_digests(self.platforms),
+            firmware=tuple(sorted(set(self.firmware))),
+            images=_digests([each.rpartition("sha256:")[2] for each in self.images]),
+            roots=tuple(sorted({root for path in self.roots for root in _roots_in(path)})),
+        )
+
+
+def _roots_in(path: Path) -> list[bytes]:
+    from comity.attestation.evidence.certificates import certificates_in
+
+    found = certificates_in(read_file(path, ENDORSEMENT_BYTES_MAX)[0])
+    if not (roots := [each.key_digest for each in found if each.issuer == each.subject]):
+        raise ConfigError(f"{path} has no certificate of a root: give one that names itself as its issuer")
+    return roots
+
+
+def endorsement_record(author: Author, kind: Hardware, path: Path, days: int) -> SignedRecord:
+    """Sign a maker's file, so that every member holds it.
+
+    Raises:
+        ConfigError: the file cannot be read, or no verifier could use it.
+    """
+    from comity.attestation.evidence.certificates import read_file as certificates_and_lists
+
+    data = read_file(path, ENDORSEMENT_BYTES_MAX)[0]
+    is_collateral = kind == "tdx" and re.search(
+        rb'"(tcb_?info|enclaveidentity|qe_identity)"', data, re.IGNORECASE
+    )
+    if not is_collateral and not certificates_and_lists(data):
+        raise ConfigError(
+            f"{path} has no certificate, no revocation list, and no collateral of Intel for --type tdx"
+        )
+    if b"PRIVATE KEY-----" in data:
+        raise ConfigError(f"{path} has a private key, and every member would get the file: take the key out")
+    at, media_type = now(), "application/json" if is_collateral else "application/octet-stream"
+    body = Endorsement(NO_SALT, kind, media_type, data, not_before=at - BEFORE_S, not_after=at + days * DAY_S)
+    return author.write("endorsement", body, at)
 
 
 def _digests(texts: Sequence[str]) -> tuple[bytes, ...]:
@@ -172,8 +248,8 @@ def _digests(texts: Sequence[str]) -> tuple[bytes, ...]:
         raise ConfigError("a measurement has to be a digest of 64 hex digits") from exc
 
 
-def measured_for(hand: Hand, intent: str) -> tuple[str, str]:
-    """The measurement in the evidence of an intent: digests of distributions and of code.
+def measured_for(hand: Hand, intent: str) -> dict[str, Any]:
+    """The evidence of an intent, as the node shows it.
 
     Raises:
         ConfigError: there is no evidence.
@@ -186,7 +262,7 @@ def measured_for(hand: Hand, intent: str) -> tuple[str, str]:
             f"the intent {intent[:16]} has no evidence of its context, so there is nothing to take over: give "
             "--distributions and --code"
         )
-    return str(evidence[0]["distributions"]), str(evidence[0]["code"])
+    return dict(evidence[0])
 
 
 def described(signed: SignedRecord) -> dict[str, Any]:

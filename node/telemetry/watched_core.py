@@ -59,13 +59,11 @@ class WatchedCore(Core):
         self._refiling = False
         super().__init__(identity, store, clock, engines, epochs, catches_up=catches_up)
 
-    def file(
-        self, intent: SignedRecord, offered: tuple[SignedRecord, ...], *, together: bool = False
-    ) -> None:
+    def file(self, intent: SignedRecord, offered: tuple[SignedRecord, ...], **how: Any) -> None:
         # If an intent is filed again, the requester repeats how it stands. That is not counted again.
         self._refiling = self.requester.pursuit(intent.id) is not None
         try:
-            super().file(intent, offered, together=together)
+            super().file(intent, offered, **how)
         finally:
             self._refiling = False
 

@@ -39,9 +39,10 @@ from comity.node.intents.standings import (
     standing_of,
 )
 from comity.node.messages.terms import need_form, obligation_form
+from comity.node.views.intent_evidence import evidence_shown
 from comity.node.views.member_problems import problem_of, voting_members
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Attestation, Intent, Permit, Refusal, Vote
+from comity.protocol.execution import Intent, Permit, Refusal, Vote
 from comity.protocol.governance import AssetRule, Credential, NodeCertificate, Policy
 from comity.protocol.identifiers import member_of
 from comity.protocol.records import decode_body
@@ -358,7 +359,7 @@ def intent(core: Core, intent_id: bytes) -> IntentDetails:
         "inputs": inputs_shown(core, record.body),
         "data_classes": data_classes_of(core, record.body, core.holdings.governance()),
         "digest": record.header.body.digest.hex(),
-        "evidence": _evidence(core, intent_id),
+        "evidence": evidence_shown(core, record),
         "approvals": approvals_shown(core, record),
         "record": _encoded(record),
         **known,
@@ -405,32 +406,6 @@ def _say_unwanted(core: Core, shown: IntentDetails) -> None:
         if wanted and row["state"] == "counts" and not wanted & classes_held(core, row["classes"]):
             listed = " or ".join(sorted(wanted))
             row["why"] = f"wanted is somebody who holds {listed}, and not {', '.join(row['classes'])}"
-
-
-def _evidence(core: Core, intent_id: bytes) -> list[dict[str, Any]]:
-    """The measurements of the process that does the work, if this node holds them.
-
-    If the epoch has publishers, each measurement says whether their reference values name its code, and its packages.
-    """
-    bodies = (record.body for record in core.holdings.about(intent_id))
-    found = [(b.type, b.context) for b in bodies if isinstance(b, Attestation)]
-    publishers, now = core.holdings.epoch.body.publishers, core.clock.now()
-    if not publishers or not found:
-        return [{"type": kind} | plain(context) for kind, context in found]
-    known = [
-        record.body
-        for record in core.holdings.state.of_kind("reference_values")
-        if record.member in publishers and (record.body.not_after == 0 or now < record.body.not_after)
-    ]
-    return [
-        {"type": kind}
-        | plain(context)
-        | {
-            "code_recognised": any(context.code in each.code for each in known),
-            "distributions_recognised": any(context.distributions in each.distributions for each in known),
-        }
-        for kind, context in found
-    ]
 
 
 def decisions(core: Core, most: int = LISTED_MAX) -> list[DecisionSummary]:

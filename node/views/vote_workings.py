@@ -29,6 +29,7 @@ from comity.node.client.problems import Refused, not_found
 from comity.node.core.core import Core
 from comity.node.intents.standings import newest_decision
 from comity.node.messages.terms import cause_form, need_form, obligation_form
+from comity.node.views.intent_evidence import lines_shown
 from comity.protocol.execution import (
     Ask,
     Attestation,
@@ -314,7 +315,9 @@ def _ticket(ticket: VerifiedRecord[LaunchTicket]) -> UsedTicket:
 
 def _evidence(case: Case, counted: Mapping[bytes, AnyRecord]) -> WorkingEvidence:
     """The measurements of the process that does the work, and their appraisal."""
-    appraisal, spliced = appraise(case.intent, counted, case.governance.epoch, case.ask.body.t)
+    appraisal, spliced = appraise(
+        case.intent, counted, case.governance.epoch, case.ask.body.t, case.governance.edition
+    )
     found = [counted[i] for i in sorted(counted) if isinstance(counted[i].body, Attestation)]
     return {
         "attestations": [
@@ -325,6 +328,7 @@ def _evidence(case: Case, counted: Mapping[bytes, AnyRecord]) -> WorkingEvidence
         "tier": appraisal.tier,
         "executables": appraisal.executables,
         "freshness": appraisal.freshness,
+        "lines": lines_shown(appraisal),
         "problem": _found(spliced) if spliced is not None else None,
     }
 

@@ -89,7 +89,8 @@ def _age(row: WaitingSummary) -> tuple[int, str, str, str]:
 def _needed(core: Core, need: TermForm, asked: AnyRecord) -> WaitingNeed:
     about = core.holdings.about(asked.id) if need.code == "tier" else ()
     is_measured = any(isinstance(each.body, Attestation) for each in about)
-    return {**plain_term(need), "deed": TO_RECOGNISE if is_measured else deed_for(need, asked.id.hex())}
+    higher = TO_RECOGNISE if need.parameters.get("at_least") == 1 else f"comity why {asked.id.hex()}"
+    return {**plain_term(need), "deed": higher if is_measured else deed_for(need, asked.id.hex())}
 
 
 def told_apart(core: Core, rows: list[WaitingSummary]) -> list[WaitingIntent]:

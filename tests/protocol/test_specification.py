@@ -153,6 +153,7 @@ def of_records() -> list[type[Form]]:
         frames.__name__,
         "comity.protocol.notices",
         "comity.protocol.extracts",
+        "comity.protocol.evidence",
         "comity.protocol.bundle",
     )
     elsewhere = {form for form in forms() if form.__module__ in others}

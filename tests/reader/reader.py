@@ -39,6 +39,7 @@ from reader_records import (
     quorum,
     read_body,
     read_record,
+    valid,
     verify_record,
 )
 
@@ -367,13 +368,25 @@ def check_actuation(bundle: Bundle, made: Record) -> None:
         same_work = other is not None and other.body["permit"] == permit.id and other.body["asset"] in parents
         need(same_work, "lineage_wrong", made)
     state = known("GovernanceState", claim["state"])
+    context_key = state.pop("context_key", b"")
     if restrictions := restrictions_after(claim):
         state["restrictions"] = [restrictions[spelled] for spelled in sorted(restrictions)]
     stated = known("GovernanceState", made.header["governance"])
     need(stated == state and made.header["realm"] == state["realm"], "governance_state_wrong", made)
+    if context_key and made.header["outcome"] == "promoted":
+        need(is_signed_by(context_key, made.body), "output_unsigned", made)
     for input_id in made.body.get("inputs", []):
         used = bundle.find(input_id, "actuation")
         need(used and used.header["outcome"] == "promoted", "input_not_promoted", made)
+
+
+def is_signed_by(key: bytes, body: dict[str, Any]) -> bool:
+    content = body["content"]
+    said = {"asset": body["asset"], "bound_by": content.get("bound_by", ""), "digest": content["digest"]}
+    said |= {"domain": "comity output v1", "partition": body.get("partition", ""), "size": content["size"]}
+    return len(key) == 32 and valid(
+        "ed25519", key, (b"", "ed25519", body.get("signature", b"")), encode(said)
+    )
 
 
 def column_key(name: str) -> bytes:

@@ -149,7 +149,7 @@ FORM_TABLES = """
         records:bytes{0-1318912}[0-100000]
     GovernanceState: tier:tier realm:realm owners:member[1-32] purpose:code weight:ppm
         data_classes?:class[0-32] authority_classes?:class[0-32] restrictions?:Term[0-32]
-        column_classes?:ClassedColumns[0-32]
+        column_classes?:ClassedColumns[0-32] context_key?:bytes{0-32}
     ClassedColumns: column_class:class origin?:asset keys?:bytes{0-4096} listing?:digest every?:boolean
     Extent: items?:ranges columns?:ranges
     Term: code:code parameters?:map{0-8}
@@ -181,6 +181,8 @@ FORM_TABLES = """
         not_after:time purposes?:code[0-64] delegations?:0-8 previous?:digest
     Revocation: reason:code compromised_since?:time
     ReferenceValues: distributions?:digest[0-256] code?:digest[0-1024] not_after?:time
+        locks?:digest[0-256] type?:=nitro|snp|snp_vtpm|tdx|tpm2 platforms?:digest[0-256] images?:digest[0-256]
+        roots?:digest[0-256] firmware?:short[0-16]
     Proposal: previous:digest ballot:natural epoch:digest prepared?:digest[0-13]
     Prepare: previous:digest ballot:natural epoch:digest certificate?:bytes{0-16384}
     Commit: previous:digest ballot:natural epoch:digest certificate?:bytes{0-16384}
@@ -191,7 +193,7 @@ FORM_TABLES = """
     Endorsement: type:=nitro|snp|snp_vtpm|tdx|tpm2 media_type:short blob:bytes{1-262144} not_before:time
         not_after:time
     Appraisal: attestation:digest tier:tier claims?:claims{0-16} fresh?:bool endorsements?:digest[0-16]
-    Challenge: nonce:digest
+    Challenge: nonce:digest tpm?:digest wrapped?:bytes{0-1024}
     ShareRelease: intent:digest permit:digest version:digest context_key:bytes{1-4096} index:0-13 commitment:digest
         sealed:bytes{1-4096}
     Checkpoint: log:=execution|governance origin:short size:natural root:digest signature:bytes{64-4096}
@@ -215,7 +217,7 @@ FORM_TABLES = """
         binding:digest context_key?:bytes{0-4096} challenges?:digest[0-13] blob?:bytes{0-65536}
         endorsements?:digest[0-16]
     ContextMeasurement: python:short platform:short distributions:digest distributions_count:natural
-        code:digest code_files:natural image?:digest
+        code:digest code_files:natural image?:digest lock?:digest
     Ask: intent:digest t:time epochs:ScopeEpoch[1-16] relied:id[0-256] lineage?:boolean
     ScopeEpoch: scope:digest epoch:digest
     Vote: intent:digest ask:digest t:time scope:digest epoch:digest engine:digest expires:time
@@ -231,7 +233,7 @@ FORM_TABLES = """
     Actuation: intent:digest permit:digest start:digest asset:asset generation:natural attempt:1-100
         content:Content metering:Metering inputs?:digest[0-10000] partition?:short previous?:digest
         attestation?:digest transitions?:digest[0-64] subjects?:digest
-        pseudonym_keys?:short[0-2]
+        pseudonym_keys?:short[0-2] signature?:bytes{0-4096}
     Content: digest:digest size:natural media_type:short rows?:natural columns?:column[0-10000]
         bound_by?:=nothing|table|value
     Metering: authority:digest rows?:natural bytes?:natural duration_ms?:natural

@@ -11,6 +11,7 @@ import json
 import random
 import subprocess
 import sys
+from contextlib import nullcontext
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -19,17 +20,21 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from attested import CONTEXT_KEY, attested, recognising, signed
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import parse_roots
 from comity.protocol import governance
 from comity.protocol.bundle import Bundle
+from comity.protocol.editions import Edition
 from comity.protocol.errors import DecodeError, VerificationError
+from comity.protocol.execution import Content
 from comity.protocol.governance import OwnerPolicy
+from made_evidence import nitro
 from next_epochs import after_a_ballot
 from stories import Pooled, permit_of, roots_of
-from world import ENGINES, NORTH, SOUTH, START
+from world import ENGINES, NORTH, SOUTH, START, World, key
 
 HERE = Path(__file__).parent
 with pytest.MonkeyPatch.context() as patch:
@@ -101,6 +106,23 @@ def flipped(data: bytes, bit: int) -> bytes:
 @EITHER
 def test_both_verify_what_the_product_exports(name: str) -> None:
     assert both_say(GOOD[name], ROOTS, name) == "verified"
+
+
+@pytest.mark.parametrize(("by", "said"), [(CONTEXT_KEY, "verified"), (key("operator"), "output_unsigned")])
+def test_both_ask_for_the_signature_of_an_attested_context(by: Any, said: str) -> None:
+    world = World(publishers=(NORTH,), edition=Edition.THIRD)
+    north, content = world[NORTH], Content(digest=bytes(32), size=1, media_type="text/csv")
+    intent = north.intent("plain/a")
+    evidence = attested(north, intent.id, lambda nonce: nitro(nonce, START))
+    world.tell(recognising(north), recognising(north, **evidence.machines))
+    permit = world.decide(intent, (evidence.attestation,)).permit.record
+    data = export_bundle(
+        [north.actuate(permit, **signed(f"{NORTH}/plain/a", content, by)).id], north.holdings
+    ).encoded()
+    assert said_by_the_reader(data, roots_of(world)) == said
+    engines = dict.fromkeys(ENGINES, Edition.THIRD)
+    with nullcontext() if said == "verified" else pytest.raises(VerificationError, match=said):
+        verify_bundle(data, roots_of(world), engines)
 
 
 def test_both_verify_what_follows_a_ballot() -> None:

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from attested import recognising, tell_devices
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.judgement.adverse import ANCESTOR_FAILED
@@ -41,7 +42,14 @@ forbid(principal, action == Action::"materialize", resource is Asset) when {{ co
 forbid(principal, action == Action::"materialize", resource is Asset)
 when {{ !context.reversible && resource.name like "*/plain/lasting/*" }};
 """
+_OF_THE_THIRD = """
+@id("fresh") @mode("defer") @reason("evidence_old") @needs("fresh")
+forbid(principal, action == Action::"materialize", resource is Asset)
+when { resource.name like "*/plain/fresh" } unless { context.fresh };
 
+@id("replaced") @mode("restrict") @reason("pseudonyms") @obliges("pseudonym(class=quasi_identifier)")
+forbid(principal, action == Action::"materialize", resource is Asset) when { resource.name like "*/replaced" };
+"""
 
 UNBOUND = tuple(
     AssetRule(f"*/plain/{name}", "plain", unbound=said, bound=not said)
@@ -52,6 +60,7 @@ CLASSED = tuple(
     AssetRule(f"*/{name}", "plain", tuple(ColumnClass(column, given) for column in columns))
     for name, columns, given in (
         ("classed", ("age", "inst", "Größe"), "quasi_identifier"),
+        ("replaced", ("age", "inst"), "quasi_identifier"),
         ("lowered", ("age", "inst"), "plain"),
         ("wide", _WIDE, "answer"),
     )
@@ -67,7 +76,10 @@ class _Telling:
             policy = msgspec.structs.replace(policy, assets=(*UNBOUND, *policy.assets))
         if edition >= Edition.THIRD:
             policy = msgspec.structs.replace(policy, assets=(*CLASSED, *policy.assets))
-        self.world = World(policy=policy, edition=edition)
+            policy = msgspec.structs.replace(policy, rules=policy.rules + _OF_THE_THIRD)
+        self.world = World(policy=policy, edition=edition, publishers=(BOARD,) * (edition >= Edition.THIRD))
+        if edition >= Edition.THIRD:
+            self.world.tell(recognising(self.world[BOARD]))
         self.edition = edition
         self.votes: list[bytes] = []
         self.inputs: list[bytes] = []
@@ -98,7 +110,7 @@ def build(edition: Edition) -> Bundle:
         _marks,
         _descendants,
         *(() if edition is Edition.FIRST else (_unbound, _parents, _begun_together)),
-        *((_followed, _crossed, _extracts) if edition >= Edition.THIRD else ()),
+        *((_followed, _crossed, _extracts, _replaced, tell_devices) if edition >= Edition.THIRD else ()),
         _epochs,
     )
     for part in parts:
@@ -545,6 +557,11 @@ def _extracts(telling: _Telling) -> None:
     telling.ask(north.intent(groups=(extract, child), purpose="survival_study", run="extract"))
     made = north.actuate(permit_of(telling.world, north.intent(groups=(extract,), run="promoted")))
     telling.ask(north.intent("plain/of_extract", inputs=(made.id,), run="of-extract"))
+
+
+def _replaced(telling: _Telling) -> None:
+    """An obligation for a class of columns."""
+    telling.ask(telling.world[NORTH].intent("replaced", columns=("age", "inst", "time")))
 
 
 def _epochs(telling: _Telling) -> None:

@@ -14,7 +14,6 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.signing import SigningKey, add_signature
-from comity.attestation.judgement.evidence import binding_of
 from comity.attestation.judgement.passed_checks import ASSET_CHECK
 from comity.attestation.machines.gathering import VOTES_WAIT_S
 from comity.attestation.machines.holdings import Holdings
@@ -32,6 +31,7 @@ from comity.attestation.machines.requester_events import (
 from comity.attestation.machines.voter import AskArrived, Decline, SendVote, Voter
 from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord
+from comity.protocol.evidence import binding_of
 from comity.protocol.execution import (
     Actuation,
     Attestation,

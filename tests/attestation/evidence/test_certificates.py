@@ -108,7 +108,7 @@ def test_a_cursor_stays_within_its_bytes():
         cursor.take(2)
 
 
-@pytest.mark.parametrize("algorithm", [hashes.SHA256(), hashes.SHA384(), hashes.SHA512()], ids=str)
+@pytest.mark.parametrize("algorithm", [hashes.SHA256(), hashes.SHA384(), hashes.SHA512()], ids=range(3))
 @pytest.mark.parametrize("curve", [None, ec.SECP256R1(), ec.SECP384R1(), ec.SECP521R1()], ids=range(4))
 def test_certificates_of_another_library_verify(curve, algorithm):
     d = pow(65_537, -1, (_P - 1) * (_Q - 1))

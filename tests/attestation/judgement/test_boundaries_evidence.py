@@ -18,10 +18,11 @@ from comity.attestation.judgement.evidence import (
     UNRECOGNISED,
     EvidenceResult,
     appraise,
-    binding_of,
 )
 from comity.attestation.judgement.weighting import CONTINUITY, OBSERVATION_WEIGHT_MAX, TIER_WEIGHTS, combine
+from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord
+from comity.protocol.evidence import binding_of
 from comity.protocol.execution import Attestation
 from comity.protocol.governance import ReferenceValues
 from comity.protocol.identifiers import sha256
@@ -47,7 +48,7 @@ def published(asked: Asked, by: str = NORTH, **changes: Any) -> SignedRecord:
 
 def appraised(asked: Asked, *records: SignedRecord) -> tuple[EvidenceResult, str | None]:
     relied = {record.id: asked.verified(record) for record in records}
-    found, problem = appraise(asked.intent, relied, asked.institute.holdings.epoch, START)
+    found, problem = appraise(asked.intent, relied, asked.institute.holdings.epoch, START, Edition.SECOND)
     return found, problem.cause.code if problem is not None else None
 
 
@@ -113,7 +114,7 @@ def test_reference_values_of_a_former_key_recognise_nothing() -> None:
     records = (asked.institute.evidence(asked.intent.record), published(asked))
     relied = {record.id: asked.verified(record) for record in records}
     relied[records[1].id] = headed(relied[records[1].id], key=OTHER)
-    found, _ = appraise(asked.intent, relied, asked.institute.holdings.epoch, START)
+    found, _ = appraise(asked.intent, relied, asked.institute.holdings.epoch, START, Edition.SECOND)
     assert found.tier == 0
 
 

@@ -139,14 +139,6 @@ def conditions(draw: st.DrawFn, action: Action) -> str:
     return chosen
 
 
-def of_this_version(request: PolicyRequest) -> PolicyRequest:
-    context = request.context
-    least = context.input_tier_min if context.input_tier_min != 2 else 3
-    return replace(
-        request, context=replace(context, tier=context.tier % 2, fresh=False, input_tier_min=least)
-    )
-
-
 def classed(request: PolicyRequest) -> PolicyRequest:
     """A request as a bundle with the classification above makes it."""
     if not pattern_matches(RELEASED.pattern, request.asset):
@@ -177,17 +169,16 @@ def test_what_the_engine_finds_satisfied_is_never_called_impossible(data: st.Dat
     satisfied: set[bool] = set()
     for seed in range(10):
         request = any_request(random.Random(data.draw(st.integers(0, 10_000), label=f"seed {seed}")))
-        request = classed(of_this_version(replace(request, writer=request.member)))
+        request = classed(replace(request, writer=request.member))
         said = evaluate(rules, request)
         if not isinstance(said, PolicyFault) and (action != "include" or request.columns):
             satisfied.add("x" in {cause.rule for cause in said.causes})
     for names in (PolicyNames(), NAMES):
-        for this_version in (False, True):
-            premises = Premises(action, this_version, names)
-            assert possible(premises, written.policy) or True not in satisfied
-            value = constant(premises, body)
-            if value is not None:
-                assert satisfied <= {value == (kind == "when")}
+        premises = Premises(action, names)
+        assert possible(premises, written.policy) or True not in satisfied
+        value = constant(premises, body)
+        if value is not None:
+            assert satisfied <= {value == (kind == "when")}
 
 
 PIECES = (

@@ -85,9 +85,6 @@ def told(text: str, names: PolicyNames | None) -> list[tuple[int, int, str, str]
         (f'{HEAD}when {{ resource.name like ^"*:*" || context.solo }};', "comparison_constant", ""),
         (f'{HEAD}when {{ context.purpose like ^"survivl*" }};', UNKNOWN, "survival_study?"),
         (f'{HEAD}when {{ context.purpose like ^"care" }};', "like_without_wildcard", '== "care" or like "care*"'),
-        # Needs
-        (f'@id("x") @mode("defer") @reason("r") @needs(^"tier(at_least=2)")\n{HEAD.partition(chr(10))[2]};',
-         "constant_in_version", ""),
     ],
 )  # fmt: skip
 def test_words_that_nobody_has(text: str, code: str, hint: str, names: PolicyNames) -> None:
@@ -130,10 +127,6 @@ def test_a_whole_id_is_asked_for_where_nothing_is_known() -> None:
 @pytest.mark.parametrize(
     ("text", "code"),
     [
-        (f"{HEAD}when {{ context.tier >= ^2 }};", "constant_in_version"),
-        (f"{HEAD}unless {{ context.tier < ^2 }};", "constant_in_version"),
-        (f"{HEAD}unless {{ !context.^fresh }};", "constant_in_version"),
-        (f"{HEAD}when {{ context.input_tier_min == ^2 }};", "constant_in_version"),
         (f"{HEAD}when {{ principal.^member != resource.writer }};", "comparison_constant"),
         (f"{COLUMNS}when {{ resource.asset.writer != principal.member }};", "comparison_constant"),
         (f"{COLUMNS}when {{ context.columns == ^0 }};", "comparison_constant"),
@@ -153,16 +146,12 @@ def test_conditions_that_are_the_same_for_every_request(text: str, code: str) ->
 @pytest.mark.parametrize(
     "condition",
     [
-        "unless { context.fresh }",
-        "when { context.tier < 2 }",
+        "when { context.tier < 4 }",
         "when { principal.member == resource.writer }",
     ],
 )
 def test_a_condition_that_always_holds_is_told_of_a_rule_that_fires(condition: str) -> None:
-    assert {each[2] for each in told(f"{HEAD}{condition};", None)} <= {
-        "constant_in_version",
-        "comparison_constant",
-    }
+    assert {each[2] for each in told(f"{HEAD}{condition};", None)} == {"comparison_constant"}
     assert told(f"{HEAD}{condition};", None)
 
 
@@ -406,7 +395,7 @@ def test_a_pattern_that_no_classed_asset_matches() -> None:
     assert lint(text.replace("Released", "released"), columns_policy(LISTED, BARE)) == ()
 
 
-@pytest.mark.parametrize(("tier", "said"), [(1, {}), (2, {"warnings": 2, "errors": 0})])
+@pytest.mark.parametrize(("tier", "said"), [(3, {}), (4, {"warnings": 2, "errors": 0})])
 def test_warnings_fail_the_command_only_where_it_is_strict(
     tmp_path: Path, tier: int, said: dict[str, int]
 ) -> None:

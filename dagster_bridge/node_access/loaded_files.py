@@ -1,0 +1,122 @@
+"""Measures the files of the loaded modules again after the work: packages, and code outside of the code location."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import csv
+import functools
+import hashlib
+import os
+import sys
+import sysconfig
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from comity.dagster_bridge.node_access.measurement import (
+    CodeMeasurement,
+    measure_distributions,
+    module_files,
+    own_distributions,
+)
+from comity.dagster_bridge.tables.formats import UnwritableError
+from comity.node.client import TermForm
+from comity.protocol.errors import ConfigError
+
+AGAIN_S: Final = 1.0
+"""The least time between two looks of one step, which may write thousands of outputs. One takes milliseconds."""
+_COARSE_NS: Final = 20_000_000
+"""The times of files come from a clock that lags by up to some milliseconds."""
+_INSTALLED: Final = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
+
+
+class LoadedFiles:
+    """The files of this process, from the beginning of some work.
+
+    A file is read only if its times say that something was done to it. An installed file is then compared with its
+    `RECORD`, and any other file with its digest from the beginning.
+    """
+
+    def __init__(self) -> None:
+        self._since_ns, self._looked_at, self._found = time.time_ns() - _COARSE_NS, -AGAIN_S, ""
+        library = f"{sysconfig.get_path('stdlib')}{os.sep}"
+        others = (path for path in module_files() if not _is_installed(path) and not path.startswith(library))
+        self._digests = {path: digest for path in others if (digest := _digest(path))}
+
+    def changed(self) -> str:
+        """A loaded file that was changed or removed since the beginning; empty if there is none.
+
+        Raises:
+            ConfigError: the distributions cannot be measured.
+        """
+        if not self._found and time.monotonic() - self._looked_at >= AGAIN_S:
+            self._found, self._looked_at = min(self._changed(), default=""), time.monotonic()
+        return self._found
+
+    def _changed(self) -> Iterator[str]:
+        yield from (path for path, digest in self._digests.items() if _digest(path) != digest)
+        touched = [path for path in module_files() if _is_installed(path) and self._is_touched(path)]
+        if touched and measure_distributions(sys.path) != own_distributions():
+            # The records are new, so they say nothing about the files that were loaded.
+            yield from touched
+        elif touched:
+            recorded = _recorded(frozenset(touched))
+            yield from (path for path in touched if path in recorded and _digest(path) not in recorded[path])
+
+    def _is_touched(self, path: str) -> bool:
+        try:
+            return os.stat(path).st_ctime_ns >= self._since_ns  # noqa: PTH116  # thousands of files
+        except OSError:
+            # A file that was gone before the work is no change during the work, but only its folder has a time.
+            folder = next(each for each in Path(path).parents if each.is_dir())
+            return folder.stat().st_ctime_ns >= self._since_ns
+
+
+def require_unchanged(code: CodeMeasurement, loaded: LoadedFiles | None) -> None:
+    """Check that the measured code is the code that will run or, with `loaded`, the code that has run.
+
+    Raises:
+        UnwritableError: `context_drifted`.
+    """
+    try:
+        if changed := code.changed(ran=loaded is not None):
+            raise ConfigError(f"{changed} was changed after the definitions were loaded from {code.root}")
+        if loaded is not None and (changed := loaded.changed()):
+            raise ConfigError(f"{changed}, which the process has loaded, was changed during the work")
+    except ConfigError as exc:
+        raise UnwritableError(TermForm("context_drifted", message=str(exc))) from exc
+
+
+def _is_installed(path: str) -> bool:
+    return _INSTALLED[0] in path or _INSTALLED[1] in path
+
+
+def _digest(path: str) -> str:
+    """The digest of a file, as a `RECORD` spells it; empty if the file cannot be read."""
+    try:
+        found = os.stat(path)  # noqa: PTH116  # hundreds of files
+        is_settled = time.time_ns() - found.st_ctime_ns > _COARSE_NS
+        return (_read if is_settled else _read.__wrapped__)(path, found.st_ino, found.st_ctime_ns)
+    except OSError:
+        return ""
+
+
+@functools.lru_cache(maxsize=8_192)
+def _read(path: str, _inode: int, _changed_ns: int) -> str:
+    with Path(path).open("rb") as file:
+        digest = hashlib.file_digest(file, "sha256").digest()
+    return f"sha256={base64.urlsafe_b64encode(digest).decode().rstrip('=')}"
+
+
+def _recorded(paths: frozenset[str]) -> dict[str, set[str]]:
+    """The digests that installers have recorded for some files. Two distributions may both own a file."""
+    found: dict[str, set[str]] = {}
+    for place in (Path(entry) for entry in dict.fromkeys(sys.path) if _is_installed(f"{entry}{os.sep}")):
+        for record in place.glob("*.dist-info/RECORD"):
+            with contextlib.suppress(OSError, csv.Error), record.open(errors="replace", newline="") as file:
+                for name, *rest in filter(None, csv.reader(file)):
+                    if (path := f"{place}{os.sep}{name}") in paths and rest and rest[0].startswith("sha256="):
+                        found.setdefault(path, set()).add(rest[0])
+    return found

@@ -1,0 +1,67 @@
+"""The routes on which a context gets challenges, and gives its evidence."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from starlette.responses import Response
+
+from comity.node.api.context import At, json_answer, routes_for
+from comity.node.api.openapi import answer_named, list_named
+from comity.node.api.step_challenges import challenges_of, recent_challenges
+from comity.node.client.evidence_forms import Challenged, ChallengesForm, EvidenceAnswer, EvidenceForm
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.core.core import Core
+from comity.node.core.crossed import together
+from comity.node.intents import evidence, filing
+from comity.protocol.frames import AskChallengeFrame
+
+routes = routes_for("bridge")
+
+
+@routes.post(
+    "/challenges", responses=list_named("Challenged"), summary="Challenges for the evidence of a step"
+)
+async def challenges(at: At, form: ChallengesForm) -> Response:
+    intent = id_in_form(form.intent, "intent")
+    await at.admit(intent)
+    await at.service.call(partial(_require_own, at.core.coalitions.first, intent))
+    answers: list[Challenged] = []
+    for core, own in await at.service.call(partial(together, at.core, intent)):
+        if not await at.service.call(partial(evidence.appraises_devices, core)):
+            continue
+        service, key = at.service.of(core), core.identity.author.signer.key_id.hex()
+        if form.certificate:
+            given = await challenges_of(service, AskChallengeFrame(form.certificate, form.key))
+            ids, wrapped = [each.id for each in given], [each.body.wrapped for each in given]
+        else:
+            ids, wrapped = await recent_challenges(service), []
+        answers.append(Challenged(own.hex(), key, [each.hex() for each in ids], wrapped))
+    return json_answer(answers)
+
+
+@routes.post("/evidence", responses=answer_named("EvidenceAnswer"), summary="Give an intent new evidence")
+async def give(at: At, form: EvidenceForm) -> Response:
+    intent = id_in_form(form.intent, "intent")
+    await at.admit(intent)
+
+    def given() -> EvidenceAnswer:
+        core = _require_own(at.core, intent)
+        answered = [id_in_form(each, "challenges") for each in form.challenges]
+        written = evidence.attestation(core, intent, form.context, answered, form.context_key, form.quoted)
+        evidence.replace_evidence(core, intent, written, lapsed=filing.wants_asking(core, intent))
+        return EvidenceAnswer(written.id.hex())
+
+    return await at.answer(given)
+
+
+def _require_own(core: Core, intent: bytes) -> Core:
+    """The coalition in which this node pursues an intent.
+
+    Raises:
+        Refused: `not_found`.
+    """
+    holder = core.coalitions.holder(intent, core)
+    if holder.requester.pursuit(intent) is None:
+        raise Refused("not_found", f"this node has no intent {intent.hex()[:16]}", 404)
+    return holder

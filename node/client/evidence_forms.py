@@ -1,0 +1,86 @@
+"""The forms in which a context says what it is."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Literal
+
+from comity.node.client.problems import id_in_form
+from comity.protocol.execution import ContextMeasurement
+
+
+@dataclass(frozen=True, slots=True)
+class ContextForm:
+    """The measurement of the process that will run the step (docs/spec/evidence.md)."""
+
+    python: str
+    platform: str
+    distributions: str
+    distributions_count: int
+    code: str
+    code_files: int
+    lock: str = ""
+    """The digest of the project's lock file; empty if it has none."""
+    image: str = ""
+    """The digest of the container image, by the operator's word; empty if none is named."""
+    device: Literal["", "tpm2", "snp", "snp_vtpm", "tdx", "nitro"] = ""
+    """The kind of evidence that the step will send to `/v1/evidence`. The first ask waits for it, at most 30 s."""
+
+    def measurement(self, *, with_lock: bool = True) -> ContextMeasurement:
+        """The measurement as a record has it.
+
+        Raises:
+            Refused: a digest is malformed.
+        """
+        return ContextMeasurement(
+            python=self.python[:255],
+            platform=self.platform[:255],
+            distributions=id_in_form(self.distributions, "context.distributions"),
+            distributions_count=self.distributions_count,
+            code=id_in_form(self.code, "context.code"),
+            code_files=self.code_files,
+            image=id_in_form(self.image, "context.image") if self.image else None,
+            lock=id_in_form(self.lock, "context.lock") if self.lock and with_lock else None,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class ChallengesForm:
+    """Asks for the challenges that the evidence of a step has to answer."""
+
+    intent: str
+    certificate: bytes = b""
+    """The endorsement certificate of a TPM, in DER. With it, each challenge has a secret for that TPM."""
+    key: bytes = b""
+    """The attestation key of that TPM, as `TPMT_PUBLIC`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Challenged:
+    """The parts of the binding that a context cannot know by itself, for one coalition that decides on a step."""
+
+    intent: str
+    node_key: str
+    challenges: list[str] = field(default_factory=list[str])
+    wrapped: list[bytes] = field(default_factory=list[bytes])
+    """The secrets for a TPM."""
+
+
+@dataclass(frozen=True, slots=True)
+class EvidenceForm:
+    """New evidence for an intent."""
+
+    intent: str
+    context: ContextForm
+    challenges: list[str] = field(default_factory=list[str])
+    context_key: bytes = b""
+    """The Ed25519 key with which the context signs its outputs."""
+    quoted: bytes = b""
+    """The encoded evidence of the device; empty for a software measurement."""
+
+
+@dataclass(frozen=True, slots=True)
+class EvidenceAnswer:
+    """The id of the attestation that the node has signed."""
+
+    attestation: str

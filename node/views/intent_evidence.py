@@ -1,0 +1,72 @@
+"""The evidence of an intent, and the line of its appraisal that decides the tier."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Any
+
+from comity.attestation.evidence.verdict import TIER_MAX
+from comity.attestation.judgement.evidence import EvidenceResult, appraise
+from comity.attestation.machines.gathering import gather
+from comity.attestation.machines.pursuit import UNDECIDED
+from comity.node.client.plain_values import plain
+from comity.node.core.core import Core
+from comity.node.intents.standings import governance_of, newest_decision
+from comity.protocol.execution import Attestation, Intent
+from comity.protocol.verified import AnyRecord, VerifiedRecord
+
+
+def lines_shown(appraisal: EvidenceResult) -> list[dict[str, Any]]:
+    """The checks of an appraisal. The first one that allows no more than the tier decides, unless the tier is 3."""
+    limiting = next((line for line in appraisal.lines if line.tier == appraisal.tier < TIER_MAX), None)
+    return [{**asdict(line), "decides": line is limiting} for line in appraisal.lines]
+
+
+def evidence_shown(core: Core, intent: VerifiedRecord[Intent]) -> list[dict[str, Any]]:
+    """The evidence on which an intent was decided, or else its newest; empty if this node holds none.
+
+    If the epoch has publishers, it says whether their reference values name its code, and its packages.
+    """
+    holdings, decision = core.holdings, newest_decision(core, intent)
+    pursuit = core.requester.peek(intent.id)
+    is_decided = decision is not None and (pursuit is None or pursuit.standing not in UNDECIDED)
+    ask = holdings.get(decision.body.ask) if is_decided and decision is not None else None
+    governance = governance_of(core, intent, decision) if ask is not None else holdings.governance()
+    named = (holdings.get(i) for i in ask.body.relied) if ask is not None else holdings.about(intent.id)
+    relied: dict[bytes, AnyRecord] = {each.id: each for each in named if each is not None}
+    given = [r for r in relied.values() if isinstance(r.body, Attestation) and r.member == intent.member]
+    if not given or governance is None:
+        return []
+    newest = max(given, key=lambda each: each.header.at)
+    if ask is not None:
+        t = ask.body.t
+    else:
+        # An intent that this node pursues is appraised as its next ask would be.
+        t = core.clock.now() if pursuit is not None else newest.header.at
+        relied = gather(intent, holdings, t, (newest,)).named
+    found, _ = appraise(intent, relied, governance.epoch, t, governance.edition)
+    shown = {
+        "type": newest.body.type,
+        **plain(newest.body.context),
+        "tier": found.tier,
+        "freshness": found.freshness,
+        "lines": lines_shown(found),
+        "machine": {"platform": found.platform.hex(), "firmware": found.firmware} if found.platform else None,
+    }
+    return [shown | _recognised(core, newest.body)]
+
+
+def _recognised(core: Core, evidence: Attestation) -> dict[str, bool]:
+    publishers, now = core.holdings.epoch.body.publishers, core.clock.now()
+    known = [
+        record.body
+        for record in core.holdings.state.of_kind("reference_values")
+        if record.member in publishers and (record.body.not_after == 0 or now < record.body.not_after)
+    ]
+    said = {
+        "code_recognised": any(evidence.context.code in each.code for each in known),
+        "distributions_recognised": any(
+            evidence.context.distributions in each.distributions for each in known
+        ),
+    }
+    return said if publishers else {}

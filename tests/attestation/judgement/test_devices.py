@@ -1,0 +1,279 @@
+"""Tiers 2 and 3, and freshness: the checks that need the records of a coalition."""
+
+from __future__ import annotations
+
+import hashlib
+from functools import partial
+from typing import Any
+
+import msgspec
+import pytest
+
+import made_evidence
+from asked import Asked
+from attested import CONTEXT_KEY, attested, challenges, of_tpm, recognising, signed
+from comity.attestation.judgement.case import Grants
+from comity.attestation.judgement.evidence import EvidenceResult, appraise
+from comity.attestation.judgement.explain import explain
+from comity.attestation.machines.requester import EVIDENCE_WAIT_S
+from comity.attestation.machines.requester_events import (
+    Attested,
+    IntentFiled,
+    NewsArrived,
+    SendAsk,
+    TimePassed,
+)
+from comity.protocol.editions import Edition
+from comity.protocol.execution import Content
+from comity.protocol.identifiers import sha256
+from made_tpm import MadeTpm
+from stories import share
+from world import BOARD, CONTEXT, INSTITUTE, NORTH, RULES, SOUTH, START, World, key, policy_body
+
+DEMANDING = """
+@id("hardware") @mode("defer") @reason("tier_low") @needs("tier(at_least=2)")
+forbid(principal, action == Action::"materialize", resource is Asset)
+when { resource.name like "*/plain/hard" } unless { context.tier >= 2 };
+
+@id("fresh") @mode("defer") @reason("evidence_old") @needs("fresh")
+forbid(principal, action == Action::"materialize", resource is Asset)
+when { resource.name like "*/plain/fresh" } unless { context.fresh };
+"""
+IMAGE = sha256(b"image")
+WITH_IMAGE = msgspec.structs.replace(CONTEXT, image=IMAGE)
+CONTENT = Content(digest=sha256(b"rows"), size=4, media_type="text/csv")
+TWO = (NORTH, SOUTH)
+
+
+def device(kind: str, **deviations: Any) -> Any:
+    return partial(getattr(made_evidence, kind), t=START, **deviations)
+
+
+def world_of(members: Any = (BOARD, INSTITUTE, NORTH, SOUTH), edition: Edition = Edition.THIRD) -> World:
+    world = World(members, policy_body(RULES + DEMANDING), publishers=members[:1], edition=edition)
+    world.tell(recognising(world[members[0]]))
+    return world
+
+
+def appraised(
+    quote: Any,
+    answered: Any = (),
+    *,
+    asked: Asked | None = None,
+    machines: Any = None,
+    by: str = BOARD,
+    **given: Any,
+) -> EvidenceResult:
+    """The appraisal with reference values for the software and the machine. `machines` changes the latter."""
+    asked = asked or Asked(world=world_of())
+    world, holdings = asked.world, asked.institute.holdings
+    evidence = attested(asked.institute, asked.intent.id, quote, answered, **given)
+    values = [recognising(world[holdings.epoch.body.publishers[0]])]
+    values += [recognising(world[by], **evidence.machines | (machines or {}))] if quote else []
+    relied = {record.id: asked.verified(record) for record in (*evidence.records(), *values)}
+    found, problem = appraise(asked.intent, relied, holdings.epoch, START, holdings.edition)
+    assert problem is None
+    return found
+
+
+def decided_by(found: EvidenceResult) -> tuple[int, str]:
+    line = min(found.lines, key=lambda each: each.tier)
+    assert line.tier == found.tier
+    assert bool(found.context_key) == (found.tier > 1)
+    return found.tier, line.check if found.tier < 3 else ""
+
+
+@pytest.mark.parametrize(
+    ("quote", "machines", "wanted"),
+    [
+        (device("snp"), {}, (3, "")),
+        (device("tdx"), {}, (3, "")),
+        (device("nitro"), {}, (3, "")),
+        (device("snp"), {"firmware": ("milan:4.0.24.219",)}, (3, "")),
+        (device("snp"), {"firmware": ("milan:3.0.25.1", "genoa:0.0.0.0")}, (2, "firmware")),
+        (device("snp"), {"firmware": ("milan:4.0.24",)}, (2, "firmware")),
+        (device("snp"), {"firmware": ("genoa:0.0.0.0",)}, (2, "firmware")),
+        (device("tdx", status="OutOfDate"), {}, (2, "firmware")),
+        (device("snp"), {"platforms": (sha256(b"another"),)}, (1, "platform")),
+        (device("snp"), {"roots": ()}, (0, "chain")),
+        (device("snp"), {"type": "tdx"}, (0, "chain")),
+        (device("snp"), {"not_after": START}, (0, "chain")),
+        (device("snp", debug=True), {}, (0, "debug")),
+        (lambda _: made_evidence.nitro(sha256(b"prepared ahead"), START), {}, (0, "nonce")),
+    ],
+)
+def test_the_lowest_line_is_the_tier(quote: Any, machines: Any, wanted: Any) -> None:
+    assert decided_by(appraised(quote, machines=machines)) == wanted
+
+
+def test_a_machine_alone_is_not_enough() -> None:
+    other = msgspec.structs.replace(CONTEXT, distributions=sha256(b"one more package"))
+    assert decided_by(appraised(device("nitro"), context=other)) == (0, "code")
+    assert decided_by(appraised(device("nitro"), context_key=b"")) == (1, "context_key")
+    assert decided_by(appraised(device("nitro"), context_key=b"\1" + bytes(31))) == (1, "context_key")
+    assert decided_by(appraised(device("nitro"), by=NORTH)) == (0, "chain"), "it is no publisher"
+    assert appraised(device("nitro"), asked=Asked(world=world_of(edition=Edition.SECOND))).tier == 0
+
+
+def test_bytes_that_are_no_evidence_get_a_verdict() -> None:
+    asked = Asked(world=world_of())
+    body = asked.verified(attested(asked.institute, asked.intent.id, device("nitro")).attestation).body
+    for blob in (b"", body.blob[:-1], body.blob + b"\0"):
+        record = asked.institute.node.write("attestation", msgspec.structs.replace(body, blob=blob), START)
+        epoch = asked.institute.holdings.epoch
+        found, _ = appraise(asked.intent, {record.id: asked.verified(record)}, epoch, START, Edition.THIRD)
+        assert decided_by(found) == (0, "form")
+
+
+def test_a_tpm_has_to_unwrap_the_challenges_of_more_members_than_may_lie() -> None:
+    tpm, other = MadeTpm(), MadeTpm("other")
+
+    def enrolled(given: Any, opened: Any, given_to: MadeTpm = tpm, at: int = START, **more: Any) -> Any:
+        asked = Asked(world=world_of())
+        answered = challenges(asked.world, given, at, given_to)
+        return decided_by(appraised(of_tpm(tpm, opened), answered, asked=asked, **more))
+
+    assert enrolled(TWO, TWO) == enrolled(TWO, TWO, at=START - 3_600) == (2, "maker")
+    assert enrolled(TWO, (NORTH,)) == enrolled(TWO, TWO, other) == (1, "enrolment")
+    assert enrolled((NORTH, INSTITUTE), (NORTH, INSTITUTE)) == (1, "enrolment"), "the own word does not count"
+    assert enrolled(TWO, TWO, machines={"firmware": (f"tpm-IFX:{tpm.firmware + 1}",)}) == (1, "firmware")
+    assert enrolled(TWO, TWO, machines={"roots": ()}) == (1, "maker")
+
+
+@pytest.mark.parametrize(
+    ("members", "age", "wanted"),
+    [
+        (TWO, 0, "fresh"),
+        (TWO, 60, "fresh"),
+        (TWO, -5, "fresh"),
+        (TWO, 61, "stale"),
+        (TWO, -6, "stale"),
+        ((NORTH,), 0, "stale"),
+        ((NORTH, INSTITUTE), 0, "stale"),
+        ((), 0, "none"),
+    ],
+)
+def test_evidence_is_fresh_by_recent_challenges_of_two_others_among_four(
+    members: Any, age: int, wanted: str
+) -> None:
+    asked = Asked("plain/fresh", world=world_of())
+    answered = challenges(asked.world, members, START - age)
+    assert appraised(None, answered, asked=asked).freshness == wanted
+    asked.relied += attested(asked.institute, asked.intent.id, None, answered).records()
+    assert asked.codes() == (set() if wanted == "fresh" else {"evidence_old"})
+
+
+def test_challenges_count_only_once_for_a_member_and_only_if_the_evidence_is_bound_to_them() -> None:
+    asked = Asked("plain/fresh", world=world_of())
+    twice = [*challenges(asked.world, (NORTH,)), *challenges(asked.world, (NORTH,), START - 1)]
+    assert appraised(None, twice, asked=asked).freshness == "stale"
+    asked.relied += [asked.institute.evidence(asked.intent.record), *challenges(asked.world, TWO)]
+    assert asked.codes() == {"evidence_old"}
+    assert [[need.code for need in lift] for lift in explain(asked.case()).lifts] == [["fresh"]]
+    assert asked.codes(granted=Grants(tier=3)) == {"evidence_old"}
+
+
+def test_a_coalition_of_one_is_never_fresh() -> None:
+    asked = Asked(world=world_of((INSTITUTE,)))
+    found = appraised(device("nitro"), challenges(asked.world, (INSTITUTE,)), asked=asked, by=INSTITUTE)
+    assert (found.tier, found.freshness) == (3, "stale")
+    assert "A coalition of one" in found.lines[-1].text
+
+
+def test_an_image_counts_only_if_a_register_has_it() -> None:
+    wide, wanted = hashlib.sha384(IMAGE).digest(), {"images": (IMAGE,)}
+    logged = device("tdx", events=(*made_evidence.BOOT_EVENTS, (3, wide)))
+    extended = device("nitro", pcrs={8: hashlib.sha384(bytes(48) + wide).digest()})
+    for quote, register in ((logged, "rtmr3"), (extended, "pcr8")):
+        found = appraised(quote, context=WITH_IMAGE, machines=wanted)
+        assert found.tier == 3
+        assert f"is in {register}." in " ".join(line.text for line in found.lines)
+        assert decided_by(appraised(quote, context=WITH_IMAGE, machines={"images": (sha256(b""),)})) == (
+            1,
+            "image",
+        )
+        assert decided_by(appraised(quote, machines=wanted)) == (1, "image")
+    assert decided_by(appraised(device("tdx"), context=WITH_IMAGE, machines=wanted)) == (1, "image")
+    for quote, tier in ((device("tdx"), 3), (None, 1)):
+        found = appraised(quote, context=WITH_IMAGE)
+        assert found.tier == tier
+        assert any("the operator's word" in line.text for line in found.lines)
+
+
+@pytest.mark.parametrize(("lock", "tier"), [(sha256(b"lock"), 1), (sha256(b"another"), 0), (None, 0)])
+def test_reference_values_can_ask_for_a_lock_file(lock: bytes | None, tier: int) -> None:
+    asked = Asked(world=world_of())
+    evidence = asked.institute.evidence(asked.intent.record, msgspec.structs.replace(CONTEXT, lock=lock))
+    asked.relied += [evidence, recognising(asked.world[BOARD], locks=(sha256(b"lock"),))]
+    assert asked.working().tier == tier
+
+
+def permitted(world: World, asset: str = "plain/hard", quote: Any = None, **intent: Any) -> Any:
+    institute = world[INSTITUTE]
+    asked = institute.intent(asset, **intent)
+    evidence = attested(institute, asked.id, quote or device("snp"))
+    world.tell(*evidence.endorsements, recognising(world[BOARD], **evidence.machines))
+    return world.decide(asked, (evidence.attestation,))
+
+
+def test_from_tier_two_on_only_a_version_that_the_context_has_signed_is_an_input() -> None:
+    other = msgspec.structs.replace(CONTENT, digest=sha256(b"made elsewhere"))
+    asset = f"{INSTITUTE}/plain/hard"
+    for fields, counts in (
+        (signed(asset, CONTENT), True),
+        ({"content": CONTENT}, False),
+        (signed(asset, CONTENT, key("the operator")), False),
+        (signed(asset, CONTENT) | {"content": other}, False),
+        (signed(f"{INSTITUTE}/plain/other", CONTENT), False),
+    ):
+        world = world_of()
+        permit = permitted(world).permit
+        assert permit.body.claims[0].state.context_key == CONTEXT_KEY.public.value
+        made = world[INSTITUTE].actuate(permit.record, **fields)
+        assert (made.header.governance.tier, made.header.governance.context_key) == (3, b"")
+        causes = permitted(world, "plain/next", inputs=(made.id,)).causes
+        assert {cause.code for cause in causes} == (set() if counts else {"output_unsigned"})
+
+
+def test_a_drop_from_tier_three_waits_for_the_owner() -> None:
+    world = world_of()
+    institute = world[INSTITUTE]
+    made = institute.actuate(permitted(world).permit.record, **signed(f"{INSTITUTE}/plain/hard", CONTENT))
+    share(world, INSTITUTE, NORTH)
+    outdated = device("tdx", status="OutOfDate")
+    waiting = permitted(world, "plain/lower", outdated, inputs=(made.id,))
+    assert [(cause.code, cause.parameters["tier_to"]) for cause in waiting.causes] == [("trust_slope", 2)]
+    world.tell(institute.transition(f"{INSTITUTE}/plain/*", "trust", tier_to=2))
+    assert permitted(world, "plain/lower", outdated, inputs=(made.id,), run="again").standing == "permitted"
+    software = institute.intent("plain/lowest", inputs=(made.id,))
+    assert world.decide(software, (institute.evidence(software),)).standing == "deferred"
+
+
+def test_withdrawn_reference_values_give_no_tier_to_a_requester_that_still_names_them() -> None:
+    asked = Asked(world=world_of())
+    board, evidence = asked.world[BOARD], attested(asked.institute, asked.intent.id, device("nitro"))
+    machines = recognising(board, **evidence.machines)
+    asked.relied += [*evidence.records(), recognising(board), machines]
+    assert (asked.working().tier, asked.codes()) == (3, set())
+    assert asked.codes([board.revoke(machines.id)]) == {"evidence_struck"}
+    asked.world.tell(machines, board.revoke(machines.id))
+    honest = asked.world.decide(asked.intent.record, (evidence.attestation,))
+    assert honest.permit.body.claims[0].state.tier == 0
+
+
+def test_the_first_ask_waits_for_the_device_but_not_for_ever() -> None:
+    world = world_of()
+    institute = world[INSTITUTE]
+    for run, comes in (("attests", True), ("dies", False)):
+        intent = institute.intent("plain/a", run=run)
+        evidence = attested(institute, intent.id, device("nitro"))
+        world.tell(recognising(world[BOARD], **evidence.machines))
+        filed = institute.requester.handle(
+            START, IntentFiled(intent, (institute.evidence(intent),), attests=True)
+        )
+        news = institute.requester.handle(START + 2, NewsArrived((NORTH,)))
+        assert not any(isinstance(each, SendAsk) for each in (*filed, *news))
+        event = Attested(intent.id, evidence.attestation, asks=False) if comes else TimePassed()
+        now = START + (3 if comes else EVIDENCE_WAIT_S)
+        world.carry(institute.requester, institute.requester.handle(now, event), now, frozenset())
+        assert institute.requester.pursuit(intent.id).permit.body.claims[0].state.tier == (3 if comes else 1)

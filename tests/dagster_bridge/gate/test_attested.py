@@ -1,0 +1,291 @@
+"""Attested steps: real Dagster, whole nodes, and swtpm or a device under a test root."""
+
+from __future__ import annotations
+
+import itertools
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import dagster as dg
+import pandas as pd
+import pytest
+
+import made_evidence
+from comity.attestation.judgement import evidence as appraisal
+from comity.dagster_bridge import govern
+from comity.dagster_bridge.node_access import attesting_client, permitted_work
+from comity.dagster_bridge.node_access.patient_client import PatientClient
+from comity.node.api import step_challenges
+from comity.node.client import ActuationForm, NodeError, OutputForm, StartForm
+from comity.node.client.evidence_forms import Challenged, ChallengesForm
+from comity.node.client.launch_forms import LaunchedStep, LaunchForm, StandingsForm
+from comity.node.intents import evidence
+from command_line import comity
+from dagster_runs import failure
+from made_tpm import ROOT, MadeTpm
+from organizations import CONTEXT, DIGEST
+from software_tpm import software_tpm
+from studies import (
+    APPROVED,
+    DEFERRED,
+    INSTITUTE,
+    NORTH,
+    Member,
+    Studies,
+    eventually,
+    officer,
+    on,
+    policy,
+    studies,
+)
+
+pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+
+PAGE = Path(__file__).parents[3] / "docs" / "attestation.md"
+RULES = (
+    on("measured", '@mode("defer") @reason("tier_low") @needs("tier(at_least=1)")', "context.tier >= 1")
+    + on("hard*", '@mode("defer") @reason("tier_low") @needs("tier(at_least=2)")', "context.tier >= 2")
+    + on("*fresh*", '@mode("defer") @reason("evidence_old") @needs("fresh")', "context.fresh")
+    + on("*approved", DEFERRED, APPROVED)
+)
+_NAMES = itertools.count()
+
+
+@pytest.fixture
+def here(monkeypatch: pytest.MonkeyPatch) -> Iterator[Studies]:
+    # A deferred step is known to be so after this wait.
+    monkeypatch.setattr(permitted_work, "FIRST_WAIT_S", 0.5)
+    monkeypatch.setattr(attesting_client, "ANSWER_S", 0.5)
+    with studies() as running:
+        yield running
+
+
+def study(here: Studies, rules: str = RULES) -> tuple[Member, Member]:
+    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    here.found("study", [north, institute], policy({"*/**": "health"}), rules, "--publisher", INSTITUTE)
+    return north, institute
+
+
+def run(member: Member, name: str) -> dg.ExecuteInProcessResult:
+    @dg.asset(name=name)
+    def table() -> pd.DataFrame:
+        return pd.DataFrame({"n": [next(_NAMES)]})
+
+    govern(
+        dg.Definitions([table]),
+        home=member.home,
+        purpose="study",
+        wait_max_s=20.0,
+        code_root=Path(__file__).parent,
+    )
+    store = dg.FilesystemIOManager(base_dir=str(member.home.parent / "tables"))
+    return dg.materialize([table], resources={"io_manager": store}, raise_on_error=False)
+
+
+def newest(member: Member) -> Any:
+    return member.reader().intent(max(member.reader().intents(), key=lambda each: each["at"])["intent"])
+
+
+def deciding(asked: Any) -> tuple[int, str]:
+    (shown,) = asked["evidence"]
+    return shown["tier"], next((line["check"] for line in shown["lines"] if line["decides"]), "")
+
+
+def recognise(publisher: Member, north: Member, *words: object) -> str:
+    """Publish reference values, and wait until the requester has them."""
+    record = publisher.comity("reference", *words)["record"]
+    eventually(lambda: any(each.id.hex() == record for each in north.records("study", *RECOGNISING)))
+    return record
+
+
+RECOGNISING = ("reference_values", "endorsement", "revocation")
+
+
+def with_root(north: Member, institute: Member, kind: str, root: bytes) -> None:
+    (north.home.parent / "root.crt").write_bytes(root)
+    recognise(institute, north, "publish", "--type", kind, "--root", north.home.parent / "root.crt")
+    recognise(north, north, "endorse", "--type", kind, north.home.parent / "root.crt")
+
+
+def from_intent(north: Member, institute: Member) -> str:
+    """The publisher takes over the evidence of the intent that waits."""
+    intent = newest(north)["intent"]
+    eventually(lambda: any(each["intent"] == intent for each in institute.reader().intents()))
+    return recognise(institute, north, "publish", "--from-intent", intent)
+
+
+def test_a_software_tpm_shows_a_full_quote_and_stays_at_tier_one(here: Studies, monkeypatch: Any) -> None:
+    north, institute = study(here)
+    with software_tpm("IFX", model="SLB9670", elliptic=True) as tpm:
+        monkeypatch.setenv("COMITY_ATTESTER", tpm.attester)
+        with_root(north, institute, "tpm2", tpm.root.certificate)
+        assert not run(north, "measured").success
+        assert deciding(newest(north)) == (0, "code")
+        from_intent(north, institute)
+        assert run(north, "measured").success
+    said = north.says("why", "measured")
+    assert "evidence: tpm2, tier 1" in said
+    assert "software TPM" in next(line for line in said.splitlines() if "-> maker" in line)
+    assert "unwrapped the challenges of 1 other member" in said
+    assert "The evidence is fresh." in said
+    assert north.version("measured")["governance"]["tier"] == 1
+    assert "device_failed" in str(failure(run(north, "measured"), "measured")), "the TPM is gone"
+
+
+def test_a_hardware_tpm_gives_tier_two_until_the_machine_starts_something_else(
+    here: Studies, monkeypatch: Any
+) -> None:
+    north, institute = study(here)
+    tpm = MadeTpm()
+    monkeypatch.setattr(attesting_client, "own_device", lambda: tpm)
+    with_root(north, institute, "tpm2", ROOT.certificate)
+    assert not run(north, "hard").success
+    from_intent(north, institute)
+    assert run(north, "hard").success
+    assert north.version("hard")["governance"]["tier"] == 2
+    tpm.extend(4, bytes(32))
+    assert not run(north, "hard").success
+    assert "-> platform: No publisher recognises the platform" in north.says("why", "hard")
+
+
+def test_a_confidential_machine_signs_its_output_and_a_stranger_verifies_it(
+    here: Studies, monkeypatch: Any
+) -> None:
+    north, institute = study(here)
+    program = here.place / "attest"
+    program.write_text(
+        f"#!{sys.executable}\nimport sys, time\nsys.path.insert(0, {str(Path(made_evidence.__file__).parent)!r})\n"
+        "import made_evidence\nmade = made_evidence.nitro(bytes.fromhex(sys.argv[1]), int(time.time()))\n"
+        "sys.stdout.buffer.write(made.quoted.report)\n"
+    )
+    program.chmod(0o755)
+    monkeypatch.setenv("COMITY_ATTESTER", f"nitro:{program}")
+    assert not run(north, "hard").success
+    assert deciding(newest(north)) == (0, "chain")
+    with_root(north, institute, "nitro", made_evidence.nitro(None, 1_000).root_pem)
+    values = from_intent(north, institute)
+    assert run(north, "hard").success
+    assert north.version("hard")["governance"]["tier"] == 3
+    north.comity("lineage", "export", "hard", "--out", here.place / "hard.bundle")
+    north.comity("coalition", "roots", "--out", here.place / "roots")
+    assert comity("verify", here.place / "hard.bundle", "--roots", here.place / "roots", "--json").json[
+        "verified"
+    ]
+
+    # Another process cannot write under the permit of the attested one.
+    client = PatientClient(north.bridge, 0.0)
+    context = replace(CONTEXT, **{name: newest(north)["evidence"][0].get(name, "") for name in MEASURED})
+    answer = client.submit_step(north.form("hard", context=context))
+    start = north.bridge.start(StartForm(answer.intent, "hard")).start
+    made = ActuationForm(answer.intent, start, f"{NORTH}/hard", DIGEST, 1, "text/csv")
+    with pytest.raises(NodeError) as refused:
+        north.bridge.actuate(made)
+    assert refused.value.code == "output_unsigned"
+    client.actuate(made)
+
+    monkeypatch.delenv("COMITY_ATTESTER")
+    lower = north.step("lower", "hard", context=context, wait_s=0.5)
+    assert [need.code for need in lower.needs] == ["transition"]
+    north.comity("transition", "publish", "--type", "trust", "--tier-to", 1, "--asset", "lower")
+    assert north.bridge.step(lower.intent, 10).outcome == "execute"
+    recognise(institute, north, "withdraw", values)
+    assert north.step("measured", context=context, wait_s=0.5).outcome == "defer"
+
+
+MEASURED = ("distributions", "code", "lock")
+
+
+def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) -> None:
+    north, institute = study(here)
+    bare = north.step("measured", context=None, wait_s=0.3)
+    assert (bare.outcome, newest(north)["evidence"]) == ("defer", [])
+    recognise(institute, north, "publish", "--distributions", CONTEXT.distributions, "--code", CONTEXT.code)
+    measured = north.step("measured")
+    changed = north.step("measured", context=replace(CONTEXT, distributions="ab" * 32), wait_s=0.5)
+    assert [(each.intent, each.outcome) for each in (measured, changed)] == [
+        (bare.intent, "execute"),
+        (bare.intent, "defer"),
+    ]
+    with pytest.raises(NodeError):
+        north.bridge.start(StartForm(bare.intent, "measured"))
+    assert "-> code: No publisher recognises this code with these packages." in north.says("why", "measured")
+    here.restart(north)
+    assert deciding(newest(north)) == (0, "code"), "the newest evidence is the one that goes on"
+
+
+def test_a_step_that_waits_keeps_its_evidence_fresh(here: Studies, monkeypatch: Any) -> None:
+    north, institute = study(here)
+    monkeypatch.setattr(appraisal, "CHALLENGE_AGE_S_MAX", 2)
+    monkeypatch.setattr(permitted_work, "WAIT_SLICE_S", 0.3)
+    for module in (evidence, step_challenges):
+        monkeypatch.setattr(module, "RENEW_S", 1)
+    approve, results = officer(institute, "study"), []
+    waiting = threading.Thread(target=lambda: results.append(run(north, "fresh_approved")))
+    waiting.start()
+    try:
+        (asked,) = eventually(lambda: institute.reader().intents())
+        eventually(lambda: time.time() > asked["at"] + 3.2)
+        assert newest(north)["asks"] == 1, "new evidence that changes nothing costs no ask"
+        approve(asked["intent"])
+    finally:
+        waiting.join()
+    assert results[0].success
+    assert newest(north)["evidence"][0]["freshness"] == "fresh"
+
+
+def test_alone_nothing_is_fresh_and_the_step_does_not_wait_for_it(here: Studies) -> None:
+    north = here.member(NORTH)
+    here.found("home", [north], policy({"*/**": "health"}), RULES)
+    began = time.monotonic()
+    assert not run(north, "fresh").success
+    assert time.monotonic() - began < 15
+    assert "A coalition of one has nobody who could give a challenge." in north.says("why", "fresh")
+
+
+def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(here: Studies, monkeypatch: Any) -> None:
+    north, institute = study(here)
+    tpm = MadeTpm()
+    monkeypatch.setattr(attesting_client, "own_device", lambda: tpm)
+    with_root(north, institute, "tpm2", ROOT.certificate)
+    PatientClient(north.bridge, 0.0).submit_step(north.form("hard_first", wait_s=0.0))
+    from_intent(north, institute)
+
+    def launched(name: str, device: str) -> Any:
+        steps = [LaunchedStep(name, [OutputForm(name)])]
+        context = replace(CONTEXT, device=device)
+        form = LaunchForm(
+            "dagster", f"{name}-{device}", "job", DIGEST, steps, purpose="study", context=context
+        )
+        return north.bridge.launch(replace(form, holds=True, wait_s=0.5)).steps[0]
+
+    assert [launched("hard", device).outcome for device in ("tpm2", "")] == ["ungoverned", "defer"]
+    held = launched("hard_approved", "tpm2")
+    assert {need.code for need in held.needs} == {"approval", "tier"}
+    officer(institute, "study")(held.intent)
+    eventually(lambda: north.bridge.standings(StandingsForm(["hard_approved-tpm2"]))[0].standing == "decided")
+    assert launched("hard_approved", "tpm2").outcome == "ungoverned"
+    form = north.form("hard_approved", run="hard_approved-tpm2")
+    answer = PatientClient(north.bridge, 0.0).submit_step(form)
+    assert (answer.intent, answer.outcome) == (held.intent, "execute"), "the approval still counts"
+
+
+def test_a_step_of_two_coalitions_attests_in_both(here: Studies, monkeypatch: Any) -> None:
+    north, _ = study(here)
+    here.found("home", [north], policy({"*/**": "internal"}))
+    tpm = MadeTpm()
+    monkeypatch.setattr(attesting_client, "own_device", lambda: tpm)
+    client = PatientClient(north.bridge, 0.0)
+    answer = client.submit_step(north.form("joint"))
+    assert answer.outcome == "execute"
+    for coalition in ("home", "study"):
+        (asked,) = north.reader(coalition).intents()
+        assert north.reader(coalition).intent(asked["intent"])["evidence"][0]["type"] == "tpm2"
+    given = client._post(
+        "/v1/challenges", ChallengesForm(answer.intent, b"no certificate", b"x"), list[Challenged]
+    )
+    assert [each.challenges for each in given] == [[], []]
