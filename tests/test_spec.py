@@ -156,7 +156,7 @@ def codes_of_node(node: ast.AST, scope: ast.AST, room: str) -> Iterator[tuple[st
                 yield returned, code
         case ast.Assign(targets=[ast.Name(id="default_code")], value=value):
             # The client has this code for an answer that names none.
-            yield from ((NODE, code) for code in strings(value, scope))
+            yield from ((family_in(NODE, room), code) for code in strings(value, scope))
         case ast.AnnAssign(target=ast.Name(id="_LAPSES"), value=ast.Tuple(elts=codes)):
             # The bridge repeats these codes of the node, if a new decision differs.
             yield from ((BRIDGE, code) for each in codes for code in strings(each, scope))
@@ -180,6 +180,8 @@ def codes_in_code() -> Codes:
         for family, code in codes_of_node(node, scope, room):
             found[family].add(code)
     found[CAUSES] |= codes_by_outcome()
+    # Only rules name this need.
+    found[NEEDS] |= {"fresh"}
     return dict(found)
 
 

@@ -32,6 +32,12 @@ ANSWER_S: Final = 5.0
 """Longest wait for the votes on new evidence."""
 
 
+class DeviceFailedError(NodeError):
+    """The device gave no evidence, so the node got none."""
+
+    default_code = "device_failed"
+
+
 def own_device() -> Device | None:
     """The device that the environment names.
 
@@ -56,7 +62,7 @@ class AttestingClient(NodeClient):
     _key: SigningKey | None = None
 
     def submit_step(self, form: StepForm) -> StepAnswer:
-        """Raises: ConfigError: as `own_device`. NodeError: `device_failed`, or an error of the node."""
+        """Raises: ConfigError: as `own_device`. NodeError: of the device or of the node."""
         self._context, self._device = form.context, own_device()
         if form.context is None or self._device is None:
             return super().submit_step(form)
@@ -101,4 +107,4 @@ class AttestingClient(NodeClient):
                 form = EvidenceForm(each.intent, context, each.challenges, key, quoted)
                 self._post("/v1/evidence", form, EvidenceAnswer)
         except ConfigError as exc:
-            raise NodeError(f"{ATTESTER_VARIABLE}: {exc}", code="device_failed") from exc
+            raise DeviceFailedError(str(exc)) from exc

@@ -100,13 +100,13 @@ async def ask_for_run(
         await service.call(partial(launches.submit_unit, core, form, unit, defaults, repeats))
         for unit in form.steps
     ]
-    decided = await _decided(service, answers, min(form.wait_s, config.wait_max_s))
+    settled = await _decided(service, answers, min(form.wait_s, config.wait_max_s))
     decided = await service.call(
         lambda: [
             held_runs.at_launch(
                 core, each, has_device=any(has_device(c, form.context) for c in core.coalitions)
             )
-            for each in decided
+            for each in settled
         ]
     )
     pairs: list[tuple[LaunchedStep, StepAnswer]] = list(zip(form.steps, decided, strict=True))

@@ -188,4 +188,4 @@ def _say(out: Console, result: Json) -> None:
         out.print(
             "A coalition also needs reference values for it. Add these options to `comity reference publish`:"
         )
-        out.print(f"  --platform {result['platform']}{least}")
+        out.print(f"  --type {result['kind']} --platform {result['platform']}{least}")

@@ -247,17 +247,11 @@ def publish_reference(
     lock: Annotated[list[str] | None, option("HEX", "The digest of a lock file; without it, any.")] = None,
     from_intent: Annotated[
         str,
-        option(
-            "INTENT", "Take code, packages, lock file, platform and firmware from this intent's evidence."
-        ),
+        option("INTENT", "Take software, platform and firmware from this intent's evidence."),
     ] = "",
-    kind: Annotated[
-        Hardware | None, flag("--type", "The kind of machine that the next options are about.")
-    ] = None,
-    platform: Annotated[list[str] | None, option("HEX", "A digest of what such a machine may start.")] = None,
-    firmware: Annotated[
-        list[str] | None, option("NAME:N.N", "The lowest firmware on these platforms.")
-    ] = None,
+    kind: Annotated[Hardware | None, flag("--type", "The kind of these machines.")] = None,
+    platform: Annotated[list[str] | None, option("HEX", "A digest of a machine's boot.")] = None,
+    firmware: Annotated[list[str] | None, option("NAME:N.N", "The lowest firmware.")] = None,
     image: Annotated[
         list[str] | None,
         option("DIGEST", "A container image that has to be in a register of these platforms."),
@@ -280,16 +274,13 @@ def publish_reference(
     installed, files, locks, platforms = (list(each or ()) for each in (distributions, code, lock, platform))
     if from_intent:
         measured = measured_for(hand, from_intent)
-        installed.append(measured["distributions"])
-        files.append(measured["code"])
+        installed, files = [*installed, measured["distributions"]], [*files, measured["code"]]
         locks += [measured["lock"]] if "lock" in measured else []
         if (machine := measured.get("machine")) is not None and kind in (None, measured["type"]):
             kind, platforms = measured["type"], [*platforms, machine["platform"]]
             firmware = firmware or list(filter(None, [machine["firmware"]]))
         elif measured["type"] != "software":
-            warnings.append(
-                f"the platform is not taken over: `comity why {from_intent}` says what its evidence lacks"
-            )
+            warnings.append(f"the platform is not taken over: `comity why {from_intent}` says why")
     if kind is None and (platforms or firmware or image or root):
         raise ConfigError("--platform, --firmware, --image and --root need --type, such as --type tpm2")
     machines = (

@@ -137,6 +137,12 @@ def upgrade(
             "From then on, a quorum changes the coalition, instead of all members. It needs four members.",
         ),
     ] = False,
+    publisher: Annotated[
+        list[str] | None,
+        option(
+            "MEMBER", "From then on, this member publishes reference values, and no other. May be repeated."
+        ),
+    ] = None,
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
 ) -> None:
@@ -147,10 +153,13 @@ def upgrade(
 
     With --ballots, this is the last epoch that needs all signatures. After it, a quorum of the members signs a change,
     and their nodes choose it within seconds. So one silent or unwilling member does not stop the coalition.
+
+    With --publisher, a step has tier 0 until a publisher recognises its code and packages. Tiers 2 and 3 need one.
     """
     from comity.attestation.bundles.engine import engine_id
     from comity.node.coalition.founding import epoch_of
-    from comity.node.coalition.successors import draft_successor
+    from comity.node.coalition.governance_names import require_members
+    from comity.node.coalition.successors import Changes, draft_successor
     from comity.node.signing.hand import now
 
     require_free(out, force=force)
@@ -158,7 +167,11 @@ def upgrade(
 
     def draft(held: CoalitionFile, author: Author) -> CoalitionFile:
         newest = held.epochs and epoch_of(held.epochs[-1]).engines == (engine_id(),)
-        return draft_successor(held, author, now(), upgrade=not (ballots and newest), ballots=ballots)
+        changes: Changes = {"upgrade": not (newest and (ballots or publisher)), "ballots": ballots}
+        if publisher:
+            require_members("--publisher", publisher, [each.id for each in epoch_of(held.epochs[-1]).members])
+            changes["publishers"] = publisher
+        return draft_successor(held, author, now(), **changes)
 
     value = _draft(hand, at.organization_key, out, draft, force=force, tell=not at.as_json)
     show(value, at.as_json, lambda out_: say_drafted(out_, hand, value))

@@ -148,7 +148,7 @@ def say_lines(out: Console, lines: Iterable[Mapping[str, Any]]) -> None:
             f" (tier {line['tier']}{' at most' if line['tier'] else ''})" if line["tier"] < TIER_MAX else ""
         )
         out.print(
-            f"  {'->' if line['decides'] else '  '} {line['check'].replace('_', ' ')}: {line['text']}{limit}"
+            f"  {'->' if line['deciding'] else '  '} {line['check'].replace('_', ' ')}: {line['text']}{limit}"
         )
 
 

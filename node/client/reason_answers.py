@@ -222,7 +222,7 @@ class WorkingEvidence(TypedDict):
     freshness: str
     """How fresh the measurements are."""
     lines: list[dict[str, Any]]
-    """The checks: `check`, the highest `tier` that it allows, its `text`, and whether it `decides` the tier."""
+    """The checks: `check`, the highest `tier` that it allows, its `text`, and whether it is `deciding`."""
     problem: ReasonedTerm | None
     """The problem with the measurements; null if there is none."""
 

@@ -19,7 +19,7 @@ from comity.protocol.verified import AnyRecord, VerifiedRecord
 def lines_shown(appraisal: EvidenceResult) -> list[dict[str, Any]]:
     """The checks of an appraisal. The first one that allows no more than the tier decides, unless the tier is 3."""
     limiting = next((line for line in appraisal.lines if line.tier == appraisal.tier < TIER_MAX), None)
-    return [{**asdict(line), "decides": line is limiting} for line in appraisal.lines]
+    return [{**asdict(line), "deciding": line is limiting} for line in appraisal.lines]
 
 
 def evidence_shown(core: Core, intent: VerifiedRecord[Intent]) -> list[dict[str, Any]]:

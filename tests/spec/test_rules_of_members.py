@@ -222,8 +222,8 @@ def test_what_is_installed_is_measured_when_definitions_are_loaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # As in a process that has loaded nothing yet.
-    anew = functools.cache(measurement._own_distributions.__wrapped__)
-    monkeypatch.setattr(measurement, "_own_distributions", anew)
+    anew = functools.cache(measurement.own_distributions.__wrapped__)
+    monkeypatch.setattr(measurement, "own_distributions", anew)
     (tmp_path / "definitions.py").write_text("a = 1\n")
     govern(dg.Definitions(), code_root=tmp_path)
     (tmp_path / "late-1.0.dist-info").mkdir()

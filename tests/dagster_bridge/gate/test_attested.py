@@ -46,7 +46,6 @@ from studies import (
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
-PAGE = Path(__file__).parents[3] / "docs" / "attestation.md"
 RULES = (
     on("measured", '@mode("defer") @reason("tier_low") @needs("tier(at_least=1)")', "context.tier >= 1")
     + on("hard*", '@mode("defer") @reason("tier_low") @needs("tier(at_least=2)")', "context.tier >= 2")
@@ -93,7 +92,7 @@ def newest(member: Member) -> Any:
 
 def deciding(asked: Any) -> tuple[int, str]:
     (shown,) = asked["evidence"]
-    return shown["tier"], next((line["check"] for line in shown["lines"] if line["decides"]), "")
+    return shown["tier"], next((line["check"] for line in shown["lines"] if line["deciding"]), "")
 
 
 def recognise(publisher: Member, north: Member, *words: object) -> str:
@@ -289,3 +288,29 @@ def test_a_step_of_two_coalitions_attests_in_both(here: Studies, monkeypatch: An
         "/v1/challenges", ChallengesForm(answer.intent, b"no certificate", b"x"), list[Challenged]
     )
     assert [each.challenges for each in given] == [[], []]
+
+
+def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(here: Studies) -> None:
+    north = here.member(NORTH)
+    here.found("home", [north], policy({"*/**": "health"}), RULES)
+    north.make("measured")
+    assert NORTH in north.says("coalition", "upgrade", "--publisher", "nort.example", status=2)
+    north.comity("coalition", "upgrade", "--publisher", NORTH, "--out", here.place / "next.toml")
+    north.comity("coalition", "join", here.place / "next.toml")
+    assert north.step("measured", wait_s=0.2).outcome == "defer"
+
+    leaf, secret = here.place / "leaf.der", here.place / "secret.pem"
+    leaf.write_bytes(MadeTpm().identity()[0])
+    secret.write_bytes(made_evidence.pem(ROOT.certificate) + made_evidence.pem(b"key", label=b"PRIVATE KEY"))
+    for words, said in (
+        (("publish", "--platform", DIGEST), "need --type"),
+        (("publish", "--type", "snp"), "give --platform"),
+        (("publish", "--type", "snp", "--platform", "ab"), "64 hex digits"),
+        (("publish", "--type", "snp", "--platform", DIGEST, "--firmware", "3.0"), "milan:3.0.8.115"),
+        (("publish", "--type", "snp", "--platform", DIGEST, "--code", DIGEST), "one --distributions"),
+        (("publish", "--type", "tpm2", "--root", leaf), "no certificate of a root"),
+        (("endorse", "--type", "tdx", here.place / "next.toml"), "has no certificate"),
+        (("endorse", "--type", "tpm2", secret), "has a private key"),
+    ):
+        assert said in north.comity("reference", *words, status=2)["error"]["message"]
+    assert north.records("home", *RECOGNISING) == []

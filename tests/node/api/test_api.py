@@ -113,6 +113,8 @@ BRIDGE = [
     ("POST", "/v1/agent-calls"),
     ("POST", "/v1/subject-keys"),
     ("POST", "/v1/values"),
+    ("POST", "/v1/challenges"),
+    ("POST", "/v1/evidence"),
     ("POST", "/v1/subject-indexes"),
 ]
 READER = [
@@ -193,6 +195,8 @@ FORMS = {
     "/v1/agent-calls": {},
     "/v1/subject-keys": {},
     "/v1/values": {},
+    "/v1/challenges": {},
+    "/v1/evidence": {},
     "/v1/subject-indexes": {},
     "/v1/policy-trials/explanations": StepTrialForm(DraftForm([]), step("patients")),
     "/v1/policy-trials/decisions": DecisionTrialForm(DraftForm([])),

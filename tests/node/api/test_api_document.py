@@ -61,6 +61,8 @@ NEVER_SOUND = {
         "subject-indexes",
         "subject-keys",
         "values",
+        "challenges",
+        "evidence",
         "checks",
         "discards",
         "policy-trials/decisions",
