@@ -141,7 +141,10 @@ def _helpful(
         *(r for r in transitions if r.member in owners),
         *(
             record
-            for record in (*_reference_values(chosen, holdings), *_endorsements(chosen, intent, holdings, t))
+            for record in (
+                *_reference_values(chosen, holdings, t),
+                *_endorsements(chosen, intent, holdings, t),
+            )
             if holdings.edition < Edition.THIRD or not _names_against(record, intent, holdings, t)
         ),
         *about,
@@ -209,18 +212,14 @@ def _evidence(chosen: Mapping[bytes, AnyRecord]) -> list[Attestation]:
     return [record.body for record in chosen.values() if isinstance(record.body, Attestation)]
 
 
-def _reference_values(chosen: Mapping[bytes, AnyRecord], holdings: Holdings) -> list[AnyRecord]:
-    """The reference values by the epoch's publishers that are about the software or the kind of evidence at hand."""
-    evidence = _evidence(chosen)
-    publishers = holdings.epoch.body.publishers
-    return [
-        record
-        for record in holdings.state.of_kind("reference_values")
-        if record.member in publishers
-        and any(
-            each.type == record.body.type or names_software(record.body, each.context) for each in evidence
-        )
-    ]
+def _reference_values(chosen: Mapping[bytes, AnyRecord], holdings: Holdings, t: int) -> list[AnyRecord]:
+    """The publishers' reference values for the software at hand, and then for its kind of machine, the newest first."""
+    evidence, publishers = _evidence(chosen), holdings.epoch.body.publishers
+    published = [r for r in holdings.state.of_kind("reference_values") if r.member in publishers]
+    software = [r for r in published if any(names_software(r.body, each.context) for each in evidence)]
+    kinds = {each.type for each in evidence}
+    machines = (r for r in published if r.body.type in kinds and not 0 < r.body.not_after <= t)
+    return [*software, *sorted(machines, key=lambda r: (not r.body.roots, -r.header.at))]
 
 
 def _endorsements(

@@ -20,6 +20,7 @@ from comity.node.core.service import Service
 from comity.node.home.config import Config
 from comity.node.intents import drafts, joint_decisions, joint_work, work
 from comity.node.intents.authorities import Defaults, realm_foreseen
+from comity.node.intents.evidence import is_challenged
 from comity.node.intents.unnamed_runs import automation_of, usual_realm
 from comity.node.views.published_assets import published_names
 from comity.protocol.errors import DecodeError
@@ -108,12 +109,22 @@ async def prepare(service: Service, *forms: StepForm) -> None:
         except DecodeError as exc:
             raise Refused("sidecar_unreadable", str(exc), 422) from exc
     services = service.all()
-    wanted = await service.call(lambda: [_partner_inputs(each.core, forms) for each in services])
-    for each, slots in zip(services, wanted, strict=True):
+    wanted = await service.call(
+        lambda: [(_partner_inputs(each.core, forms), _is_attested_in(each.core, forms)) for each in services]
+    )
+    for each, (slots, attests) in zip(services, wanted, strict=True):
         if slots:
             await fetch_heads(each, slots)
-        if any(form.context is not None and form.outputs for form in forms):
+        if attests:
             await recent_challenges(each)
+
+
+def _is_attested_in(core: Core, forms: Iterable[StepForm]) -> bool:
+    """Whether a step gives evidence to partners. Asking for a challenge would tell them when internal steps run."""
+    governance = core.holdings.governance() if is_challenged(core) else None
+    measured = (form for form in forms if form.context is not None and form.outputs)
+    names = (each.asset for form in measured for each in (*form.outputs, *form.inputs))
+    return governance is not None and any(governance.governs(drafts.asset_id(core, name)) for name in names)
 
 
 async def look_around(service: Service) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -23,6 +24,7 @@ from comity.attestation.machines.requester_events import (
     SendAsk,
     TimePassed,
 )
+from comity.attestation.policy.lint import lint
 from comity.protocol.editions import Edition
 from comity.protocol.execution import Content
 from comity.protocol.identifiers import sha256
@@ -277,3 +279,25 @@ def test_the_first_ask_waits_for_the_device_but_not_for_ever() -> None:
         now = START + (3 if comes else EVIDENCE_WAIT_S)
         world.carry(institute.requester, institute.requester.handle(now, event), now, frozenset())
         assert institute.requester.pursuit(intent.id).permit.body.claims[0].state.tier == (3 if comes else 1)
+
+
+def test_the_rules_on_the_page_ask_for_tier_three_and_for_freshness() -> None:
+    page = (Path(__file__).parents[3] / "docs" / "attestation.md").read_text()
+    rules = page.partition("```cedar\n")[2].partition("```")[0].replace('"health"', '"plain"')
+    assert lint(RULES + rules) == lint(RULES)
+    asked = Asked(world=World(policy=policy_body(RULES + rules), publishers=(BOARD,), edition=Edition.THIRD))
+    assert asked.codes() == {"tier_low", "evidence_old"}
+    evidence = attested(asked.institute, asked.intent.id, device("tdx"), challenges(asked.world, TWO))
+    board = asked.world[BOARD]
+    asked.relied += [*evidence.records(), recognising(board), recognising(board, **evidence.machines)]
+    assert asked.codes() == set()
+
+
+def test_expired_reference_values_do_not_crowd_out_those_in_force() -> None:
+    world = world_of()
+    old = (
+        recognising(world[BOARD], type="snp", roots=(sha256(b"%d" % n),), not_after=START) for n in range(600)
+    )
+    world.tell(*old)
+    assert permitted(world).standing == "permitted"
+    assert len(permitted(world, run="again").ask.body.relied) < 10

@@ -25,6 +25,7 @@ from comity.node.client import ActuationForm, NodeError, OutputForm, StartForm
 from comity.node.client.evidence_forms import Challenged, ChallengesForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm, StandingsForm
 from comity.node.intents import evidence
+from comity.protocol.records import decode_body
 from command_line import comity
 from dagster_runs import failure
 from made_tpm import ROOT, MadeTpm
@@ -37,6 +38,7 @@ from studies import (
     NORTH,
     Member,
     Studies,
+    clinic_and_institute,
     eventually,
     officer,
     on,
@@ -314,3 +316,56 @@ def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(he
     ):
         assert said in north.comity("reference", *words, status=2)["error"]["message"]
     assert north.records("home", *RECOGNISING) == []
+
+
+def test_partners_are_not_asked_for_a_challenge_when_an_internal_step_runs(here: Studies) -> None:
+    north, _ = clinic_and_institute(here)
+    north.make("secret_patients")
+    assert north.records("study", "challenge") == []
+    north.make("released", "secret_patients")
+    assert [each.header.member for each in north.records("study", "challenge")] == [INSTITUTE]
+
+
+def test_graphs_retries_and_ranges_are_signed_by_the_process_that_writes(
+    here: Studies, monkeypatch: Any
+) -> None:
+    north, institute = study(here)
+    tpm, tries = MadeTpm(), itertools.count()
+    monkeypatch.setattr(attesting_client, "own_device", lambda: tpm)
+    with_root(north, institute, "tpm2", ROOT.certificate)
+    assert not run(north, "hard").success
+    from_intent(north, institute)
+
+    @dg.op
+    def first() -> int:
+        return 1
+
+    @dg.op(retry_policy=dg.RetryPolicy(1))
+    def second(number: int) -> pd.DataFrame:
+        assert next(tries), "the first attempt fails"
+        return pd.DataFrame({"n": [number]})
+
+    @dg.graph_asset
+    def hard_graph() -> pd.DataFrame:
+        return second(first())
+
+    @dg.asset(
+        partitions_def=dg.StaticPartitionsDefinition(["a", "b"]),
+        backfill_policy=dg.BackfillPolicy.single_run(),
+    )
+    def hard_range() -> pd.DataFrame:
+        return pd.DataFrame({"day": ["a", "b"]})
+
+    both = [hard_graph, hard_range]
+    govern(dg.Definitions(both), home=north.home, purpose="study", code_root=Path(__file__).parent)
+    store = {"io_manager": dg.InMemoryIOManager()}
+    assert dg.materialize(
+        [hard_graph], resources={"io_manager": dg.FilesystemIOManager(base_dir=str(here.place))}
+    ).success
+    tags = {"dagster/asset_partition_range_start": "a", "dagster/asset_partition_range_end": "b"}
+    assert dg.materialize([hard_range], resources=store, tags=tags).success
+    made = [decode_body(each) for each in north.records("study", "actuation")]
+    assert sorted((each.asset, each.partition, len(each.signature)) for each in made) == [
+        (f"{NORTH}/hard_graph", "", 64),
+        *((f"{NORTH}/hard_range", day, 64) for day in "ab"),
+    ]
