@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ import pytest
 import made_evidence
 from asked import Asked
 from attested import CONTEXT_KEY, attested, challenges, of_tpm, recognising, signed
+from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.case import Grants
 from comity.attestation.judgement.evidence import EvidenceResult, appraise
 from comity.attestation.judgement.explain import explain
@@ -26,8 +28,11 @@ from comity.attestation.machines.requester_events import (
 )
 from comity.attestation.policy.lint import lint
 from comity.protocol.editions import Edition
+from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Content
+from comity.protocol.governance import Endorsement
 from comity.protocol.identifiers import sha256
+from comity.protocol.records import decode_body
 from made_tpm import MadeTpm
 from stories import share
 from world import BOARD, CONTEXT, INSTITUTE, NORTH, RULES, SOUTH, START, World, key, policy_body
@@ -301,3 +306,68 @@ def test_expired_reference_values_do_not_crowd_out_those_in_force() -> None:
     world.tell(*old)
     assert permitted(world).standing == "permitted"
     assert len(permitted(world, run="again").ask.body.relied) < 10
+
+
+def result_of(asked: Asked, *records: Any, edition: Edition = Edition.THIRD) -> EvidenceResult:
+    """The appraisal of signed or verified records."""
+    held = [asked.verified(each) if isinstance(each, SignedRecord) else each for each in records]
+    epoch = asked.institute.holdings.epoch
+    found, problem = appraise(asked.intent, {each.id: each for each in held}, epoch, START, edition)
+    assert problem is None
+    return found
+
+
+def test_a_challenge_counts_only_under_a_key_of_a_member_that_is_in_force() -> None:
+    asked = Asked(world=world_of())
+    first, second = map(asked.verified, answered := challenges(asked.world, TWO))
+    evidence = attested(asked.institute, asked.intent.id, None, answered).attestation
+    assert result_of(asked, evidence, first, second).freshness == "fresh"
+    for changed in (replace(second, root_key=sha256(b"a former key")), replace(second, valid_until=START)):
+        assert result_of(asked, evidence, first, changed).freshness == "stale"
+
+
+@pytest.mark.parametrize("changes", [{"not_after": START}, {"not_before": START + 1}, {"type": "tdx"}])
+def test_an_endorsement_counts_in_its_time_and_for_its_kind(changes: Any) -> None:
+    asked = Asked(world=world_of())
+    board, evidence = asked.world[BOARD], attested(asked.institute, asked.intent.id, device("snp"))
+    others = (evidence.attestation, recognising(board), recognising(board, **evidence.machines))
+    bodies = (msgspec.structs.replace(decode_body(each), **changes) for each in evidence.endorsements)
+    assert result_of(asked, *others, *evidence.endorsements).tier == 3
+    assert result_of(asked, *others, *(board.owner.write("endorsement", b, START) for b in bodies)).tier == 0
+
+
+def test_of_several_attestations_one_device_is_appraised_and_a_fresh_one_wins_a_tie() -> None:
+    asked = Asked(world=world_of())
+    board, institute, intent = asked.world[BOARD], asked.institute, asked.intent.id
+    answered, bad = challenges(asked.world, TWO), attested(institute, intent, device("nitro", debug=True))
+    seen = set()
+    for number in range(8):
+        context = msgspec.structs.replace(CONTEXT, code_files=number)
+        good = attested(institute, intent, device("nitro"), context=context)
+        values = (recognising(board), recognising(board, **good.machines))
+        seen.add(is_first := good.attestation.id < bad.attestation.id)
+        assert result_of(asked, good.attestation, bad.attestation, *values).tier == 3 * is_first
+        fresh = attested(institute, intent, None, answered, context)
+        assert (
+            result_of(asked, institute.evidence(asked.intent.record), *fresh.records()).freshness == "fresh"
+        )
+    assert seen == {True, False}
+
+
+def test_earlier_editions_bind_the_measurement_without_its_lock_file_as_their_releases_do() -> None:
+    asked = Asked()
+    body = decode_body(asked.institute.evidence(asked.intent.record))
+    locked = msgspec.structs.replace(body, context=msgspec.structs.replace(CONTEXT, lock=sha256(b"lock")))
+    assert (
+        result_of(
+            asked, asked.institute.node.write("attestation", locked, START), edition=Edition.SECOND
+        ).tier
+        == 1
+    )
+
+
+def test_another_member_cannot_crowd_out_the_endorsements_of_the_requester() -> None:
+    world = world_of()
+    junk = (Endorsement(NO_SALT, "snp", "", b"%d" % n, START - 1, START + 600) for n in range(20))
+    world.tell(*(world[NORTH].owner.write("endorsement", each, START) for each in junk))
+    assert permitted(world).standing == "permitted"

@@ -285,7 +285,8 @@ def test_a_step_of_two_coalitions_attests_in_both(here: Studies, monkeypatch: An
     assert answer.outcome == "execute"
     for coalition in ("home", "study"):
         (asked,) = north.reader(coalition).intents()
-        assert north.reader(coalition).intent(asked["intent"])["evidence"][0]["type"] == "tpm2"
+        shown = north.reader(coalition).intent(asked["intent"])
+        assert (shown["evidence"][0]["type"], shown["asks"]) == ("tpm2", 1), "no ask came before the quote"
     given = client._post(
         "/v1/challenges", ChallengesForm(answer.intent, b"no certificate", b"x"), list[Challenged]
     )

@@ -24,6 +24,7 @@ from comity.protocol.toml_document import TomlDocument, parse_toml
 from comity_process import DEVNULL, PIPE, ComityProcess
 from exec_runs import INTENT, PATIENTS, Bench
 from fake_node import MEMBER, FakeNode, Refusal, deferred, execute, refused, restricted, ungoverned
+from houses import environment
 
 COLUMNS = ["time", "sex"]
 
@@ -105,6 +106,22 @@ def test_code_that_was_changed_while_it_ran_makes_nothing(node: FakeNode, bench:
     done = bench.run("--json")
     assert done.json["outputs"]["released"]["causes"][0]["code"] == "context_drifted"
     assert (len(node.discards), bench.released.exists()) == (1, False)
+
+
+def test_a_package_that_was_installed_while_it_ran_makes_nothing(
+    node: FakeNode, bench: Bench, tmp_path: Path
+) -> None:
+    (site := tmp_path / "site").mkdir()
+    with bench.work.open("a") as work:
+        work.write(f"import os; os.mkdir({str(site / 'more-1.dist-info')!r})\n")
+    words = ["exec", "--home", bench.home, "--intent", bench.intent, "--", sys.executable, bench.work]
+    done = subprocess.run(
+        [Path(sys.executable).with_name("comity"), *words],
+        env=environment(PYTHONPATH=str(site)),
+        capture_output=True,
+        check=False,
+    )
+    assert (done.returncode, len(node.discards), bench.released.exists()) == (1, 1, False), done.stderr
 
 
 def test_the_version_before_is_kept(bench: Bench) -> None:
