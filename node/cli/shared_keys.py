@@ -6,7 +6,7 @@ import secrets
 from pathlib import Path
 from typing import Annotated
 
-from comity.node.cli.terminal import Here, argument, command, flag, new_app, option, require_free, show
+from comity.node.cli.terminal import Here, argument, command, flag, new_app, option, require_free, show, warn
 from comity.node.messages.escaping import word
 
 keys = new_app()
@@ -27,6 +27,7 @@ def share(
     from comity.node.client.value_forms import key_id
     from comity.node.home.data_keys import SECRET_BYTES, as_handed, shared_key, shared_place
     from comity.node.home.owner_files import write_file
+    from comity.node.signing.known_names import wanted_purpose_warnings
 
     hand = at.hand()
     hand.require_made()
@@ -35,6 +36,7 @@ def share(
     place = shared_place(hand.home, purpose)
     write_file(out, as_handed(purpose, key), replace=False)
     write_file(place, key)
+    warn(wanted_purpose_warnings(hand, purpose), strict=False)
     lines = (
         f"Wrote {out}: key {key_id(key).hex()} for the purpose {purpose}. Make a new backup of the node.",
         f"Each other owner runs this, and deletes the file: comity key take {word(out.name)}",

@@ -189,7 +189,9 @@ async def test_two_owners_share_a_key_and_their_pseudonyms_join(place: Path) -> 
         assert "before the work" in said
         assert "comity key share survival_study" in said
         handed = place / "study.key"
-        comity("key", "share", "survival_study", "--out", handed, "--home", north.path)
+        assert not comity("key", "share", "survival_study", "--out", handed, "--home", north.path).errors
+        mistyped = comity("key", "share", "survival", "--out", place / "other.key", "--home", north.path)
+        assert "names the purpose 'survival'; there are survival_study" in mistyped.errors
         assert handed.stat().st_mode & 0o077 == 0
         comity("key", "take", handed, "--home", south.path)
         key = shared_key(north, "survival_study")
