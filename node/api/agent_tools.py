@@ -375,8 +375,11 @@ class _Call:
         if not tables:
             return Permitted(catalogue.step_of(request, [], context), StepAnswer("", "execute")), []
         for earlier, opened in await self._in_core(self._openings, tables):
-            intent = bytes.fromhex(earlier.intents[0])
-            said = await step_requests.wait(self.at.service, intent, 0)
+            try:
+                said = await step_requests.wait(self.at.service, bytes.fromhex(earlier.intents[0]), 0)
+            except Refused:
+                # A restored node continues no intent from before.
+                continue
             if said.outcome in _PERMITTED and (said := await self._voted(said, None)).outcome in _PERMITTED:
                 request.intents, step = [said.intent], catalogue.step_of(earlier, opened, context)
                 return Permitted(

@@ -32,16 +32,15 @@ from comity.node.home.home import ORGANIZATION_KEY, TRANSPORT_KEY, Home
 from comity.node.home.keystore import companion
 from comity.node.home.owner_files import OWNER_ONLY, read_file, require_no_device
 from comity.node.signing.hand import now
-from comity.node.store.snapshot import require_sound, snapshot
+from comity.node.store.snapshot import reading, require_sound, snapshot
 from comity.protocol.errors import ConfigError
 
 MANIFEST: Final = "backup.json"
 FORMAT: Final = 1
-MANIFEST_BYTES_MAX: Final = 4 * 1_048_576
-FILES_MAX: Final = 10_000
-"""Files in one backup: a roots file for each epoch, and about ten others."""
+MANIFEST_BYTES_MAX: Final = 256 * 1_048_576
+"""Bytes of the list of files. It holds more than a million indexes of subjects."""
 FILE_BYTES_MAX: Final = 16 * 1_048_576
-"""Bytes of any file except the store. The largest is the coalition file, which has at most half as many."""
+"""Bytes of any file except databases and indexes. The largest is the coalition file, which has at most half as many."""
 CHUNK_BYTES: Final = 1_048_576
 STORE: Final = "store.sqlite3"
 """The name of the store in a backup, wherever the settings keep the store."""
@@ -49,13 +48,14 @@ WEBHOOK: Final = "notify-secret"
 """The name of the webhook's secret in a backup."""
 OPENLINEAGE: Final = "openlineage-token"
 """The name of the token for the OpenLineage endpoint in a backup."""
-_STORES: Final = re.compile(r"store(-[0-9a-f]{32})?\.sqlite3")
-"""The names of the stores of all coalitions."""
+_STORES: Final = re.compile(r"(agents|store(-[0-9a-f]{32})?)\.sqlite3")
+"""The names of the stores of all coalitions, and of the file with the requests of agents."""
+_LARGE: Final = re.compile(rf"{_STORES.pattern}|subjects/[0-9a-f]{{64}}\.index")
 _NAMES: Final = re.compile(
     r"(node|card)\.toml|(signed-successors|observed)\.json|keys/data\.secret"
     rf"|keys/{SHARED_NAMES}"
     r"|(coalitions/[0-9a-f]{32}/)?((coalition|roots)\.toml|roots/epoch-[0-9]{1,9}\.toml|left)"
-    rf"|keys/({TRANSPORT_KEY}\.pem|({TRANSPORT_KEY}|{ORGANIZATION_KEY})\.pub\.json)|{_STORES.pattern}|{WEBHOOK}"
+    rf"|keys/({TRANSPORT_KEY}\.pem|({TRANSPORT_KEY}|{ORGANIZATION_KEY})\.pub\.json)|{_LARGE.pattern}|{WEBHOOK}"
     rf"|{OPENLINEAGE}"
 )
 """The names of all files that a backup may hold. Keys that sign and tokens of the API are not among them."""
@@ -91,7 +91,8 @@ Told = Callable[[str], None]
 def write_backup(home: Home, target: Path, *, force: bool = False, told: Told = lambda _: None) -> Manifest:
     """Write a backup of a home into one file that only the owner can read. The node may run.
 
-    Until the backup is done, the folder of that file needs free space for twice the size of the store.
+    Until the backup is done, the folder of that file needs free space for twice the size of the store, and for
+    the indexes of subjects.
 
     Args:
         force: overwrite an existing file.
@@ -114,6 +115,10 @@ def write_backup(home: Home, target: Path, *, force: bool = False, told: Told = 
         for name, path in _small_files(home, config):
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_bytes(read_file(path, FILE_BYTES_MAX)[0])
+        if home.agent_requests.exists():
+            # Before the stores, which then hold every intent that a request names.
+            with reading(home.agent_requests) as connection:
+                connection.execute("VACUUM INTO ?", (str(folder / home.agent_requests.name),))
         for each in home.coalitions():
             store, copy = each.store_at(config.store), folder / each.store.name
             if store.exists():
@@ -122,16 +127,19 @@ def write_backup(home: Home, target: Path, *, force: bool = False, told: Told = 
                 told("checking the copy")
                 require_sound(copy)
         told("writing the backup")
-        names = sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
+        paths = {path.relative_to(folder).as_posix(): path for path in folder.rglob("*") if path.is_file()}
+        # An index is on disk before a record names it, and never changes.
+        indexes = {f"subjects/{path.name}": path for path in home.path.glob("subjects/*.index")}
+        paths |= {name: path for name, path in indexes.items() if _LARGE.fullmatch(name)}
         manifest = Manifest(
             comity_backup=FORMAT,
             made=now(),
             version=__version__,
             member=config.member,
             node=config.node,
-            files={name: _entry(folder / name) for name in names},
+            files={name: _entry(paths[name]) for name in sorted(paths)},
         )
-        _write_archive(folder / MANIFEST, manifest, folder)
+        _write_archive(folder / MANIFEST, manifest, paths)
         (folder / MANIFEST).replace(target)
     return manifest
 
@@ -161,19 +169,21 @@ def _small_files(home: Home, config: Config) -> Iterator[tuple[str, Path]]:
 
 
 def _entry(path: Path) -> FileEntry:
-    with path.open("rb") as file:
+    with _translated(path, "read"), path.open("rb") as file:
         digest = hashlib.file_digest(file, "sha256")
         return FileEntry(file.tell(), digest.hexdigest())
 
 
-def _write_archive(draft: Path, manifest: Manifest, folder: Path) -> None:
+def _write_archive(draft: Path, manifest: Manifest, paths: dict[str, Path]) -> None:
     said = msgspec.json.format(msgspec.json.encode(manifest), indent=2)
+    if len(said) > MANIFEST_BYTES_MAX:
+        raise ConfigError(f"{len(paths)} files are too many for a backup: move old indexes out of subjects/")
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, OWNER_ONLY)
     with os.fdopen(descriptor, "wb") as out:
         with tarfile.open(fileobj=out, mode="w", format=tarfile.PAX_FORMAT) as archive:
             _add(archive, MANIFEST, len(said), manifest.made, io.BytesIO(said))
             for name, entry in manifest.files.items():
-                with (folder / name).open("rb") as file:
+                with paths[name].open("rb") as file:
                     _add(archive, name, entry.bytes, manifest.made, file)
         out.flush()
         os.fsync(descriptor)
@@ -242,10 +252,10 @@ def _manifest(source: Path, first: tarfile.TarInfo | None, archive: tarfile.TarF
             f"{source}: this backup has format {manifest.comity_backup}, made by Comity {manifest.version}; this "
             f"version reads format {FORMAT}"
         )
-    if len(manifest.files) > FILES_MAX or "node.toml" not in manifest.files:
+    if "node.toml" not in manifest.files:
         raise ConfigError(f"{source}: this is not a backup of a node: it has {len(manifest.files)} files")
     for name, entry in manifest.files.items():
-        if not _NAMES.fullmatch(name) or (not _STORES.fullmatch(name) and entry.bytes > FILE_BYTES_MAX):
+        if not _NAMES.fullmatch(name) or (not _LARGE.fullmatch(name) and entry.bytes > FILE_BYTES_MAX):
             raise ConfigError(
                 f"{source}: this is not a backup of a node: it has a file {name!r:.80} of {entry.bytes} bytes"
             )

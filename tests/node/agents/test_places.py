@@ -14,6 +14,7 @@ from agents import INSTRUCTION, PATIENTS, POLICY, RULES, agent, configure, offic
 from browser import browsers
 from comity.node.home.data_keys import derived_key
 from comity.node.home.home import Home
+from command_line import comity
 from houses import environment
 from organizations import free_ports
 from page_visits import approve, go, import_key, look_at
@@ -176,3 +177,22 @@ forbid(principal, action == Action::"materialize", resource in DataClass::"healt
         said = str([asking.call(tool, sql="FROM patients") for tool in ("query", "explain")])
         assert key().hex() not in said
         assert "replace id by a pseudonym" in said
+
+
+def test_a_restored_node_keeps_the_calls_and_answers_the_next() -> None:
+    with studies() as here:
+        member = serving(here)
+        here.found("own", [member], POLICY, RULES)
+        put(member, "beds", {"beds": [1]})
+        one = agent(member, "--read", "beds", "--requests-per-day", 2)
+        assert one.rows("FROM beds") == [(1,)]
+        old, file = member.home.with_name("old"), member.home.with_name("backup")
+        member.comity("node", "backup", file)
+        member.stop()
+        member.home.rename(old)
+        comity("node", "restore", file, member.home, "--organization-key", old / "keys/organization.pem")
+        (old / "data").rename(member.home / "data")
+        here.start(member)
+        assert [each["arguments"]["sql"] for each in one.calls()] == ["FROM beds"]
+        assert one.rows("FROM beds") == [(1,)]
+        assert one.call("query", sql="FROM beds")["code"] == "requests_used"

@@ -168,6 +168,23 @@ def test_a_store_that_was_kept_elsewhere_lies_in_the_restored_home(place: Path) 
     store.close()
 
 
+def test_a_backup_has_the_indexes_and_can_always_be_restored(
+    made: tuple[Home, Path], place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = Home(shutil.copytree(made[0].path, place / "home"))
+    index, data = home.subject_index(bytes(32)), bytes(backups.FILE_BYTES_MAX + 1)
+    index.parent.mkdir()
+    for path in (index.with_suffix(".part"), index.with_stem("a copy")):
+        path.touch()
+    index.write_bytes(data)
+    backups.write_backup(home, place / "b")
+    restored(place / "b", place, home)
+    assert [path.read_bytes() == data for path in (place / "new/subjects").iterdir()] == [True]
+    monkeypatch.setattr(backups, "MANIFEST_BYTES_MAX", 100)
+    with pytest.raises(ConfigError, match="too many"):
+        backups.write_backup(home, place / "b", force=True)
+
+
 def test_a_backup_that_was_cut_off_is_refused_wherever(made: tuple[Home, Path], place: Path) -> None:
     home, file = made
     data = file.read_bytes()
