@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 from typing import TYPE_CHECKING, Final
 
 import typer
@@ -33,7 +34,7 @@ def about_subject(at: Here, subject: str, what: str) -> None:
     """List the versions that hold a decision about a subject. `what` is an asset, a partition of one, or empty.
 
     Raises:
-        ConfigError: the subject is empty.
+        ConfigError: the subject is empty, or no version of `what` has an index.
         typer.Exit: an index could not be searched, so the list may be incomplete.
     """
     from comity.node.client.subject_client import indexed_versions
@@ -55,15 +56,21 @@ def about_subject(at: Here, subject: str, what: str) -> None:
         report["searched"] += 1
         if has_subject:
             report["decisions"].append({**version, "column": column})
-    show(report, at.as_json, lambda out: _say(out, report, what))
+    if what and not report["searched"] and not report["unchecked"]:
+        there = {slot_of(each["asset"], each["partition"]) for each in indexed_versions(hand.reader())}
+        near = ", ".join(difflib.get_close_matches(what, there, 5, 0)) or "none"
+        raise ConfigError(
+            f"no version of {what!r:.120} has an index of subjects; the nearest with one: {near}"
+        )
+    show(report, at.as_json, lambda out: _say(out, report))
     if report["unchecked"]:
         raise typer.Exit(NEGATIVE)
 
 
-def _say(out: Console, report: SubjectReport, what: str) -> None:
+def _say(out: Console, report: SubjectReport) -> None:
     if not report["searched"] and not report["unchecked"]:
         out.print(
-            f"No version of {what or 'your assets'} has an index of subjects. An asset gets one if its metadata"
+            "No version of your assets has an index of subjects. An asset gets one if its metadata"
             " comity/subject names a column."
         )
         return

@@ -249,13 +249,18 @@ async def test_an_index_that_is_lost_or_changed_is_named(place: Path) -> None:
         assert problems == {"changed": "changed", "emptied": "changed", "lost": "missing"}
         shown = comity("why", "--subject", 1, "plain/lost", "--home", home.path, status=1).output
         assert f"Not searched: {NORTH}/plain/lost, generation 1" in shown
-        # Under another secret nobody would be found. A backup has the right one.
+        mistyped = why(home, 1, "plain/suond", status=2)["error"]["message"]
+        assert (
+            f"'plain/suond' has an index of subjects; the nearest with one: {NORTH}/plain/sound" in mistyped
+        )
+        # Under another secret nobody would be found. A backup has the right one, and the indexes.
         write_backup(home, place / "backup")
         home.data_secret.write_bytes(bytes(32))
         assert why(home, 1, "plain/sound", status=1)["unchecked"][0]["problem"] == "key_missing"
         (place / "restored").mkdir()
         unpack_backup(place / "backup", Home(place / "restored"))
         shutil.copy(Home(place / "restored").data_secret, home.data_secret)
+        shutil.copy(place / "restored/subjects" / paths["sound"].name, paths["sound"])
         assert found(home, 1, "plain/sound") == [("plain/sound", "", 1)]
         # A version that was found wrong is listed once, and says so.
         comity("verification", "publish", "plain/sound", "--failed", "--home", home.path)
