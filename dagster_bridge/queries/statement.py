@@ -48,6 +48,14 @@ def _kind(part: dict[str, Any]) -> str:
     return kind if isinstance(kind, str) else ""
 
 
+def _path(part: dict[str, Any]) -> list[str]:
+    """The names by which a part may mean a column. The parser takes the `a` of `a.upper()` for a schema."""
+    if "function_name" in part:
+        above = [name.lower() for name in (part.get("catalog"), part.get("schema")) if name]
+        return [] if above == ["main"] else above
+    return [name.lower() for name in part.get("column_names", ())] if _kind(part) == "COLUMN_REF" else []
+
+
 def table_names(tree: Any) -> list[list[str]]:
     """The names of the tables of a query, each in its parts.
 
@@ -93,9 +101,7 @@ def sources(tree: Any, result: Sequence[str], columns: Collection[str]) -> list[
     def read_by(value: Any, *, only_columns: bool) -> list[str]:
         names: set[str] = set()
         for part, _ in _parts(value):
-            path = (
-                [name.lower() for name in part.get("column_names", ())] if _kind(part) == "COLUMN_REF" else []
-            )
+            path = _path(part)
             is_known = any(name.lower() in path for name in columns)
             is_row = bool(path) and (path[-1] in tables or (only_columns and not is_known))
             if is_row or _kind(part) in _WHOLE_ROWS:
@@ -115,6 +121,7 @@ def sources(tree: Any, result: Sequence[str], columns: Collection[str]) -> list[
         and len(items) == 1
         and _kind(items[0]) == "STAR"
         and not any(map(items[0].get, _STAR_OPTIONS))
+        and items[0].get("relation_name", "").lower() not in map(str.lower, columns)
     ):
         return [[name] if name in columns else sorted(columns) for name in result]
     if is_flat and len(items) == len(result) and not any(_kind(part) == "STAR" for part in parts):

@@ -106,6 +106,9 @@ ITEMS += [
     "(SELECT max(c) FROM t)",
     "unnest({'p': a, 'q': b})",
     "list_transform([a], lambda x: x + b)",
+    "c.abs()",
+    "t.c.abs()",
+    "t.to_json()",
 ]
 FORMS = [
     "SELECT {} FROM t",
@@ -143,10 +146,18 @@ def test_a_column_has_every_source_that_changes_it(answer: Callable[..., dict]) 
                     assert name in note["sources"], (sql, note)
 
 
+def test_the_field_of_a_column_is_not_the_column_of_its_name(tmp_path: Path) -> None:
+    pq.write_table(pa.table({"a": [1], "s": [{"a": 2}]}), tmp_path / "t.parquet")
+    said = Sandbox(tmp_path, 256, 1).answer("SELECT S.* FROM t", [[["t"], [str(tmp_path / "t.parquet")]]])
+    assert "s" in said["notes"][0]["sources"]
+
+
 @pytest.mark.parametrize(
     ("sql", "wanted"),
     [
         ("SELECT A, sum(b) AS total, count(*) FROM t GROUP BY 1", [["a"], ["b"], []]),
+        ("SELECT b.abs(), [a] FROM t", [["b"], ["a"]]),
+        ("SELECT t.* FROM t", [["a"], ["b"], ["c"]]),
         ("FROM t WHERE c > 1;  -- all", [["a"], ["b"], ["c"]]),
         ("WITH u AS (SELECT a, b FROM t) SELECT a, b FROM u", [["a", "b"], ["a", "b"]]),
     ],
