@@ -300,14 +300,11 @@ def row_test(change: Change, values: PermitValues) -> Callable[[Any], Any]:
 
     def stays(distinct: Any) -> Any:
         texts = _canonical(distinct, change)
-        if (
-            given.hashes
-            and not given.has_pseudonyms
-            and any(_PSEUDONYM.fullmatch(each.decode()) for each in texts if each and each.startswith(b"p_"))
-        ):
-            raise _unfit(
-                change, "it holds pseudonyms, and the list does not: apply the list before the pseudonym"
-            )
+        hides = any(_PSEUDONYM.fullmatch(each.decode()) for each in texts if each and each.startswith(b"p_"))
+        if given.hashes and any(texts) and hides != given.has_pseudonyms:
+            late = "it holds pseudonyms, and the list does not: apply the list before the pseudonym"
+            early = "the list holds pseudonyms, and the column does not: make the list of real values"
+            raise _unfit(change, late if hides else early)
         listed = pc.is_in(_entries(_hashes(texts, given.key, LISTED_BYTES)), value_set=_entries(given.hashes))
         is_there = pa.array(list(map(bool, texts)), pa.bool_())
         return pc.and_(is_there, listed if change.code == ONLY_LISTED else pc.invert(listed))

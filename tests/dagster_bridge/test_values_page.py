@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hmac
 import re
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta, timezone
 from pathlib import Path
 
@@ -174,6 +175,17 @@ def test_lint_finds_obligations_that_do_nothing() -> None:
 def test_a_list_of_real_values_is_refused_for_a_column_of_pseudonyms() -> None:
     with pytest.raises(UnwritableError, match="apply the list before the pseudonym"):
         changed("without_listed(column=x, list=withdrawals)", **changed("pseudonym(columns=x)", x=[4712]))
+
+
+def test_a_list_of_pseudonyms_is_refused_for_a_column_of_real_values() -> None:
+    (hidden,) = changed("pseudonym(columns=x)", x=[4712])["x"]
+    listed = ListedValues(KEY, hmac.digest(KEY, hidden.encode(), "sha256")[:16], has_pseudonyms=True)
+    permitted = permit("without_listed(column=x, list=withdrawals)", ["x"])
+    permitted = replace(permitted, values=PermitValues(lists={"withdrawals": listed}))
+    for column in ([hidden, None], [None]):
+        assert not restrict(pa.table({"x": column}), permitted).table.num_rows
+    with pytest.raises(UnwritableError, match="the list holds pseudonyms"):
+        restrict(pa.table({"x": [4712]}), permitted)
 
 
 def test_the_attributes_of_a_frame_do_not_keep_its_values() -> None:
