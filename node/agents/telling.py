@@ -23,6 +23,7 @@ from comity.node.client.agent_forms import (
 from comity.node.client.forms import ExplainAnswer, StepAnswer, TermForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
+from comity.node.formats.facts import class_of
 from comity.node.intents.causes_shown import causes_shown
 from comity.node.intents.credential_states import credential_state
 from comity.node.intents.drafts import asset_id, named_here
@@ -126,7 +127,7 @@ def why_made(core: Core, version: bytes) -> WhyAnswer:
     )
     if made is None or permit is None or intent is None:
         return WhyAnswer(message="the records of the decision have not arrived at this node")
-    place = [group.asset for group in intent.body.classes].index(made.body.asset)
+    place = class_of(intent.body, made.body.asset, made.body.partition)
     votes = (vote for each in permit.body.votes if (vote := core.holdings.get(each)) is not None)
     outcomes = {vote.member: vote.body.judgements[place].outcome for vote in votes}
     causes = causes_shown(core, union(*(each.causes for each in outcomes.values())))

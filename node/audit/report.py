@@ -122,8 +122,8 @@ class Writer:
             if self.bundler.fetches > fetches or (is_proved and not proved.issuperset(inputs)):
                 rows = self._again(matter, first, proved if is_proved else None)
             for row in rows:
-                asset = asset_spelled(row.asset) if row.obligations else ""
-                counted = self.store.rows_withheld(matter.root.id, asset) if asset else 0
+                made = (self.store.find(bytes.fromhex(each)) for each in row.versions if row.obligations)
+                counted = sum(map(self.store.rows_withheld, filter(None, made)))
                 self.tally.add(_finished(row, name if is_proved else "", counted))
                 sheet.write(_csv(row))
                 lines.write(msgspec.json.encode(row) + b"\n")

@@ -270,7 +270,9 @@ class _Request:
         return [self.past.sentence(b"", each) for each in claim.obligations]
 
     def _add_results(self, row: Row, group: ItemClass) -> None:
-        results = self.results.get(group.asset, ())
+        # Partitions of one asset that declare other columns are in other classes.
+        of_asset = self.results.get(group.asset, ())
+        results = [each for each in of_asset if group.index_of(each.body.partition) is not None]
         made = [each for each in results if each.header.outcome == "promoted"]
         row.versions = tuple(each.id.hex() for each in made)
         row.rows_made = sum(each.body.content.rows for each in made)

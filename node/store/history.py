@@ -154,10 +154,11 @@ class History:
         """By asset: the newest version of one of its partitions."""
         return dict(self._run("SELECT asset, actuation FROM heads WHERE coalition = ?", (self.coalition,)))
 
-    def rows_withheld(self, intent: bytes, asset: str) -> int:
-        """The rows that obligations took from an output, as far as the store still has their number."""
-        statement = "SELECT total(rows) FROM withheld WHERE intent = ? AND asset = ?"
-        return int(self._run(statement, (intent, asset)).fetchone()[0])
+    def rows_withheld(self, version: Stored) -> int:
+        """The rows that obligations took from a version, as far as the store still has their number."""
+        statement = "SELECT total(rows) FROM withheld WHERE intent = ? AND asset = ? AND partition = ?"
+        made = version.body
+        return int(self._run(statement, (made.intent, made.asset, made.partition)).fetchone()[0])
 
     def pruned_before(self) -> int:
         """The time before which `comity node prune` has removed records; 0 if it never has."""

@@ -13,7 +13,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from agents import INSTRUCTION, PATIENTS, POLICY, RULES, Holder, agent, cells, officer, put, serving
-from comity.node.client import NodeError
+from comity.node.client import NodeError, OutputForm
 from comity.node.client.agent_client import AgentClient
 from comity.node.client.agent_forms import AgentForm
 from command_line import comity
@@ -125,6 +125,14 @@ def test_a_table_beyond_the_delegation_looks_like_none(clinic: Clinic) -> None:
     assert clinic.agent.call("lineage", asset="board")["code"] == "table_unknown"
     assert clinic.agent.call("why", asset="board")["code"] == "table_unknown"
     assert clinic.agent.rows("WITH board AS (SELECT 1) FROM board") == [(1,)]
+
+
+def test_why_tells_the_decision_on_the_newest_partition(clinic: Clinic) -> None:
+    member, columns = clinic.member, {"a": ["age"], "b": ["age", "diagnosis"]}
+    answer = member.step([OutputForm("drafts/parts", *each) for each in columns.items()], "patients")
+    member.work(replace(answer, outputs=[each for each in answer.outputs if each.partition == "b"]))
+    said = clinic.agent.call("why", asset="drafts/parts")
+    assert (said["outcome"], [each["code"] for each in said["because"]]) == ("restrict", ["diagnoses"])
 
 
 def test_text_stays_a_cell(clinic: Clinic) -> None:

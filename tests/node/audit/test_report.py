@@ -8,6 +8,7 @@ import re
 import shutil
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -16,6 +17,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
+from agents import POLICY, RULES
 from api_calls import make, solo, step, submit
 from audited import REASON, month, remove, rows_of, run
 from comity.node.audit import bundling, sources
@@ -23,11 +25,13 @@ from comity.node.audit.page import Audit
 from comity.node.audit.rows import OUTCOMES, Row
 from comity.node.audit.sheets import line_of
 from comity.node.audit.templates import templates
+from comity.node.client import ActuationForm, OutputForm, StartForm, WithheldForm
 from comity.node.core import votes_cast
 from comity.node.maintenance.pruning import carry_out, open_store, plan
 from comity.protocol.governance import AssetRule, ColumnClass
 from command_line import comity
 from houses import hand_of
+from studies import studies
 from world import NORTH, SOUTH, policy_body
 
 
@@ -294,3 +298,21 @@ def test_the_page_for_auditors_explains_every_field_outcome_and_template() -> No
     assert [
         each for each in (*Row.__struct_fields__, *OUTCOMES, *templates()) if f"`{each}`" not in page
     ] == []
+
+
+def test_partitions_with_other_columns_are_counted_once() -> None:
+    with studies() as here:
+        member = here.member("clinic.example")
+        here.found("own", [member], POLICY, RULES.replace('principal.kind == "agent" };', "true };"))
+        outputs = [OutputForm("patients", name, ["ward", name]) for name in "ab"]
+        answer = member.step(outputs)
+        for rows, each in enumerate(outputs, 1):
+            start = member.bridge.start(StartForm(answer.intent, "patients", each.partition)).start
+            form = ActuationForm(answer.intent, start, "patients", "0" * 64, 1, "text/csv", each.partition)
+            withheld = [WithheldForm("min_group_rows", "ward", 10 * rows)]
+            member.bridge.actuate(replace(form, rows=rows, columns=["ward"], withheld=withheld))
+        folder = member.home.with_name("report")
+        member.comity("audit", "--out", folder)
+        counts = [(len(row["versions"]), row["rows_made"], row["rows_withheld"]) for row in rows_of(folder)]
+        assert counts == [(1, 1, 10), (1, 2, 20)]
+        assert comity("verify", folder, "--json").json["rows_unproved"] == 0
