@@ -47,6 +47,7 @@ NameArgument = Annotated[str, argument("NAME", "The agent, such as agent/a1, or 
 KeyOption = Annotated[
     Path | None, option("FILE", "The delegator's own private key. Default: the organization's key.", "--key")
 ]
+Several = list[str] | None
 WaitOption = Annotated[
     int,
     number(
@@ -56,17 +57,6 @@ WaitOption = Annotated[
         metavar="SECONDS",
     ),
 ]
-ReadsOption = Annotated[
-    list[str] | None, option("PATTERN", "It may query only these assets. May be repeated.")
-]
-AssetsOption = Annotated[
-    list[str] | None, option("PATTERN", "It may make only these assets. May be repeated.")
-]
-ReadOnlyOption = Annotated[bool, flag("--read-only", "It may make nothing.")]
-PurposesOption = Annotated[
-    list[str] | None, option("NAME", "It may work only for this purpose. May be repeated.")
-]
-DaysOption = Annotated[int, number(0, 3_650, "The delegation ends after so many days at the latest.")]
 
 
 @command(top, "mcp", "comity mcp --key agent.pem")
@@ -291,68 +281,57 @@ def suspend(
     _publish(at, did, rows, [owner.suspension(row, ends) for row in rows], wait)
 
 
-@command(
-    app,
+def _add_continuing(verb: str, text: str, *examples: str) -> None:
+    """Add `resume` or `narrow`. They have the same options."""
+
+    def run(
+        at: Signer,
+        name: NameArgument,
+        key: KeyOption = None,
+        read: Annotated[
+            Several, option("PATTERN", "It may query only these assets. May be repeated.")
+        ] = None,
+        asset: Annotated[
+            Several, option("PATTERN", "It may make only these assets. May be repeated.")
+        ] = None,
+        read_only: Annotated[bool, flag("--read-only", "It may make nothing.")] = False,
+        purpose: Annotated[
+            Several, option("NAME", "It may work only for this purpose. May be repeated.")
+        ] = None,
+        days: Annotated[int, number(0, 3_650, "The delegation ends after so many days at the latest.")] = 0,
+        requests_per_day: RequestsOption = 0,
+        rows_per_answer: RowsOption = 0,
+        wait: WaitOption = 10,
+    ) -> None:
+        from comity.node.signing.agents import Narrowing
+
+        wish = Narrowing(
+            read or (), asset or (), read_only, purpose or (), days, requests_per_day, rows_per_answer
+        )
+        if verb == "narrow" and wish == Narrowing():
+            raise ConfigError(
+                "say what to narrow: --read, --asset, --read-only, --purpose, --days, or a limit"
+            )
+        _continue(at, name, key, wish, wait, is_suspended=verb == "resume")
+
+    run.__doc__ = text
+    command(app, verb, *examples)(run)
+
+
+_add_continuing(
     "resume",
+    "Let a suspended agent work again, in all coalitions: as before, or narrowed by the options.\n\n"
+    "It gets a new credential from the same delegator, which `comity mcp` finds by itself.",
     "comity agent resume agent/a1 --key me.pem",
     "comity agent resume a1 --key me.pem --read-only",
 )
-def resume(
-    at: Signer,
-    name: NameArgument,
-    key: KeyOption = None,
-    read: ReadsOption = None,
-    asset: AssetsOption = None,
-    read_only: ReadOnlyOption = False,
-    purpose: PurposesOption = None,
-    days: DaysOption = 0,
-    requests_per_day: RequestsOption = 0,
-    rows_per_answer: RowsOption = 0,
-    wait: WaitOption = 10,
-) -> None:
-    """Let a suspended agent work again, in all coalitions: as before, or narrowed by the options.
-
-    It gets a new credential from the same delegator, which `comity mcp` finds by itself.
-    """
-    from comity.node.signing.agents import Narrowing
-
-    wish = Narrowing(
-        read or (), asset or (), read_only, purpose or (), days, requests_per_day, rows_per_answer
-    )
-    _continue(at, name, key, wish, wait, is_suspended=True)
-
-
-@command(
-    app,
+_add_continuing(
     "narrow",
+    "Narrow what an agent may do, in all coalitions, and say which members have acknowledged it.\n\n"
+    "Its credential is suspended, and it gets a narrower one from the same delegator. Work under way is discarded.",
     "comity agent narrow agent/a1 --key me.pem --read visits --asset 'drafts/visits/**'",
     "comity agent narrow agent/a1 --key me.pem --read-only --requests-per-day 100 --rows-per-answer 20",
 )
-def narrow(
-    at: Signer,
-    name: NameArgument,
-    key: KeyOption = None,
-    read: ReadsOption = None,
-    asset: AssetsOption = None,
-    read_only: ReadOnlyOption = False,
-    purpose: PurposesOption = None,
-    days: DaysOption = 0,
-    requests_per_day: RequestsOption = 0,
-    rows_per_answer: RowsOption = 0,
-    wait: WaitOption = 10,
-) -> None:
-    """Narrow what an agent may do, in all coalitions, and say which members have acknowledged it.
-
-    Its credential is suspended, and it gets a narrower one from the same delegator. Work under way is discarded.
-    """
-    from comity.node.signing.agents import Narrowing
-
-    wish = Narrowing(
-        read or (), asset or (), read_only, purpose or (), days, requests_per_day, rows_per_answer
-    )
-    if wish == Narrowing():
-        raise ConfigError("say what to narrow: --read, --asset, --read-only, --purpose, --days, or a limit")
-    _continue(at, name, key, wish, wait, is_suspended=False)
 
 
 def _continue(
