@@ -5,8 +5,9 @@ Functions of the core.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import cache
 from typing import Final
 
 import msgspec
@@ -146,16 +147,16 @@ def asset_names(agent: Agent) -> list[str]:
     return sorted(filter(agent.reads, names))
 
 
-def asset_named(agent: Agent, parts: Sequence[str]) -> str:
-    """The asset that a name in SQL stands for: `raw.orders` and `"raw/orders"` are both the asset raw/orders."""
-    default = 0
-    while default < len(parts) - 1 and parts[default].lower() in ("memory", "main"):
-        default += 1
-    whole, short = (asset_id(agent.core, "/".join(each)) for each in (parts, parts[default:]))
-    if agent.reads(whole) and versions_of(agent, whole) is not None:
-        return whole
-    folded = {name.lower(): name for name in asset_names(agent)}
-    return folded.get(whole.lower()) or folded.get(short.lower()) or short
+def assets_named(agent: Agent, names: Sequence[list[str]]) -> Iterator[tuple[list[str], str]]:
+    """Each name in SQL with its asset: `raw.orders` and `"raw/orders"` are both the asset raw/orders."""
+    folded = cache(lambda: {name.lower(): name for name in asset_names(agent)})
+    for parts in names:
+        default = 0
+        while default < len(parts) - 1 and parts[default].lower() in ("memory", "main"):
+            default += 1
+        whole, short = (asset_id(agent.core, "/".join(each)) for each in (parts, parts[default:]))
+        is_there = agent.reads(whole) and versions_of(agent, whole) is not None
+        yield parts, whole if is_there else folded().get(whole.lower()) or folded().get(short.lower(), short)
 
 
 def sql_name(core: Core, asset: str) -> str:

@@ -313,7 +313,7 @@ class _Call:
             raise Refused("arguments_wrong", f"the statement names more than {TABLES_MAX} tables", 422)
 
         def named() -> tuple[list[tuple[list[str], str]], StepForm]:
-            names = [(parts, catalogue.asset_named(agent, parts)) for parts in parsed.names]
+            names = list(catalogue.assets_named(agent, parsed.names))
             known = {asset: catalogue.versions_of(agent, asset) for _, asset in names if agent.reads(asset)}
             slots = [
                 InputForm(name, key)

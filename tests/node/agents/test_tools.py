@@ -13,6 +13,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from agents import INSTRUCTION, PATIENTS, POLICY, RULES, Holder, agent, cells, officer, put, serving
+from comity.node.agents import tables as catalogue
 from comity.node.client import NodeError, OutputForm
 from comity.node.client.agent_client import AgentClient
 from comity.node.client.agent_forms import AgentForm
@@ -125,6 +126,15 @@ def test_a_table_beyond_the_delegation_looks_like_none(clinic: Clinic) -> None:
     assert clinic.agent.call("lineage", asset="board")["code"] == "table_unknown"
     assert clinic.agent.call("why", asset="board")["code"] == "table_unknown"
     assert clinic.agent.rows("WITH board AS (SELECT 1) FROM board") == [(1,)]
+
+
+def test_all_assets_are_searched_once_for_a_statement(
+    clinic: Clinic, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    searches, search = [], catalogue.asset_names
+    monkeypatch.setattr(catalogue, "asset_names", lambda one: searches.append(one) or search(one))
+    assert clinic.agent.call("explain", sql="FROM a, b, PATIENTS")["code"] == "table_unknown"
+    assert len(searches) == 1
 
 
 def test_why_tells_the_decision_on_the_newest_partition(clinic: Clinic) -> None:
