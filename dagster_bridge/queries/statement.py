@@ -5,6 +5,7 @@ Nothing here keeps data safe: a query only ever sees the tables that were regist
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final, cast
 
@@ -102,7 +103,7 @@ def sources(tree: Any, result: Sequence[str], columns: Collection[str]) -> list[
         names: set[str] = set()
         for part, _ in _parts(value):
             path = _path(part)
-            is_known = any(name.lower() in path for name in columns)
+            is_known = any(name.lower() in path for name in columns) and path[:-1] != ["alias"]
             is_row = bool(path) and (path[-1] in tables or (only_columns and not is_known))
             if is_row or _kind(part) in _WHOLE_ROWS:
                 return sorted(columns)
@@ -123,7 +124,10 @@ def sources(tree: Any, result: Sequence[str], columns: Collection[str]) -> list[
         and not any(map(items[0].get, _STAR_OPTIONS))
         and items[0].get("relation_name", "").lower() not in map(str.lower, columns)
     ):
-        return [[name] if name in columns else sorted(columns) for name in result]
+        # In a join, the second column `a` is named `a_1`, also if a table has a column of that name.
+        is_join = any(_kind(part) == "JOIN" for part in parts)
+        stems = {name: re.sub(r"(_[0-9]+)+$", "", name.lower()) if is_join else name for name in columns}
+        return [sorted(each for each in columns if stems.get(name) in (None, stems[each])) for name in result]
     if is_flat and len(items) == len(result) and not any(_kind(part) == "STAR" for part in parts):
         return [read_by(item, only_columns=True) for item in items]
     return [read_by(tree, only_columns=False)] * len(result)

@@ -10,11 +10,13 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import duckdb
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
 from comity.dagster_bridge.queries.sandbox import Sandbox
+from comity.dagster_bridge.queries.statement import sources
 from comity.dagster_bridge.queries.walls import _SYSTEM_CALLS
 
 TAKEN_OVER = """
@@ -146,10 +148,20 @@ def test_a_column_has_every_source_that_changes_it(answer: Callable[..., dict]) 
                     assert name in note["sources"], (sql, note)
 
 
-def test_the_field_of_a_column_is_not_the_column_of_its_name(tmp_path: Path) -> None:
+def test_an_alias_is_not_the_column_of_its_name() -> None:
+    # Only parsed: earlier versions of DuckDB do not run it.
+    (text,) = (
+        duckdb.connect().execute("SELECT json_serialize_sql('SELECT c AS a, alias.a FROM t')").fetchone()
+    )
+    assert "c" in sources(json.loads(text)["statements"][0]["node"], ["a", "a_1"], TABLE)[1]
+
+
+@pytest.mark.parametrize("sql", ["SELECT S.* FROM t", "FROM t, t AS u"])
+def test_a_column_may_get_the_name_of_another(tmp_path: Path, sql: str) -> None:
     pq.write_table(pa.table({"a": [1], "s": [{"a": 2}]}), tmp_path / "t.parquet")
-    said = Sandbox(tmp_path, 256, 1).answer("SELECT S.* FROM t", [[["t"], [str(tmp_path / "t.parquet")]]])
-    assert "s" in said["notes"][0]["sources"]
+    pq.write_table(pa.table({"s_1": [1]}), tmp_path / "v.parquet")
+    views = [[[name], [str(tmp_path / f"{name}.parquet")]] for name in "tv"]
+    assert "s" in Sandbox(tmp_path, 256, 1).answer(sql, views)["notes"][-1]["sources"]
 
 
 @pytest.mark.parametrize(
