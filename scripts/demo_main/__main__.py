@@ -19,6 +19,7 @@ from comity.protocol.errors import ComityError
 from demo_main import (
     phases_absence,
     phases_agent,
+    phases_attested,
     phases_audit,
     phases_dbt,
     phases_faults,
@@ -41,7 +42,7 @@ from demo_main.preparing import load_patients, prepare
 from demo_main.processes import Supervisor
 from demo_main.serving import serve
 from demo_main.stage import Stage
-from demo_main.story import CLAIMS, Story
+from demo_main.story import Story
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PLACE_BYTES_MAX: Final = 64
@@ -58,6 +59,7 @@ PHASES_AFTER: Final = (
     phases_preview.preview,
     phases_faults.export,
     phases_studies.second_coalition,
+    phases_attested.attest,
     phases_values.link,
     phases_faults.tamper,
     phases_faults.replay,
@@ -225,7 +227,7 @@ def _clean_up(place: Path, *, keep: bool, finished: bool) -> Path:
 
 def _conclude(story: Story, results: Path, out: Any, keep: Path | None, problem: str) -> None:
     """The end, for people."""
-    missing = list(story.missing())
+    missing = story.missing()
     print(f"\n{story.seconds:7.1f} s  ", end="", file=out)
     if missing:
         print(f"not observed: {', '.join(name.replace('_', ' ') for name in missing)}", file=out)
@@ -271,7 +273,7 @@ def summarize(story: Story, outcome: dict[str, Any], results: Path, problem: str
 
     `bundle` and `roots` are null if the demo ended before it made them.
     """
-    claims = {name: story.claims.get(name, False) for name in CLAIMS}
+    claims = story.outcomes()
     proof = {name: each.as_json() for name, each in story.proofs.items()}
     files = {"bundle": results / "survival.bundle", "roots": results / "roots.toml"}
     return {

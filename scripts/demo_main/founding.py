@@ -255,7 +255,9 @@ def _found_own(stage: Stage, pool: ThreadPoolExecutor) -> None:
         list(pool.map(found_one, stage.cast.stewards.values()))
 
 
-def found_further(stage: Stage, name: str, drafter: Organization, *others: Organization) -> None:
+def found_further(
+    stage: Stage, name: str, drafter: Organization, *others: Organization, publisher: str = ""
+) -> None:
     """Running nodes join one more coalition, with the policy in the site's folder of this name."""
     folder = drafter.account.folder(drafter.place / name)
     for file in (*(SITE / name).iterdir(), SITE / "taxonomy.toml"):
@@ -270,6 +272,7 @@ def found_further(stage: Stage, name: str, drafter: Organization, *others: Organ
         *("coalition", "new", "--name", name, "--home", drafter.home, "--out", file),
         *(part for card in cards for part in ("--card", card)),
         *("--taxonomy", folder / "taxonomy.toml", "--policy", folder / "policy.toml"),
+        *(("--publisher", publisher) if publisher else ()),
     )
     for each in others:
         file = each.account.file(each.place / file.name, file.read_bytes())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import textwrap
 import time
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final, TextIO
@@ -36,6 +36,7 @@ CLAIMS: Final = (
     "preview_apart",
     "bundle_verified",
     "second_coalition",
+    "evidence_decided",
     "pseudonyms_join",
     "tampered_input_refused",
     "replayed_input_refused",
@@ -51,7 +52,7 @@ CLAIMS: Final = (
     "member_dismissed",
     "audit_verified",
 )
-"""Claims that the demo has to observe to succeed."""
+"""Claims that the demo has to observe to succeed. Any other claim counts only if the demo states it."""
 
 
 @dataclass(slots=True)
@@ -92,7 +93,11 @@ class Story:
     @property
     def complete(self) -> bool:
         """Whether every claim was observed."""
-        return all(self.claims.get(name, False) for name in CLAIMS)
+        return not self.missing()
+
+    def outcomes(self) -> dict[str, bool]:
+        """Whether each claim was observed."""
+        return dict.fromkeys(CLAIMS, False) | self.claims
 
     @contextmanager
     def phase(self, name: str, title: str) -> Generator[Phase]:
@@ -136,6 +141,6 @@ class Story:
         if unseen:
             self.say(f"NOT OBSERVED: {name.replace('_', ' ')}: {'; '.join(unseen)}")
 
-    def missing(self) -> Iterable[str]:
+    def missing(self) -> list[str]:
         """The claims that were not observed."""
-        return [name for name in CLAIMS if not self.claims.get(name, False)]
+        return [name for name, held in self.outcomes().items() if not held]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import signal
 import subprocess
 import uuid
@@ -22,6 +23,7 @@ SCRIPTS = Path(__file__).parents[2] / "scripts"
 TRUE = (
     "decided_at_home",
     "second_coalition",
+    "evidence_decided",
     "launched_by_daemon",
     "ticket_required",
     "second_run_refused",
@@ -107,13 +109,15 @@ def test_everything_that_the_whole_story_claims_is_observed(served: ServedDemo) 
     assert status == 0, told
     assert f"comity verify {place}/results/survival.bundle" in told
     assert said["organizations"] == 4
-    # Each clinic's release, Clinic South's second, what it discarded, its run of dbt without one model, and the draft
-    # under the new rule; the click, the agent beyond its credential and twice after it was revoked.
-    assert (said["permits"]["restrict"], said["refusals"]) == (6, 4)
+    # Each clinic's release, Clinic South's second, what it discarded, its run of dbt without one model, three releases
+    # of pseudonyms, and the draft under the new rule; the click, the agent beyond its credential and twice after it was
+    # revoked.
+    assert (said["permits"]["restrict"], said["refusals"]) == (9, 4)
     assert said["permits"]["execute"] >= 7
     assert said["rows_released"] == 86 + 131
     assert {name: said[name] for name in TRUE} == dict.fromkeys(TRUE, True)
-    assert said["claims"] == dict.fromkeys(CLAIMS, True)
+    quoted = ("software_tpm_quoted",) if shutil.which("swtpm") else ()
+    assert said["claims"] == dict.fromkeys((*CLAIMS, *quoted), True)
     assert len(said["phases"]) >= 10
     for name in TRUE:
         proof = said["proof"][name]

@@ -26,6 +26,13 @@ def test_what_was_never_stated_is_missing() -> None:
     assert list(story.missing()) == ["curves_equal"]
 
 
+def test_a_claim_that_needs_a_program_is_absent_without_it_and_counts_with_it() -> None:
+    story = told()
+    assert "software_tpm_quoted" not in story.outcomes()
+    story.claim("software_tpm_quoted", {"fresh": False})
+    assert (story.complete, story.missing()) == (False, ["software_tpm_quoted"])
+
+
 def test_one_look_that_fails_is_enough_and_is_named() -> None:
     out = io.StringIO()
     story = Story(out)

@@ -1,0 +1,116 @@
+"""One intent gets other answers as its evidence changes. Then a software TPM signs the evidence."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import uuid
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import Any
+
+from comity.node.dev.lifeline import guarded
+from demo_main.commands import COMMAND_S, program
+from demo_main.founding import found_further
+from demo_main.nodes import MEET_S, program_environment, until
+from demo_main.processes import DemoError
+from demo_main.stage import Stage
+
+REVIEWED = "reviewed"
+"""A further coalition, because a publisher would give tier 0 to all other code of the study."""
+FILES = {
+    "report.py": "import os, pathlib, rounding\n"
+    "pathlib.Path(os.environ['COMITY_OUTPUT_REPORT']).write_text(f'patients\\n{round(217, rounding.DIGITS)}\\n')\n",
+    "reviewed/rounding.py": "DIGITS = -1\n",
+    "reviewed/rounding-1.0.dist-info/METADATA": "Metadata-Version: 2.1\nName: rounding\nVersion: 1.0\n",
+    "changed/rounding.py": "DIGITS = 0\n",
+    "changed/rounding-1.1.dist-info/METADATA": "Metadata-Version: 2.1\nName: rounding\nVersion: 1.1\n",
+}
+"""The step, and two versions of a package that it imports."""
+SWTPM = "socket --tpm2 --tpmstate dir=. --server type=unixio,path=tpm --flags startup-clear"
+
+
+def attest(stage: Stage) -> None:
+    story, institute, board = stage.story, stage.cast.institute, stage.cast.board
+    folder, run = institute.place / REVIEWED, str(uuid.uuid4())
+    here, there = (("--home", each.home, "--coalition", REVIEWED) for each in (institute, board))
+    client, publisher = (stage.node(each).client().within(REVIEWED) for each in (institute, board))
+    answers: list[dict[str, Any]] = []
+
+    def step(wait_s: int = 1, **variables: str) -> int:
+        """Run `comity exec` in a new process, which measures itself. Returns its status."""
+        words = f"exec --intent report.toml --run {run} --wait {wait_s} -- python report.py".split()
+        env = program_environment(institute) | {"COMITY_HOME": str(institute.home), "PYTHONPATH": "reviewed"}
+        command = [program("comity"), *words]
+        done = stage.supervisor.run(command, institute.account, env | variables, folder, COMMAND_S)
+        if done.status not in (0, os.EX_TEMPFAIL):
+            raise DemoError(f"comity exec ended with status {done.status}:\n{done.errors}")
+        return done.status
+
+    def tell(what: str, standing: str) -> None:
+        until(lambda: client.intents()[-1]["standing"] == standing, MEET_S, f"the report to be {standing}")
+        said: Any = client.intent(client.intents()[-1]["intent"])
+        evidence: Any = (said["evidence"] or [{"tier": 0, "lines": []}])[0]
+        answers.append(evidence | {name: said[name] for name in ("intent", "outcome", "ask")})
+        deciding = next((line["text"] for line in evidence["lines"] if line["deciding"]), "No evidence.")
+        answer = f"{said['outcome']} at tier {evidence['tier']}, intent {said['intent'][:16]}"
+        story.say(f"{what} -> {answer}. {deciding}")
+
+    with story.phase("attested", "The institute's report needs tier 1: code that the board recognises"):
+        found_further(stage, REVIEWED, institute, board, publisher=board.member)
+        for name, text in FILES.items():
+            for parent in (folder / name).parents[: name.count("/")]:
+                institute.account.folder(parent)
+            institute.account.file(folder / name, text.encode())
+        # Outside of its environment the interpreter has other packages, which `comity exec` cannot measure.
+        (folder / "python").symlink_to(sys.executable)
+        stage.comity(institute, "node", "status", "--until", "all", *here)
+        step(PATH=str(folder))
+        tell("`comity exec` with a Python that it cannot measure", "deferred")
+        intent = answers[0]["intent"]
+        step()
+        until(lambda: bool(publisher.intent(intent)["evidence"]), MEET_S, "the board to have the evidence")
+        values = stage.comity(board, "reference", "publish", "--from-intent", intent, *there)["record"]
+        tell("the step measures itself, and the board publishes its values", "permitted")
+        step(PYTHONPATH="changed")
+        tell("before the work begins, the package `rounding` changes from 1.0 to 1.1", "deferred")
+        early = (folder / "report.csv").exists()
+        with _software_tpm(stage) as attester:
+            status = step(int(MEET_S), COMITY_ATTESTER=attester)
+        tell(f"the step runs with 1.0 again{' and with swtpm' if attester else ''}", "permitted")
+        found = [(each["outcome"], each["tier"]) for each in answers]
+        seen = {
+            "one intent": {each["intent"] for each in answers} == {intent},
+            "deferred and admitted, twice": found == [("defer", 0), ("execute", 1)] * 2,
+            "the code stayed the same": answers[2].get("code_recognised") is True,
+            "made only in the end": status == 0 and not early,
+        }
+        story.claim("evidence_decided", seen, records={"intent": intent, "values": values}, runs={"run": run})
+        if attester:
+            why = stage.commands.run(institute.account, folder, "comity", "why", "report", *here).output
+            story.say("`comity why report` marks the deciding line. This TPM has no maker's certificate:")
+            for line in why[why.find("  evidence:") :].partition("  started:")[0].splitlines():
+                story.show(line[2:])
+            seen = {
+                "a quote of tier 1": "evidence: tpm2, tier 1" in why,
+                "marked as software": "-> maker: This is a software TPM" in why,
+                "fresh": "The evidence is fresh." in why,
+            }
+            story.claim("software_tpm_quoted", seen, records={"ask": answers[3]["ask"]})
+
+
+@contextmanager
+def _software_tpm(stage: Stage) -> Generator[str]:
+    """Run swtpm as the institute. Yields the value for COMITY_ATTESTER, which is empty without swtpm."""
+    institute, swtpm = stage.cast.institute, shutil.which("swtpm")
+    if swtpm is None:
+        stage.story.say("this machine has no swtpm, so the demo shows no quote of a TPM")
+        yield ""
+        return
+    folder, env = institute.place / REVIEWED, program_environment(institute)
+    command, log = guarded(swtpm, *SWTPM.split()), institute.logs / "swtpm.log"
+    running = stage.supervisor.start("swtpm", command, institute.account, env, folder, log)
+    until((folder / "tpm").exists, MEET_S, "swtpm to listen")
+    yield "tpm2:tpm"
+    stage.supervisor.end([running])
