@@ -101,4 +101,7 @@ def compare_nonce(found: bytes, nonce: bytes | None, verdict: Verdict, size: int
     """Check that `found` is the nonce, followed by zeros up to `size` bytes."""
     if nonce is not None and found != nonce.ljust(size, b"\0"):
         raise UnsoundError("nonce", "The evidence contains another nonce: it was made for another request.")
-    verdict.say("nonce", "No nonce was given to compare." if nonce is None else "The evidence has the nonce.")
+    verdict.say(
+        "nonce",
+        "No nonce was given to compare." if nonce is None else "The evidence was made for this request.",
+    )

@@ -263,6 +263,8 @@ def _enrolment(quoted: Quoted, evidence: Attestation, held: _Held) -> Line:
     )
     needed = challengers_needed(held.epoch)
     said = f"The TPM has unwrapped the challenges of {_of_members(count, needed)}."
+    if not quoted.certificates:
+        said = "The TPM has no endorsement certificate, so nobody could wrap a secret for it."
     return Line("enrolment", TIER_MAX if count >= needed else 1, said)
 
 
@@ -280,4 +282,6 @@ def _with_freshness(found: EvidenceResult, evidence: Attestation, held: _Held) -
 
 
 def _of_members(count: int, needed: int) -> str:
-    return f"{count} other member{'' if count == 1 else 's'}, and needs {needed}"
+    return f"{count} other member{'' if count == 1 else 's'}" + (
+        f", and it takes {needed}" if count < needed else ""
+    )

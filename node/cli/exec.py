@@ -212,6 +212,8 @@ def _say_report(report: ExecReport) -> None:
             _say(f"  needs {term(need)}")
         for member, vote in report["votes"].items():
             _say(f"  vote of {member}: {vote}")
+        if any(need["code"] in ("tier", "fresh") for need in report["needs"]):
+            _say(f"  the checks of the evidence: comity why {report['intent'][:16]}")
         if report["outcome"] in ("defer", "held"):
             _say(f"  to continue under the same intent: --run {report['run']}")
         return

@@ -270,7 +270,9 @@ def _say_told(out: Console, each: ReasonIntent, found: Reasons) -> None:
     say_ways(out, asked)
     _say_approvals(out, asked["approvals"])
     has_failed = _has_failed(each, found["refused"])
-    if decided is not None:
+    if decided is not None and standing in STANDINGS_OPEN and not asked["stopped"] and not each["work"]:
+        out.print(f"  an earlier decision, of {when(decided['t'])}, no longer counts: it was asked for again")
+    elif decided is not None:
         _say_decided(out, decided, asked, decided["quorum"], has_failed=has_failed)
     if decided is None or standing in STANDINGS_OPEN:
         _say_open(out, asked)
@@ -435,13 +437,18 @@ def _say_open(out: Console, asked: IntentDetails) -> None:
 
 
 def _say_evidence(out: Console, asked: IntentDetails) -> None:
-    """Print the checks of the evidence if a device gave it, or if the intent lacks a tier or freshness."""
+    """Print the tier of the evidence. Its checks follow if a device gave it, or if a tier or freshness is missing."""
     from comity.node.cli.working import say_lines
 
     terms = {term["code"] for term in (*asked.get("needs", ()), *asked.get("causes", ()))}
-    for each in asked["evidence"]:
-        if "lines" in each and (each["type"] != "software" or terms & {"tier", "fresh", "trust_slope"}):
-            out.print(f"  evidence: {each['type']}, tier {each['tier']}")
+    is_lacking = bool(terms & {"tier", "fresh", "trust_slope"})
+    if is_lacking and not asked["evidence"]:
+        out.print("  evidence: none, tier 0. `comity exec` measures only a command that is its own Python")
+    for each in (each for each in asked["evidence"] if "lines" in each):
+        out.print(
+            f"  evidence: {each['type']}, tier {each['tier']}{', fresh' * (each['freshness'] == 'fresh')}"
+        )
+        if is_lacking or each["type"] != "software":
             say_lines(out, each["lines"])
 
 
@@ -456,7 +463,9 @@ def _say_unrecognised(out: Console, asked: IntentDetails) -> None:
         elif known == (True, True):
             said = "The publishers recognise this code and these installed packages, but not together."
         else:
-            said = "No publisher recognises this code. Run its preview, and accept it."
+            said = (
+                "No publisher recognises this code. Run its preview and accept it, or use the command above."
+            )
         out.print(f"      {said}")
 
 
@@ -497,6 +506,9 @@ def say_term(
     out.print(f"      Who can fix it: {page.who}.{how}")
     deed = deed_for(form, asked["intent"]) if "need" in families else ""
     deeds = (deed,) if deed.startswith("comity ") else page.commands
+    if page.code == "tier" and not asked.get("evidence"):
+        # A publisher cannot take over evidence that is missing.
+        deeds = ()
     for line in completed(deeds, form.parameters, asked):
         out.print(f"        {line}")
 
@@ -536,6 +548,8 @@ def _say_work(out: Console, each: ReasonIntent, found: Reasons, *, has_failed: b
         )
     decided = each["decision"]
     if decided is None or decided["kind"] != "permit" or each["work"] or each["intent"]["stopped"]:
+        return
+    if each["intent"]["standing"] in STANDINGS_OPEN:
         return
     over = found["now"] >= decided["expires"]
     out.print(

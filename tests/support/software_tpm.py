@@ -1,4 +1,4 @@
-"""A real swtpm on a Unix socket, with a certificate under a test root. The demo uses it without pytest."""
+"""A real swtpm on a Unix socket, with a certificate under a test root."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import shutil
 import socket
 import struct
 import subprocess
-import sys
 import tempfile
 import threading
 from collections.abc import Generator
@@ -17,6 +16,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from comity.dagster_bridge.node_access.tpm import ENDORSEMENT_KEYS, PASSWORD, connected, sized
+from machine_tools import cannot
 from made_tpm import ROOT, Root
 
 OWNER, PLATFORM = 0x40000001, 0x4000000C
@@ -46,7 +46,7 @@ class SoftwareTpm:
 def software_tpm(
     maker: str | None = "IBM", *, model: str = "swtpm", elliptic: bool = False, persistent: bool = True
 ) -> Generator[SoftwareTpm]:
-    """Run a new TPM. Without swtpm, a test is skipped (it fails in CI), and other callers get FileNotFoundError.
+    """Run a new TPM. Without swtpm, a test is skipped (it fails in CI).
 
     Args:
         maker: TCG's vendor id in the certificate, such as IFX for Infineon. With None there is no certificate.
@@ -55,11 +55,7 @@ def software_tpm(
         persistent: whether the endorsement key is stored. Otherwise the client derives it from the template.
     """
     if not shutil.which("swtpm"):
-        if "pytest" in sys.modules:
-            from machine_tools import cannot
-
-            cannot(MISSING)
-        raise FileNotFoundError(MISSING)
+        cannot(MISSING)
     with tempfile.TemporaryDirectory(prefix="swtpm-") as folder:
         path = Path(folder) / "socket"
         words = [

@@ -205,6 +205,7 @@ def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) 
     north, institute = study(here)
     bare = north.step("measured", context=None, wait_s=0.3)
     assert (bare.outcome, newest(north)["evidence"]) == ("defer", [])
+    assert "evidence: none, tier 0" in north.says("why", "measured")
     recognise(institute, north, "publish", "--distributions", CONTEXT.distributions, "--code", CONTEXT.code)
     measured = north.step("measured")
     changed = north.step("measured", context=replace(CONTEXT, distributions="ab" * 32), wait_s=0.5)
@@ -214,7 +215,13 @@ def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) 
     ]
     with pytest.raises(NodeError):
         north.bridge.start(StartForm(bare.intent, "measured"))
-    assert "-> code: No publisher recognises this code with these packages." in north.says("why", "measured")
+    said = north.says("why", "measured")
+    assert "-> code: No publisher recognises this code with these packages." in said
+    assert ("no longer counts" in said, "decided: execute" in said, "holds until" in said) == (
+        True,
+        False,
+        False,
+    )
     here.restart(north)
     assert deciding(newest(north)) == (0, "code"), "the newest evidence is the one that goes on"
 
