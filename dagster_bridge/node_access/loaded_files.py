@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import base64
-import contextlib
-import csv
 import functools
-import hashlib
 import os
 import sys
 import sysconfig
@@ -17,6 +13,7 @@ from typing import Final
 
 from comity.dagster_bridge.node_access.measurement import (
     CodeMeasurement,
+    file_digest,
     measure_distributions,
     module_files,
     own_distributions,
@@ -58,12 +55,10 @@ class LoadedFiles:
     def _changed(self) -> Iterator[str]:
         yield from (path for path, digest in self._digests.items() if _digest(path) != digest)
         touched = [path for path in module_files() if _is_installed(path) and self._is_touched(path)]
-        if touched and measure_distributions(sys.path) != own_distributions():
-            # The records are new, so they say nothing about the files that were loaded.
+        suspects = {os.path.realpath(path) for path in touched}
+        yield from (path for path in touched if not Path(path).exists())
+        if touched and measure_distributions(sys.path, suspects) != own_distributions():
             yield from touched
-        elif touched:
-            recorded = _recorded(frozenset(touched))
-            yield from (path for path in touched if path in recorded and _digest(path) not in recorded[path])
 
     def _is_touched(self, path: str) -> bool:
         try:
@@ -93,30 +88,16 @@ def _is_installed(path: str) -> bool:
     return _INSTALLED[0] in path or _INSTALLED[1] in path
 
 
-def _digest(path: str) -> str:
-    """The digest of a file, as a `RECORD` spells it; empty if the file cannot be read."""
+def _digest(path: str) -> bytes:
+    """The digest of a file; empty if it cannot be read."""
     try:
         found = os.stat(path)  # noqa: PTH116  # hundreds of files
         is_settled = time.time_ns() - found.st_ctime_ns > _COARSE_NS
-        return (_read if is_settled else _read.__wrapped__)(path, found.st_ino, found.st_ctime_ns)
+        return _remembered(path, found.st_ino, found.st_ctime_ns) if is_settled else file_digest(path)
     except OSError:
-        return ""
+        return b""
 
 
 @functools.lru_cache(maxsize=8_192)
-def _read(path: str, _inode: int, _changed_ns: int) -> str:
-    with Path(path).open("rb") as file:
-        digest = hashlib.file_digest(file, "sha256").digest()
-    return f"sha256={base64.urlsafe_b64encode(digest).decode().rstrip('=')}"
-
-
-def _recorded(paths: frozenset[str]) -> dict[str, set[str]]:
-    """The digests that installers have recorded for some files. Two distributions may both own a file."""
-    found: dict[str, set[str]] = {}
-    for place in (Path(entry) for entry in dict.fromkeys(sys.path) if _is_installed(f"{entry}{os.sep}")):
-        for record in place.glob("*.dist-info/RECORD"):
-            with contextlib.suppress(OSError, csv.Error), record.open(errors="replace", newline="") as file:
-                for name, *rest in filter(None, csv.reader(file)):
-                    if (path := f"{place}{os.sep}{name}") in paths and rest and rest[0].startswith("sha256="):
-                        found.setdefault(path, set()).add(rest[0])
-    return found
+def _remembered(path: str, _inode: int, _changed_ns: int) -> bytes:
+    return file_digest(path)

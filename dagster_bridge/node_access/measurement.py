@@ -14,7 +14,8 @@ import platform
 import re
 import sys
 import sysconfig
-from collections.abc import Iterable, Mapping, Sequence
+from base64 import urlsafe_b64encode
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import ModuleType
@@ -45,6 +46,7 @@ IMAGE_VARIABLE: Final = "COMITY_IMAGE"
 
 CELLS: Final = "In"
 """The name of a notebook's cells among the files, and in the names of IPython. No Python file has this name."""
+_INSTALLED_CODE: Final = (".py", ".so", ".pth", ".pyd")
 _SUFFIX: Final = ".py"
 _DBT_PROJECT: Final = "dbt_project.yml"
 _DBT_SUFFIXES: Final = (_SUFFIX, ".sql", ".yml", ".yaml")
@@ -198,26 +200,68 @@ def hashed_files(
     return [[name, listed[name]] for name in sorted(listed)]
 
 
-def measure_distributions(search_path: Sequence[str]) -> DistributionsMeasurement:
-    """Hash the installers' records of every distribution on an import path.
+def measure_distributions(
+    search_path: Sequence[str], suspects: Container[str] = ()
+) -> DistributionsMeasurement:
+    """Hash the installers' records of every distribution on an import path, and the code that was edited since.
+
+    Args:
+        suspects: files to compare with their records, beside those whose size or time says that they were edited.
 
     Raises:
         ConfigError: a RECORD cannot be read, or there are more distributions than a process has.
     """
     found: set[tuple[str, str, bytes]] = set()
+    edited: set[tuple[str, str, bytes]] = set()
     try:
         for place in dict.fromkeys(os.path.realpath(entry or ".") for entry in search_path):
             if not Path(place).is_dir():
                 continue
+            installed = _Installed(place, suspects)
             for entry in os.scandir(place):
                 if entry.name.endswith(".dist-info") and entry.is_dir():
-                    found.add(_distribution(Path(entry.path)))
+                    found.add(_distribution(Path(entry.path), installed))
                     if len(found) > DISTRIBUTIONS_MAX:
                         raise ConfigError(f"more than {DISTRIBUTIONS_MAX} distributions on the import path")
+            edited.update(installed.edited())
     except OSError as exc:
         raise ConfigError(f"the installed distributions cannot be measured: {exc}") from exc
-    listed: list[list[str | bytes]] = [list(row) for row in sorted(found)]
-    return DistributionsMeasurement(_digest(DISTRIBUTIONS_DOMAIN, "distributions", listed), len(listed))
+    listed: list[list[str | bytes]] = [list(row) for row in sorted(found | edited)]
+    return DistributionsMeasurement(_digest(DISTRIBUTIONS_DOMAIN, "distributions", listed), len(found))
+
+
+@dataclass(slots=True)
+class _Installed:
+    """The installed files of one directory that may have been edited, and the rows of its RECORDs."""
+
+    place: str
+    suspects: Container[str]
+    doubted: set[str] = field(default_factory=set[str])
+    rows: list[str] = field(default_factory=list[str])
+
+    def look_at(self, name: str, size: str, recorded_ns: int) -> None:
+        path = f"{self.place}/{name}"
+        try:
+            found = os.stat(path)  # noqa: PTH116  # ten thousand files
+        except (OSError, ValueError):
+            # Slim images leave files out.
+            return
+        if found.st_mtime_ns > recorded_ns or size != str(found.st_size) or path in self.suspects:
+            self.doubted.add(name)
+
+    def edited(self) -> Iterator[tuple[str, str, bytes]]:
+        """The files that no installer has recorded so. Two distributions may both own a file."""
+        recorded = set(self.rows) if self.doubted else set[str]()
+        for name in filter(str.isprintable, self.doubted):
+            with contextlib.suppress(OSError):
+                digest = file_digest(f"{self.place}/{name}")
+                if f"{name},sha256={urlsafe_b64encode(digest).decode()[:-1]}\n" not in recorded:
+                    yield "", name, digest
+
+
+def file_digest(path: str) -> bytes:
+    with Path(path).open("rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()
 
 
 @functools.cache
@@ -362,31 +406,35 @@ def _code_files(root: Path) -> dict[str, Path]:
     return found
 
 
-def _distribution(info: Path) -> tuple[str, str, bytes]:
-    """The name and version in a `.dist-info` directory, and the digest of the installed files."""
+def _distribution(info: Path, installed: _Installed) -> tuple[str, str, bytes]:
+    """The name and version in a `.dist-info` directory, and the digest of its RECORD."""
     name, _, version = info.name.removesuffix(".dist-info").partition("-")
     record = info / "RECORD"
-    digest = _record_digest(record, info.name) if record.is_file() else b""
+    digest = _record_digest(record, info.name, installed) if record.is_file() else b""
     return re.sub(r"[-_.]+", "-", name).lower(), version, digest
 
 
-def _record_digest(record: Path, info_name: str) -> bytes:
+def _record_digest(record: Path, info_name: str, installed: _Installed) -> bytes:
     """SHA-256 over the rows of a RECORD that depend neither on the place nor on the installer.
 
     Rows outside of the site directory are scripts, which name their interpreter; byte code has no digest; and
     of its own directory only the metadata and the entry points come from the package.
     """
-    size = record.stat().st_size
+    size, written_ns = record.stat().st_size, record.stat().st_mtime_ns
     if size > RECORD_BYTES_MAX:
         raise ConfigError(f"{record} has {size} bytes where at most {RECORD_BYTES_MAX} are allowed")
     own = tuple(f"{info_name}/{name}" for name in _METADATA_FILES)
     rows: list[str] = []
     for line in record.read_text(encoding="utf-8", errors="surrogateescape").splitlines():
-        path, _, rest = line.rpartition(",")[0].rpartition(",")
+        named, _, length = line.rpartition(",")
+        path, _, rest = named.rpartition(",")
         path = path.strip('"')
         if path.startswith(("..", "/")) or "__pycache__" in path:
             continue
         if path.startswith(f"{info_name}/") and path not in own:
             continue
         rows.append(f"{path},{rest}\n")
+        if path.endswith(_INSTALLED_CODE) and rest.startswith("sha256="):
+            installed.look_at(path, length, written_ns)
+    installed.rows += rows
     return hashlib.sha256("".join(sorted(rows)).encode("utf-8", errors="surrogateescape")).digest()

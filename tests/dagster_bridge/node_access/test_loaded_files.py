@@ -124,3 +124,31 @@ def test_an_image_is_named_by_its_digest(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setenv("COMITY_IMAGE", "study:latest")
     with pytest.raises(ConfigError, match="A tag can move"):
         measure_context(code)
+
+
+def test_a_package_that_was_edited_in_place_is_another_measurement(tmp_path: Path) -> None:
+    def measured_now() -> tuple[str, int]:
+        found = measurement.measure_distributions([str(tmp_path)])
+        return found.digest, found.count
+
+    def write(text: str, later_s: int) -> None:
+        path.write_text(text)
+        os.utime(path, (0, (tmp_path / "tool-1.dist-info" / "RECORD").stat().st_mtime + later_s))
+
+    path = install(tmp_path, "tool", "a = 1\n")
+    installed = measured_now()
+    write("a = 1\n", 5)
+    assert measured_now() == installed, "it was only copied or touched"
+    seen = {installed}
+    for text, later_s in (("a = 2\n", 5), ("a = 3\n", 5), ("a = 10\n", -5)):
+        write(text, later_s)
+        seen.add(measured_now())
+    assert (len(seen), {count for _, count in seen}) == (4, {1})
+    # A second distribution owns the file, too, as in dbt.
+    install(tmp_path, "other", "a = 4\n")
+    record = tmp_path / "other-1.dist-info" / "RECORD"
+    record.write_text(record.read_text().replace("other.py", "tool.py"))
+    write("a = 1\n", 5)
+    both = measured_now()
+    write("a = 4\n", 5)
+    assert measured_now() == both
