@@ -479,6 +479,8 @@ def _describe(
     described = {"id": record.id.hex(), "kind": record.header.kind, "member": record.member}
     if isinstance(body, Actuation):
         described |= {"asset": body.asset, "partition": body.partition}
+    if record.header.governance is not None:
+        described["tier"] = str(record.header.governance.tier)
     if isinstance(body, Misbehaviour):
         described |= {"rule": body.rule, "accused": ", ".join(sorted(accused_by(body)))}
     if record.header.outcome is not None:

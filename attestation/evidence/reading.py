@@ -100,7 +100,9 @@ def shown(text: bytes | str) -> str:
 def compare_nonce(found: bytes, nonce: bytes | None, verdict: Verdict, size: int = 0) -> None:
     """Check that `found` is the nonce, followed by zeros up to `size` bytes."""
     if nonce is not None and found != nonce.ljust(size, b"\0"):
-        raise UnsoundError("nonce", "The evidence contains another nonce: it was made for another request.")
+        raise UnsoundError(
+            "nonce", f"The evidence has another nonce, for another request: {found[:64].hex()}."
+        )
     verdict.say(
         "nonce",
         "No nonce was given to compare." if nonce is None else "The evidence was made for this request.",

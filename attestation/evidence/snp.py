@@ -87,7 +87,7 @@ def _signing_chain(report: bytes, r: int, s: int, signer: str, walk: Walk) -> Ch
         # Some certificates have two bytes of DER before the 64 bytes of the chip. Turin has 8 bytes.
         found = [each for each in found if each.extensions[mark][-64:] in (chip, chip[:8])]
     if not found:
-        raise UnsoundError("machine", f"Every VCEK is of another chip. Add that of {chip[:8].hex()}...")
+        raise UnsoundError("machine", f"Every VCEK is of another chip. Add that of {chip.hex()}.")
     found = [
         each
         for each in found

@@ -5,12 +5,13 @@ Spec: docs/spec/hardware.md.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
 from comity.protocol.encoding import encode
-from comity.protocol.errors import ComityError
+from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.identifiers import sha256
 
 Check: TypeAlias = Literal[
@@ -20,6 +21,10 @@ Check: TypeAlias = Literal[
 """The subject of a line. The last seven need records, so the judgement adds them."""
 
 TIER_MAX: Final = 3
+
+_NUMBER: Final = r"[0-9]{1,20}"
+_AMD: Final = rf"(milan|genoa):{_NUMBER}(\.{_NUMBER}){{3}}|turin:{_NUMBER}(\.{_NUMBER}){{4}}"
+_FIRMWARE: Final = {"snp": _AMD, "snp_vtpm": _AMD, "tpm2": rf"tpm-[a-z0-9]{{1,8}}:{_NUMBER}"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +96,22 @@ class UnsoundError(ComityError):
 def platform_of(kind: str, verdict: Verdict) -> bytes:
     """The digest of what a machine has started, as reference values name it."""
     return sha256(encode({"boot": verdict.boot, "domain": "comity platform v1", "type": kind}))
+
+
+def require_firmware(kind: str, least: Iterable[str]) -> None:
+    """Check that people have named lowest versions which a verifier of this kind could find.
+
+    Raises:
+        ConfigError: one is malformed, or the maker's collateral judges the firmware.
+    """
+    for each in least:
+        if kind not in _FIRMWARE:
+            raise ConfigError(f"--firmware has no effect for {kind}: only its maker judges the firmware")
+        if not re.fullmatch(_FIRMWARE[kind], each.lower()):
+            like = "tpm-ifx:NUMBER" if kind == "tpm2" else "milan:3.0.8.115, genoa:N.N.N.N or turin:N.N.N.N.N"
+            raise ConfigError(
+                f"--firmware {each!r:.80}: write it as `comity evidence check` prints it, such as {like}"
+            )
 
 
 def firmware_line(found: str, least: Iterable[str]) -> Line:

@@ -23,3 +23,18 @@ def verify(kind: Hardware, quoted: Quoted, given: Given) -> Verdict:
         # No input is known to get here. A mistake in a parser must not let one member stop the voters.
         verdict.say("form", f"The verifier failed on this evidence with {type(error).__name__}.", 0)
     return verdict
+
+
+def is_endorsement(kind: Hardware, data: bytes) -> bool:
+    """Whether a verifier of this kind can read anything in a file. It passes over other files."""
+    from comity.attestation.evidence.certificates import read_file
+    from comity.attestation.evidence.tdx_collateral import unpack
+
+    return bool(read_file(data) or (kind == "tdx" and unpack((data,))[1]))
+
+
+def roots_in(data: bytes) -> dict[bytes, bytes]:
+    """The certificates of a file that name themselves as their issuer, by the digests of their keys."""
+    from comity.attestation.evidence.certificates import certificates_in
+
+    return {each.key_digest: each.der for each in certificates_in(data) if each.issuer == each.subject}

@@ -17,7 +17,7 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 from comity.attestation.authority.epochs import EpochState
-from comity.attestation.authority.findings import Finding, refuse
+from comity.attestation.authority.findings import Finding, refuse, short
 from comity.attestation.authority.signing import ED25519, key_problem
 from comity.attestation.evidence.verdict import TIER_MAX, Given, Line, Verdict, firmware_line, platform_of
 from comity.attestation.evidence.verifying import verify
@@ -69,10 +69,10 @@ class _Held:
     t: int
     requester: str
 
-    def references(self) -> list[ReferenceValues]:
+    def references(self) -> list[VerifiedRecord[ReferenceValues]]:
         return [
-            record.body
-            for record in self.relied.values()
+            record
+            for _, record in sorted(self.relied.items())
             if isinstance(record.body, ReferenceValues)
             and record.member in self.epoch.body.publishers
             and record.header.key in self.epoch.organization_keys(record.member)
@@ -166,16 +166,19 @@ def _of_software(context: ContextMeasurement, held: _Held, *, compares_locks: bo
         return result(
             NONE, Line("code", 1, "The coalition names no publisher of reference values to compare with.")
         )
-    references = held.references()
-    naming = [each for each in references if names_software(each, context)]
+    naming = [each for each in held.references() if names_software(each.body, context)]
     if not naming:
         return result(UNRECOGNISED, Line("code", 0, "No publisher recognises this code with these packages."))
-    if compares_locks and all(each.locks and context.lock not in each.locks for each in naming):
-        found = (
-            f"the lock file {context.lock.hex()[:16]}" if context.lock else "a project without a lock file"
-        )
+    naming = [r for r in naming if not compares_locks or not r.body.locks or context.lock in r.body.locks]
+    if not naming:
+        found = f"the lock file {short(context.lock)}" if context.lock else "a project without a lock file"
         return result(UNRECOGNISED, Line("lock", 0, f"No publisher recognises {found} for this code."))
-    return result(AFFIRMING, Line("code", TIER_MAX, "A publisher recognises this code with these packages."))
+    said = f"A publisher recognises this code with these packages: {_records(naming)}."
+    return result(AFFIRMING, Line("code", TIER_MAX, said))
+
+
+def _records(references: Sequence[AnyRecord]) -> str:
+    return f"record{'s' * (len(references) > 1)} {', '.join(short(each.id) for each in references)}"
 
 
 @lru_cache(maxsize=16)
@@ -191,8 +194,8 @@ def _verified(kind: Hardware, blob: bytes, given: Given) -> tuple[Quoted, Verdic
 def _with_device(
     software: EvidenceResult, evidence: Attestation, kind: Hardware, held: _Held
 ) -> EvidenceResult:
-    references = [each for each in held.references() if each.type == kind]
-    roots = frozenset(root for each in references for root in each.roots)
+    references = [each for each in held.references() if each.body.type == kind]
+    roots = frozenset(root for each in references for root in each.body.roots)
     quoted, verdict = _verified(
         kind, evidence.blob, Given(held.t, evidence.binding, held.endorsements(kind), roots)
     )
@@ -202,14 +205,17 @@ def _with_device(
     lines = [*verdict.lines, *software.lines]
     if kind == "tpm2":
         lines.append(_enrolment(quoted, evidence, held))
-    naming = [each for each in references if platform in each.platforms]
+    naming = [each for each in references if platform in each.body.platforms]
+    said = f"A publisher recognises the platform {short(platform)}: {_records(naming)}."
+    lines.append(
+        Line("platform", TIER_MAX, said)
+        if naming
+        else Line("platform", 1, f"No publisher recognises the platform {short(platform)}.")
+    )
     lines += max(
-        (list(_platform_lines(each, platform, verdict, evidence.context)) for each in naming),
-        key=lambda some: min(line.tier for line in some),
-        default=[
-            Line("platform", 1, f"No publisher recognises the platform {platform.hex()[:16]}."),
-            *_image_lines(evidence.context, verdict, ()),
-        ],
+        (list(_demands(each.body, verdict, evidence.context)) for each in naming),
+        key=lambda some: min((line.tier for line in some), default=TIER_MAX),
+        default=list(_image_lines(evidence.context, verdict, ())),
     )
     if key_problem(PublicKey(suite=ED25519, value=evidence.context_key)) is not None:
         lines.append(Line("context_key", 1, "The context has no key with which it could sign its output."))
@@ -218,10 +224,8 @@ def _with_device(
     return EvidenceResult(tier, software.executables, "none", key, tuple(lines), platform, verdict.firmware)
 
 
-def _platform_lines(
-    values: ReferenceValues, platform: bytes, verdict: Verdict, context: ContextMeasurement
-) -> Iterator[Line]:
-    yield Line("platform", TIER_MAX, f"A publisher recognises the platform {platform.hex()[:16]}.")
+def _demands(values: ReferenceValues, verdict: Verdict, context: ContextMeasurement) -> Iterator[Line]:
+    """The lines on what a publisher asks of a platform that it recognises."""
     if verdict.firmware:
         yield firmware_line(verdict.firmware, values.firmware)
     yield from _image_lines(context, verdict, values.images)

@@ -135,6 +135,8 @@ def not_permitted(step: str, answer: StepAnswer, waited_s: float) -> GovernanceF
         " When that has arrived, re-execute the run from the failed step in Dagster: approvals count only for the same"
         " step of the same job with the same inputs. If a run makes the inputs anew, it needs new approvals."
     )
+    if any(need.code in ("tier", "fresh") for need in answer.needs):
+        text += f" `comity why {intent}` shows the checks of its evidence."
     return StepDeferred(description=text, metadata=metadata, allow_retries=False)
 
 

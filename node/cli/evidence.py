@@ -104,12 +104,11 @@ def _from_tools(message: bytes, files: list[bytes]) -> Quoted:
 
 
 def _roots(file: Path) -> dict[bytes, bytes]:
-    """Return the self-issued certificates of a file, or else all its certificates, by the digests of their keys."""
-    from comity.attestation.evidence.certificates import certificates_in
+    from comity.attestation.evidence.verifying import roots_in
 
-    if not (found := certificates_in(content_of(file))):
-        raise ConfigError(f"--root {file} has no certificate in PEM or DER")
-    return {one.key_digest: one.der for one in [one for one in found if one.issuer == one.subject] or found}
+    if not (found := roots_in(content_of(file))):
+        raise ConfigError(f"--root {file} has no certificate of a root, in PEM or DER")
+    return found
 
 
 @command(
@@ -137,17 +136,27 @@ def check(
     Each check prints a line with the highest tier that it allows. The lowest line decides. Nothing is fetched.
     """
     from comity.attestation.evidence import nitro
-    from comity.attestation.evidence.verdict import TIER_MAX, Given, firmware_line, platform_of
-    from comity.attestation.evidence.verifying import verify
+    from comity.attestation.evidence.verdict import (
+        TIER_MAX,
+        Given,
+        firmware_line,
+        platform_of,
+        require_firmware,
+    )
+    from comity.attestation.evidence.verifying import is_endorsement, verify
 
     if nonce is not None and not re.fullmatch(r"(0x)?([0-9A-Fa-f]{2})+", nonce):
         raise ConfigError(f"--nonce {nonce!r:.80} is not hex: write two digits for each byte")
-    if not all(re.fullmatch(r"[a-z0-9-]+:[0-9]{1,20}(\.[0-9]{1,20})*", least) for least in firmware or ()):
-        raise ConfigError("--firmware takes a version as this command prints it, such as milan:3.0.8.115")
     t = seconds_of("--at", moment) if moment else int(time.time())
     others = [content_of(each) for each in endorsements or ()]
     roots = {digest: der for each in root or () for digest, der in _roots(each).items()}
     kind, quoted = _evidence(file, others)
+    require_firmware(kind, firmware or ())
+    for named, data in zip(endorsements or (), others, strict=True):
+        if kind != "tpm2" and not is_endorsement(kind, data):
+            raise ConfigError(
+                f"{named} is damaged, or has no certificate, revocation list or collateral for {kind}"
+            )
     expected = bytes.fromhex(nonce.removeprefix("0x")) if nonce else None
     verdict = verify(kind, quoted, Given(t, expected, (*others, *roots.values()), frozenset(roots)))
     if verdict.tier and verdict.firmware:
@@ -183,6 +192,8 @@ def _say(out: Console, result: Json) -> None:
         for name in filter(facts.get, facts):
             out.print(f"  {name:11}  {facts[name]}")
         least = f" --firmware {result['firmware']}" if result["firmware"] else ""
+        if any(line["check"] == "nonce" and line["text"].startswith("No ") for line in result["lines"]):
+            out.print("Without --nonce, nothing shows that the evidence was made for you, or when.")
         if result["kind"] == "tpm2":
             out.print("Only other members' challenges can show that the key is in the certified TPM.")
         out.print(

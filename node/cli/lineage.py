@@ -461,6 +461,11 @@ def _say_report(out: Console, report: Report, pinned: Roots, found: str) -> None
         what = " ".join(target.get(name, "") for name in ("outcome", "kind", "asset", "partition"))
         under = f", decided under epoch {target['epoch']}" if "epoch" in target else ""
         out.print(f"Target: {' '.join(what.split())} by {target['member']} ({short(target['id'])}){under}")
+        if "tier" in target:
+            signed = ", and the attested context has signed it" * (
+                target["tier"] > "1" and target["outcome"] == "promoted"
+            )
+            out.print(f"  It was made at trust tier {target['tier']}{signed}.")
         if target.get("accused"):
             out.print(f"  It shows that {target['accused']} contradicted itself: {target['rule']}.")
     for asset in report.crossed_into:

@@ -40,6 +40,13 @@ if TYPE_CHECKING:
 
 app = new_app()
 
+_UNRECOGNISED: Final = {
+    (True, False): "The publishers recognise this code, but with other installed packages.",
+    (True, True): "The publishers recognise this code and these installed packages, but not together.",
+    (False, True): "No publisher recognises this code. Run its preview, and accept it.",
+    (False, False): "No publisher recognises this code. Run its preview, and accept it.",
+}
+"""By whether reference values name the code, and the packages."""
 STANDINGS_OPEN: Final = frozenset({"asking", "deferred", "held"})
 
 FOUND_WRONG: Final = {
@@ -423,7 +430,12 @@ def _say_open(out: Console, asked: IntentDetails) -> None:
     """Print the state of an undecided intent: who said what, why, and what is missing."""
     if asked["standing"] == "seen" and not asked["open"]:
         out.print(f"  it could be decided until {when(asked['body']['expires'])}")
-    for member, vote in asked.get("votes", {}).items():
+    is_unasked = asked.get("asks") == 0 and asked["standing"] == "held"
+    if is_unasked:
+        out.print(
+            "  nobody was asked yet: the node starts, or waits at most 30 s for the device of COMITY_ATTESTER"
+        )
+    for member, vote in asked.get("votes", {}).items() if not is_unasked else ():
         if vote in VOTES:
             out.print(f"  {member}: {vote}")
             continue
@@ -433,7 +445,7 @@ def _say_open(out: Console, asked: IntentDetails) -> None:
     for need in asked.get("needs", ()):
         say_term(out, "missing:" if asked["open"] else "was missing:", need, "", ("need", "node"), asked)
         if need["code"] == "tier":
-            _say_unrecognised(out, asked)
+            _say_higher_tier(out, asked)
 
 
 def _say_evidence(out: Console, asked: IntentDetails) -> None:
@@ -448,25 +460,23 @@ def _say_evidence(out: Console, asked: IntentDetails) -> None:
         out.print(
             f"  evidence: {each['type']}, tier {each['tier']}{', fresh' * (each['freshness'] == 'fresh')}"
         )
-        if is_lacking or each["type"] != "software":
-            say_lines(out, each["lines"])
+        shows_all = is_lacking or each["type"] != "software"
+        say_lines(out, [line for line in each["lines"] if shows_all or line["check"] == "image"])
 
 
-def _say_unrecognised(out: Console, asked: IntentDetails) -> None:
-    """Print which part of a measured context no publisher recognises: the code, the packages, or their combination."""
+def _say_higher_tier(out: Console, asked: IntentDetails) -> None:
+    """Print what helps a measured context to a higher tier, by the line that decides."""
     for each in asked["evidence"]:
-        if "code_recognised" not in each or each.get("tier"):
-            continue
-        known = each["code_recognised"], each["distributions_recognised"]
-        if known == (True, False):
-            said = "The publishers recognise this code, but with other installed packages."
-        elif known == (True, True):
-            said = "The publishers recognise this code and these installed packages, but not together."
-        else:
-            said = (
-                "No publisher recognises this code. Run its preview and accept it, or use the command above."
-            )
-        out.print(f"      {said}")
+        deciding = next((line["check"] for line in each.get("lines", ()) if line["deciding"]), "")
+        if deciding == "code" and "code_recognised" in each:
+            out.print(f"      {_UNRECOGNISED[each['code_recognised'], each['distributions_recognised']]}")
+        if not each.get("publishers"):
+            out.print("      Tiers 2 and 3 need a publisher: comity coalition upgrade --publisher MEMBER")
+        elif each["type"] == "software" and each["tier"]:
+            out.print("      Tiers 2 and 3 need a device: set COMITY_ATTESTER, as docs/attestation.md says.")
+        elif deciding in ("code", "lock", "platform"):
+            out.print(f"      {' or '.join(each['publishers'])} can recognise it, at its own node:")
+            out.print(f"        comity reference publish --from-intent {asked['intent']}")
 
 
 def say_term(
@@ -506,9 +516,9 @@ def say_term(
     out.print(f"      Who can fix it: {page.who}.{how}")
     deed = deed_for(form, asked["intent"]) if "need" in families else ""
     deeds = (deed,) if deed.startswith("comity ") else page.commands
-    if page.code == "tier" and not asked.get("evidence"):
-        # A publisher cannot take over evidence that is missing.
-        deeds = ()
+    if page.code == "tier":
+        # The evidence says which command helps.
+        return
     for line in completed(deeds, form.parameters, asked):
         out.print(f"        {line}")
 

@@ -134,8 +134,7 @@ def _say_evidence(out: Console, said: WorkingEvidence) -> None:
         found = _RECOGNISED.get(said["executables"], f"The result for the code is {said['executables']}")
         age = {"fresh": " The measurement is fresh.", "stale": " The measurement is too old."}
         out.print(f"  {found}: trust tier {said['tier']}.{age.get(said['freshness'], '')}")
-        if any(each["type"] != "software" for each in said["attestations"]):
-            say_lines(out, said["lines"])
+        say_lines(out, said.get("lines", ()))
     else:
         out.print(f"  Nobody measured the process that does the work: trust tier {said['tier']}.")
     _say_problem(out, said["problem"])

@@ -102,7 +102,8 @@ def _measured_again(core: Core, intent: bytes, context: ContextForm | None) -> N
     if pursuit is None or context is None or has_device(core, context):
         return
     will_ask = pursuit.standing != "permitted" or wants_asking(core, intent)
-    if is_of_another(core, pursuit, context) or (will_ask and is_aging(core, pursuit)):
+    # If it was never asked for, it may wait for the device of a process that has failed.
+    if not pursuit.asks or is_of_another(core, pursuit, context) or (will_ask and is_aging(core, pursuit)):
         replace_evidence(core, intent, attestation(core, intent, context))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -188,15 +187,13 @@ class Machines:
 
     def added_to(self, body: ReferenceValues) -> ReferenceValues:
         """Raises: ConfigError: an option is malformed, or would have no effect."""
+        from comity.attestation.evidence.verdict import require_firmware
+
         if not self.platforms and (self.firmware or self.images or not self.roots):
             raise ConfigError(
-                "--firmware and --image limit a platform: give --platform or --from-intent, or only --root"
+                f"no {self.kind} platform is named: give --platform, or an intent with such evidence"
             )
-        for each in self.firmware:
-            if not re.fullmatch(r"[A-Za-z0-9-]{1,32}:[0-9]{1,20}(\.[0-9]{1,20}){0,7}", each):
-                raise ConfigError(
-                    f"--firmware {each!r}: write it as `comity evidence check` does: milan:3.0.8.115"
-                )
+        require_firmware(self.kind, self.firmware)
         return msgspec.structs.replace(
             body,
             type=self.kind,
@@ -208,12 +205,11 @@ class Machines:
 
 
 def _roots_in(path: Path) -> list[bytes]:
-    from comity.attestation.evidence.certificates import certificates_in
+    from comity.attestation.evidence.verifying import roots_in
 
-    found = certificates_in(read_file(path, ENDORSEMENT_BYTES_MAX)[0])
-    if not (roots := [each.key_digest for each in found if each.issuer == each.subject]):
+    if not (roots := roots_in(read_file(path, ENDORSEMENT_BYTES_MAX)[0])):
         raise ConfigError(f"{path} has no certificate of a root: give one that names itself as its issuer")
-    return roots
+    return list(roots)
 
 
 def endorsement_record(author: Author, kind: Hardware, path: Path, days: int) -> SignedRecord:
@@ -222,19 +218,16 @@ def endorsement_record(author: Author, kind: Hardware, path: Path, days: int) ->
     Raises:
         ConfigError: the file cannot be read, or no verifier could use it.
     """
-    from comity.attestation.evidence.certificates import read_file as certificates_and_lists
+    from comity.attestation.evidence.verifying import is_endorsement
 
     data = read_file(path, ENDORSEMENT_BYTES_MAX)[0]
-    is_collateral = kind == "tdx" and re.search(
-        rb'"(tcb_?info|enclaveidentity|qe_identity)"', data, re.IGNORECASE
-    )
-    if not is_collateral and not certificates_and_lists(data):
+    if not is_endorsement(kind, data):
         raise ConfigError(
-            f"{path} has no certificate, no revocation list, and no collateral of Intel for --type tdx"
+            f"{path} is damaged, or has no certificate, revocation list or collateral for {kind}"
         )
     if b"PRIVATE KEY-----" in data:
         raise ConfigError(f"{path} has a private key, and every member would get the file: take the key out")
-    at, media_type = now(), "application/json" if is_collateral else "application/octet-stream"
+    at, media_type = now(), "application/octet-stream"
     body = Endorsement(NO_SALT, kind, media_type, data, not_before=at - BEFORE_S, not_after=at + days * DAY_S)
     return author.write("endorsement", body, at)
 

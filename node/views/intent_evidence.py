@@ -11,6 +11,7 @@ from comity.attestation.machines.gathering import gather
 from comity.attestation.machines.pursuit import UNDECIDED
 from comity.node.client.plain_values import plain
 from comity.node.core.core import Core
+from comity.node.intents.revocations import state_of
 from comity.node.intents.standings import governance_of, newest_decision
 from comity.protocol.execution import Attestation, Intent
 from comity.protocol.verified import AnyRecord, VerifiedRecord
@@ -49,6 +50,7 @@ def evidence_shown(core: Core, intent: VerifiedRecord[Intent]) -> list[dict[str,
         "type": newest.body.type,
         **plain(newest.body.context),
         "tier": found.tier,
+        "publishers": list(governance.epoch.body.publishers),
         "freshness": found.freshness,
         "lines": lines_shown(found),
         "machine": {"platform": found.platform.hex(), "firmware": found.firmware} if found.platform else None,
@@ -61,7 +63,9 @@ def _recognised(core: Core, evidence: Attestation) -> dict[str, bool]:
     known = [
         record.body
         for record in core.holdings.state.of_kind("reference_values")
-        if record.member in publishers and (record.body.not_after == 0 or now < record.body.not_after)
+        if record.member in publishers
+        and not state_of(core, record)
+        and (record.body.not_after == 0 or now < record.body.not_after)
     ]
     said = {
         "code_recognised": any(evidence.context.code in each.code for each in known),

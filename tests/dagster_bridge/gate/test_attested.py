@@ -178,6 +178,9 @@ def test_a_confidential_machine_signs_its_output_and_a_stranger_verifies_it(
         "verified"
     ]
 
+    said = comity("verify", here.place / "hard.bundle", "--roots", here.place / "roots").output
+    assert "made at trust tier 3, and the attested context has signed it" in said
+
     # Another process cannot write under the permit of the attested one.
     client = PatientClient(north.bridge, 0.0)
     context = replace(CONTEXT, **{name: newest(north)["evidence"][0].get(name, "") for name in MEASURED})
@@ -217,6 +220,7 @@ def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) 
         north.bridge.start(StartForm(bare.intent, "measured"))
     said = north.says("why", "measured")
     assert "-> code: No publisher recognises this code with these packages." in said
+    assert f"{INSTITUTE} can recognise it" in said
     assert ("no longer counts" in said, "decided: execute" in said, "holds until" in said) == (
         True,
         False,
@@ -317,6 +321,11 @@ def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(he
         (("publish", "--type", "snp"), "give --platform"),
         (("publish", "--type", "snp", "--platform", "ab"), "64 hex digits"),
         (("publish", "--type", "snp", "--platform", DIGEST, "--firmware", "3.0"), "milan:3.0.8.115"),
+        (
+            ("publish", "--type", "snp", "--platform", DIGEST, "--firmware", "milna:3.0.8.115"),
+            "milan:3.0.8.115",
+        ),
+        (("publish", "--type", "tdx", "--platform", DIGEST, "--firmware", "tdx:9"), "has no effect"),
         (("publish", "--type", "snp", "--platform", DIGEST, "--code", DIGEST), "one --distributions"),
         (("publish", "--type", "tpm2", "--root", leaf), "no certificate of a root"),
         (("endorse", "--type", "tdx", here.place / "next.toml"), "has no certificate"),
@@ -377,3 +386,23 @@ def test_graphs_retries_and_ranges_are_signed_by_the_process_that_writes(
         (f"{NORTH}/hard_graph", "", 64),
         *((f"{NORTH}/hard_range", day, 64) for day in "ab"),
     ]
+
+
+def test_a_step_without_the_device_that_has_failed_goes_on_at_once(here: Studies, monkeypatch: Any) -> None:
+    north, institute = study(here)
+    values = recognise(
+        institute, north, "publish", "--distributions", CONTEXT.distributions, "--code", CONTEXT.code
+    )
+    monkeypatch.setenv("COMITY_ATTESTER", f"tpm2:{here.place / 'nothing'}")
+    with pytest.raises(NodeError) as failed:
+        PatientClient(north.bridge, 0.0).submit_step(north.form("measured"))
+    assert failed.value.code == "device_failed"
+    said = north.says("why", "measured")
+    assert ("waits at most 30 s for the device" in said, "gave no vote" in said) == (True, False)
+    answer = north.step("measured", wait_s=5.0)
+    assert answer.outcome == "execute"
+    assert values[:16] in north.says("decision", "show", answer.intent, "--working")
+    north.step("hard", wait_s=0.3, context=replace(CONTEXT, image=DIGEST))
+    said = north.says("why", "hard")
+    assert ("need a device: set COMITY_ATTESTER" in said, "--from-intent" in said) == (True, False)
+    assert "is the operator's word" in said

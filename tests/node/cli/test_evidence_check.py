@@ -142,7 +142,7 @@ def test_wrong_input_is_explained(saved, tmp_path):
         ((quoted, "--root", empty), "has no certificate"),
         ((quoted, "--nonce", "abc"), "is not hex"),
         ((quoted, "--nonce", ""), "is not hex"),
-        ((quoted, "--firmware", "3.0.8"), "milan:3.0.8.115"),
+        ((quoted, "--firmware", "3.0.8"), "tpm-ifx:NUMBER"),
         ((quoted, "--at", "yesterday"), "is not a time"),
     ):
         assert said in check(*words, status=2).errors
@@ -158,3 +158,9 @@ def test_it_needs_no_home_and_no_packages_of_a_node(saved, tmp_path):
         words, capture_output=True, text=True, check=True, env={"HOME": str(tmp_path / "no")}
     )
     assert "at most tier 1" in done.stdout
+
+
+def test_a_damaged_endorsement_is_named(saved):
+    made = made_evidence.snp(NONCE, T)
+    report, cut = saved(made.quoted.report, made.quoted.certificates[0][:-9])
+    assert f"{cut} is damaged" in " ".join(check(report, cut, status=2).errors.split())
