@@ -4,8 +4,7 @@ from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets
 
 defs = govern(dg.Definitions(assets=[*my_assets, *partner_assets()], resources={...}))
 
-Each name is imported when it is first used. So `comity exec`, which uses only the modules for files under a permit,
-works without Dagster.
+Each name is imported when it is first used, so that a process loads only the parts that it needs.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ if TYPE_CHECKING:
     from comity.dagster_bridge.io_managers.files_io_manager import GovernedFilesIOManager
     from comity.dagster_bridge.launch.coordinator import GovernedRunCoordinator
     from comity.dagster_bridge.launch.launcher import GovernedRunLauncher
-    from comity.dagster_bridge.node_access.requester import Requester, TicketFacts
     from comity.dagster_bridge.partners.assets import partner_assets
     from comity.dagster_bridge.partners.sensor import partner_sensor
-    from comity.dagster_bridge.storage.duckdb_storage import WrittenTable
-    from comity.dagster_bridge.storage.port import WrittenFile
+    from comity.steps.node_access.requester import Requester, TicketFacts
+    from comity.steps.storage.duckdb_storage import WrittenTable
+    from comity.steps.storage.port import WrittenFile
 
 __all__ = [
     "GovernanceFailure",
@@ -56,24 +55,24 @@ __all__ = [
 ]
 
 _MODULES: Final = {
-    "GovernanceFailure": "gate.failures",
-    "GovernedDuckDBIOManager": "io_managers.duckdb_io_manager",
-    "GovernedFilesIOManager": "io_managers.files_io_manager",
-    "GovernedRunCoordinator": "launch.coordinator",
-    "GovernedRunLauncher": "launch.launcher",
-    "InputMissing": "gate.failures",
-    "NodeUnavailable": "gate.failures",
-    "ReadRefused": "gate.failures",
-    "Requester": "node_access.requester",
-    "StepDeferred": "gate.failures",
-    "StepRefused": "gate.failures",
-    "TicketFacts": "node_access.requester",
-    "WriteRefused": "gate.failures",
-    "WrittenFile": "storage.port",
-    "WrittenTable": "storage.duckdb_storage",
-    "govern": "gate.govern",
-    "partner_assets": "partners.assets",
-    "partner_sensor": "partners.sensor",
+    "GovernanceFailure": "dagster_bridge.gate.failures",
+    "GovernedDuckDBIOManager": "dagster_bridge.io_managers.duckdb_io_manager",
+    "GovernedFilesIOManager": "dagster_bridge.io_managers.files_io_manager",
+    "GovernedRunCoordinator": "dagster_bridge.launch.coordinator",
+    "GovernedRunLauncher": "dagster_bridge.launch.launcher",
+    "InputMissing": "dagster_bridge.gate.failures",
+    "NodeUnavailable": "dagster_bridge.gate.failures",
+    "ReadRefused": "dagster_bridge.gate.failures",
+    "Requester": "steps.node_access.requester",
+    "StepDeferred": "dagster_bridge.gate.failures",
+    "StepRefused": "dagster_bridge.gate.failures",
+    "TicketFacts": "steps.node_access.requester",
+    "WriteRefused": "dagster_bridge.gate.failures",
+    "WrittenFile": "steps.storage.port",
+    "WrittenTable": "steps.storage.duckdb_storage",
+    "govern": "dagster_bridge.gate.govern",
+    "partner_assets": "dagster_bridge.partners.assets",
+    "partner_sensor": "dagster_bridge.partners.sensor",
 }
 
 
@@ -90,6 +89,6 @@ def __getattr__(name: str) -> object:
     from comity.dagster_bridge.dagster_facts.private_names import importing
 
     with importing():
-        value = getattr(importlib.import_module(f"{__name__}.{module}"), name)
+        value = getattr(importlib.import_module(f"comity.{module}"), name)
     globals()[name] = value
     return value

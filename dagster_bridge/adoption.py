@@ -35,21 +35,7 @@ from comity.dagster_bridge.gate.kept_content import (
     shaped,
 )
 from comity.dagster_bridge.gate.output_stores import BindsContent
-from comity.dagster_bridge.node_access.governed_assets import GovernedAssets, read_governed_assets
-from comity.dagster_bridge.node_access.measurement import measure_code, measure_context
-from comity.dagster_bridge.node_access.patient_client import PatientClient
-from comity.dagster_bridge.node_access.permitted_work import (
-    BegunOutput,
-    begin_work,
-    decided,
-    listed,
-    record_kept,
-)
-from comity.dagster_bridge.node_access.preview_choice import preview_of
 from comity.dagster_bridge.project_program import definitions_in
-from comity.dagster_bridge.storage.loaded_content import UNBOUND
-from comity.dagster_bridge.storage.port import Measured
-from comity.dagster_bridge.tables.formats import UnhashableError
 from comity.node.client import (
     NodeClient,
     OutputForm,
@@ -63,6 +49,20 @@ from comity.node.client.answers import Term
 from comity.node.client.forms import ColumnNoteForm, StepOutcome
 from comity.node.client.version_answers import AdoptedAsset, AdoptionReport, NotAdopted
 from comity.protocol.limits import ITEMS_MAX
+from comity.steps.evidence.measurement import measure_code, measure_context
+from comity.steps.node_access.governed_assets import GovernedAssets, read_governed_assets
+from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.node_access.permitted_work import (
+    BegunOutput,
+    begin_work,
+    decided,
+    listed,
+    record_kept,
+)
+from comity.steps.node_access.preview_choice import preview_of
+from comity.steps.storage.loaded_content import UNBOUND
+from comity.steps.storage.port import Measured
+from comity.steps.tables.formats import UnhashableError
 
 WHY_CHARS: Final = 300
 """Characters of a reason that the project's own code gives."""

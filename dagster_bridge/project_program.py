@@ -46,12 +46,12 @@ from comity.dagster_bridge.gate.governed_step import CONTENT
 from comity.dagster_bridge.gate.kept_content import DATA
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial, with_samples
 from comity.dagster_bridge.io_managers.files_io_manager import GovernedFilesIOManager
-from comity.dagster_bridge.node_access.measurement import code_root
 from comity.dagster_bridge.project_tables import tables_of
-from comity.dagster_bridge.storage.files import SIDECAR_ENDING
 from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
 from comity.node.client.local_node import local_node_for
 from comity.protocol.errors import ConfigError
+from comity.steps.evidence.measurement import code_root
+from comity.steps.storage.files import SIDECAR_ENDING
 
 LoadAssets: TypeAlias = Callable[[Sequence[ModuleType]], Sequence[Any]]
 
@@ -459,7 +459,7 @@ def _own_frames(exc: BaseException) -> list[traceback.FrameSummary]:
 def _is_own(file: str) -> bool:
     """Whether a file is one of the project: neither installed, nor of Python, nor of Comity."""
     others = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
-    others.append(str(Path(__file__).parent))
+    others.append(str(Path(__file__).parents[1]) + os.sep)
     return not file.startswith(("<", *others))
 
 

@@ -14,6 +14,7 @@ COPY protocol protocol
 COPY attestation attestation
 COPY gossip gossip
 COPY node node
+COPY steps steps
 COPY dagster_bridge dagster_bridge
 RUN uv venv --python /usr/local/bin/python3 /opt/comity \
     && uv pip install --no-cache --compile-bytecode --python /opt/comity/bin/python '.[node]'

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
-ROOMS = ("protocol", "attestation", "gossip", "node", "dagster_bridge")
+ROOMS = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
 EXTRAS_ONLY = ("dagster", "hypercorn", "libp2p", "pandas", "pyarrow", "starlette", "trio")
 HELP_FLOORS_MAX = 2.2
 """The half second that help may take, in imports of what draws it, which are 0.2 s of CPU. It is 1.4 of them."""

@@ -32,7 +32,7 @@ from world import INSTITUTE, NORTH
 ROOT = Path(__file__).resolve().parents[1]
 SPEC = ROOT / "docs" / "spec"
 ADR = ROOT / "docs" / "adr"
-ROOMS = ("protocol", "attestation", "gossip", "node", "dagster_bridge")
+ROOMS = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
 
 # One worker reads the code for all of these tests.
 pytestmark = pytest.mark.xdist_group("spec")
@@ -127,7 +127,7 @@ def nodes_in_code() -> list[tuple[str, ast.AST, ast.AST]]:
 
 def family_in(family: str, room: str) -> str:
     """Return the family of a call: what the bridge says in a term of the API is its own."""
-    return BRIDGE if room == "dagster_bridge" and family == NODE else family
+    return BRIDGE if room in ("steps", "dagster_bridge") and family == NODE else family
 
 
 def codes_of_call(call: ast.Call, scope: ast.AST) -> Iterator[tuple[str, str]]:
@@ -160,7 +160,7 @@ def codes_of_node(node: ast.AST, scope: ast.AST, room: str) -> Iterator[tuple[st
         case ast.AnnAssign(target=ast.Name(id="_LAPSES"), value=ast.Tuple(elts=codes)):
             # The bridge repeats these codes of the node, if a new decision differs.
             yield from ((BRIDGE, code) for each in codes for code in strings(each, scope))
-        case ast.Dict(keys=keys, values=values) if room == "dagster_bridge":
+        case ast.Dict(keys=keys, values=values) if room in ("steps", "dagster_bridge"):
             for key, value in zip(keys, values, strict=True):
                 if isinstance(key, ast.Constant) and key.value == "code":
                     yield from ((BRIDGE, code) for code in strings(value, scope))

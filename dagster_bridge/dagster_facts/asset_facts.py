@@ -21,16 +21,16 @@ from comity.dagster_bridge.dagster_facts.column_facts import (
 )
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, partition_loading_context
 from comity.dagster_bridge.dagster_facts.stores import Stores
-from comity.dagster_bridge.storage.declared import Declared
 from comity.node.client import InputForm, OutputForm
 from comity.node.client.dbt_manifest import dbt_subject
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ITEMS_MAX
 from comity.protocol.spelling import asset_spelled
+from comity.steps.storage.declared import Declared
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.dagster_facts.internals import AssetGraph
-    from comity.dagster_bridge.tables.columns import Window
+    from comity.steps.tables.columns import Window
 
 ASSET_KEY: Final = "comity/asset"
 """Metadata of an external asset that is a partner's: its whole id, `<member>/<path>`."""

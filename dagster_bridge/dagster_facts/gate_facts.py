@@ -13,10 +13,10 @@ from typing import Any, Final
 import dagster as dg
 import msgspec
 
-from comity.dagster_bridge.storage.port import Reversibility
 from comity.node.client import ContextForm
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import sha256
+from comity.steps.storage.port import Reversibility
 
 GATE_PREFIX: Final = "comity/gate/"
 FACTS_BYTES_MAX: Final = 4_194_304

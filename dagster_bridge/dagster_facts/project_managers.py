@@ -29,9 +29,9 @@ from comity.dagster_bridge.dagster_facts.internals import (
     partition_loading_context,
     values_in,
 )
-from comity.dagster_bridge.tables.formats import UnwritableError
 from comity.node.client import TermForm
 from comity.protocol.identifiers import sha256
+from comity.steps.tables.formats import UnwritableError
 
 AnyPath: TypeAlias = Any
 """A `UPath`: a file in any file system, with the methods of `pathlib.Path`."""

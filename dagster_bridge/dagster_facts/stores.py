@@ -18,7 +18,7 @@ from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import assets_defs_of
-from comity.dagster_bridge.storage.port import Reversibility
+from comity.steps.storage.port import Reversibility
 
 log = logging.getLogger(__name__)
 

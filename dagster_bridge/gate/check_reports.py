@@ -14,8 +14,8 @@ from comity.dagster_bridge.dagster_facts.internals import (
 )
 from comity.dagster_bridge.dagster_facts.step_facts import name_in
 from comity.dagster_bridge.gate.failures import unavailable
-from comity.dagster_bridge.tables.formats import UnwritableError
 from comity.node.client import CheckForm, NodeClient, NodeError, TermForm
+from comity.steps.tables.formats import UnwritableError
 
 CHECK_NAME_MAX: Final = 255
 """Characters of a check's name in a record."""

@@ -1,7 +1,7 @@
 """The dbt models that a step makes: which of them dbt may build, and what it built.
 
 A step of `dagster-dbt` makes many models with one command. dbt runs them in an order of its own, so the process of dbt
-holds each model to its permit (`comity.dagster_bridge.dbt`).
+holds each model to its permit (`comity.steps.dbt`).
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ import dagster as dg
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, gate_of
 from comity.dagster_bridge.dagster_facts.step_facts import name_in
-from comity.dagster_bridge.dbt.plan import Built, ModelPlan, Plan, Results, write_plan
-from comity.dagster_bridge.storage.loaded_content import UNBOUND
-from comity.dagster_bridge.storage.port import Measured
 from comity.node.client import LeftOut, PermittedOutput, StepAnswer, TermForm, WithheldForm
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.values import CONDITIONS, Change
+from comity.steps.dbt.plan import Built, ModelPlan, Plan, Results, write_plan
+from comity.steps.storage.loaded_content import UNBOUND
+from comity.steps.storage.port import Measured
 
 if TYPE_CHECKING:
-    from comity.dagster_bridge.tables.restriction import Restricted
+    from comity.steps.tables.restriction import Restricted
 
 LEFT_OUT_SAID_MAX: Final = 50
 """Models that the run's log names as left out, each with its reason. `comity why` has all of them."""
@@ -66,7 +66,7 @@ class DbtModels:
         path = self._folder / f"plan-{secrets.token_hex(8)}.json"
         # The bridge also asks without arguments, to learn whether dbt is held. That command never runs.
         write_plan(path, replace(self._plan, values=self._values() if command[1:] else None))
-        return [sys.executable, "-P", "-m", "comity.dagster_bridge.dbt", str(path), *command[1:]]
+        return [sys.executable, "-P", "-m", "comity.steps.dbt", str(path), *command[1:]]
 
     def built(self, name: str) -> Built | None:
         """The result of dbt for a model; None if dbt has not built it, or if another program has."""
@@ -114,8 +114,8 @@ def restriction_of(built: Built, permitted: PermittedOutput) -> Restricted:
 
     The database counts the rows for all obligations together, so one entry names all of them.
     """
-    from comity.dagster_bridge.tables.replacing import changes_in
-    from comity.dagster_bridge.tables.restriction import Obliged, Restricted, all_obliged
+    from comity.steps.tables.replacing import changes_in
+    from comity.steps.tables.restriction import Obliged, Restricted, all_obliged
 
     withheld: tuple[WithheldForm, ...] = ()
     if built.rows_withheld:

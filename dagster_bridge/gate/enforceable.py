@@ -23,9 +23,9 @@ from comity.dagster_bridge.dagster_facts.returned_values import origins_in, orig
 from comity.dagster_bridge.gate.failures import GovernanceFailure, WriteRefused, refused_locally
 from comity.dagster_bridge.gate.kept_content import DATA, DataPlace, is_spark, place_of
 from comity.dagster_bridge.gate.output_stores import BindsContent
-from comity.dagster_bridge.storage.held_to_permit import NAMED_MAX, withholds
 from comity.node.client import PermittedOutput, StepAnswer, TermForm
 from comity.protocol.errors import ConfigError
+from comity.steps.storage.held_to_permit import NAMED_MAX, withholds
 
 NOT_ENFORCEABLE: Final = "restriction_not_enforceable"
 _NO_ROWS: Final = (NoneType, int, float, str, bytes, PurePath)
@@ -86,7 +86,7 @@ class Held:
             return ""
         said = f"{what}, so nothing can be taken out of it: return a table"
         if kind is not NoneType:
-            from comity.dagster_bridge.tables.data_frames import Wanted
+            from comity.steps.tables.data_frames import Wanted
 
             said = no_restriction_of(kind, self.permitted) or ("" if Wanted.of(kind, None).kind else said)
         return said and f"{self.permitted.asset} may be written only in part, and {said}"
@@ -155,7 +155,7 @@ class Held:
 
 def no_restriction_of(kind: type, permitted: PermittedOutput) -> str:
     """Why a table of this class cannot be restricted and stay in its class; empty if it can, or is no table."""
-    from comity.dagster_bridge.tables.data_frames import RELATION, Wanted
+    from comity.steps.tables.data_frames import RELATION, Wanted
 
     known = Wanted.of(kind, None).kind
     if known == RELATION and permitted.obligations:

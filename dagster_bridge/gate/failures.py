@@ -14,13 +14,13 @@ from typing import Any, Final, TypeAlias
 import dagster as dg
 import msgspec
 
-from comity.dagster_bridge.node_access.permitted_work import DENIED, listed, waits_for
 from comity.node.client import (
     NodeError,
     StepAnswer,
     TermForm,
 )
 from comity.protocol.errors import ComityError
+from comity.steps.node_access.permitted_work import DENIED, listed, waits_for
 
 OUTCOME: Final = "comity/outcome"
 INTENT: Final = "comity/intent"

@@ -47,17 +47,6 @@ from comity.dagster_bridge.gate.local_step import begin_locally
 from comity.dagster_bridge.gate.output_stores import Unbound
 from comity.dagster_bridge.gate.preview_writes import written_in_place
 from comity.dagster_bridge.gate.watched_results import UngovernedStep
-from comity.dagster_bridge.node_access.governed_assets import read_governed_assets
-from comity.dagster_bridge.node_access.measurement import CodeMeasurement, measure_context
-from comity.dagster_bridge.node_access.node_place import NO_NODE, NodePlace, client_of
-from comity.dagster_bridge.node_access.patient_client import PatientClient
-from comity.dagster_bridge.node_access.permitted_work import DENIED, WAIT_SLICE_S, decided, say_failed
-from comity.dagster_bridge.node_access.preview_choice import (
-    PREVIEW,
-    authority,
-    is_branch_deployment,
-)
-from comity.dagster_bridge.node_access.requester import Requester, TicketFacts, encoded_ticket
 from comity.dagster_bridge.ungoverned_tests import in_test, say_ungoverned
 from comity.node.client import (
     NodeClient,
@@ -71,6 +60,17 @@ from comity.node.client import (
 )
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
+from comity.steps.evidence.measurement import CodeMeasurement, measure_context
+from comity.steps.node_access.governed_assets import read_governed_assets
+from comity.steps.node_access.node_place import NO_NODE, NodePlace, client_of
+from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.node_access.permitted_work import DENIED, WAIT_SLICE_S, decided, say_failed
+from comity.steps.node_access.preview_choice import (
+    PREVIEW,
+    authority,
+    is_branch_deployment,
+)
+from comity.steps.node_access.requester import Requester, TicketFacts, encoded_ticket
 
 WAIT_MAX_S: Final = 3_600.0
 """Longest `wait_max_s`. A step that waits longer only blocks a worker: run it again later."""

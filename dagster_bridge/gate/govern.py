@@ -31,22 +31,22 @@ from comity.dagster_bridge.gate.kept_content import DataPlace
 from comity.dagster_bridge.gate.output_stores import PreviewWrites, Reads, Unbound, Writes
 from comity.dagster_bridge.gate.project_stores import ProjectStores
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial, with_samples
-from comity.dagster_bridge.node_access.attesting_client import with_device
-from comity.dagster_bridge.node_access.measurement import (
+from comity.dagster_bridge.ungoverned_tests import in_test
+from comity.node.client.connections import HOME_VARIABLE, WorkerAccess
+from comity.node.client.local_node import OUTSIDE, LocalNode
+from comity.protocol.errors import ConfigError
+from comity.steps.evidence.measurement import (
     CELLS,
     CodeMeasurement,
     measure_code,
     measure_context,
 )
-from comity.dagster_bridge.node_access.measurement import code_root as root_of
-from comity.dagster_bridge.node_access.node_place import NodePlace, local_place, node_place
-from comity.dagster_bridge.node_access.preview_choice import PREVIEW, preview_of, require_filled
-from comity.dagster_bridge.node_access.requester import Requester, ticket_from_file
-from comity.dagster_bridge.storage.local_paths import local_path
-from comity.dagster_bridge.ungoverned_tests import in_test
-from comity.node.client.connections import HOME_VARIABLE, WorkerAccess
-from comity.node.client.local_node import OUTSIDE, LocalNode
-from comity.protocol.errors import ConfigError
+from comity.steps.evidence.measurement import code_root as root_of
+from comity.steps.node_access.attesting_client import with_device
+from comity.steps.node_access.node_place import NodePlace, local_place, node_place
+from comity.steps.node_access.preview_choice import PREVIEW, preview_of, require_filled
+from comity.steps.node_access.requester import Requester, ticket_from_file
+from comity.steps.storage.local_paths import local_path
 
 TICKET_VARIABLE: Final = "COMITY_TICKET"
 """Environment variable: a file that holds a launch ticket for this process's runs."""

@@ -49,13 +49,6 @@ from comity.dagster_bridge.gate.subject_columns import require_tables
 from comity.dagster_bridge.gate.verified_read import Reader
 from comity.dagster_bridge.gate.watched_results import WatchedResults, value_of
 from comity.dagster_bridge.gate.withheld_metadata import without_metadata
-from comity.dagster_bridge.node_access.loaded_files import LoadedFiles, require_unchanged
-from comity.dagster_bridge.node_access.measurement import CodeMeasurement
-from comity.dagster_bridge.node_access.patient_client import PatientClient
-from comity.dagster_bridge.node_access.permitted_work import BegunOutput, NotBegunError, begin_work
-from comity.dagster_bridge.storage.held_to_permit import withholds
-from comity.dagster_bridge.storage.unpromoted import kept_in
-from comity.dagster_bridge.tables.formats import UnwritableError
 from comity.node.client import (
     PermittedOutput,
     StepAnswer,
@@ -64,6 +57,13 @@ from comity.node.client import (
 )
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import asset_spelled
+from comity.steps.evidence.loaded_files import LoadedFiles, require_unchanged
+from comity.steps.evidence.measurement import CodeMeasurement
+from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.node_access.permitted_work import BegunOutput, NotBegunError, begin_work
+from comity.steps.storage.held_to_permit import withholds
+from comity.steps.storage.unpromoted import kept_in
+from comity.steps.tables.formats import UnwritableError
 
 CONTENT: Final = "comity/content"
 BOUND: Final = "bound"

@@ -18,16 +18,16 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.project_managers import AnyPath, files_below, files_of, partitions_in
-from comity.dagster_bridge.storage.dataset_names import file_dataset
-from comity.dagster_bridge.storage.input_asset import Found, words_of
-from comity.dagster_bridge.storage.loaded_content import UNBOUND, value_content
-from comity.dagster_bridge.storage.port import Measured
-from comity.dagster_bridge.tables.formats import FORMATS
 from comity.protocol.encoding import pack
 from comity.protocol.errors import ConfigError
+from comity.steps.storage.dataset_names import file_dataset
+from comity.steps.storage.input_asset import Found, words_of
+from comity.steps.storage.loaded_content import UNBOUND, value_content
+from comity.steps.storage.port import Measured
+from comity.steps.tables.formats import FORMATS
 
 if TYPE_CHECKING:
-    from comity.dagster_bridge.tables.restriction import Restricted
+    from comity.steps.tables.restriction import Restricted
 
 DATA: Final = "comity/data"
 """Metadata of an asset whose function stores the data itself: a path, or a function that returns data or a digest."""
@@ -112,7 +112,7 @@ def loaded_content(value: object) -> tuple[Measured, object]:
 
     A query is executed here, once: the step gets the rows that were hashed.
     """
-    from comity.dagster_bridge.tables.arrow import is_query, is_reader
+    from comity.steps.tables.arrow import is_query, is_reader
 
     given: Any = value
     if is_spark(type(value)):
@@ -140,7 +140,7 @@ def leads_elsewhere(value: object) -> bool:
 
     Such values have methods that fetch the data. Their pickled form holds the way to the data, and not the data.
     """
-    from comity.dagster_bridge.tables.arrow import is_table
+    from comity.steps.tables.arrow import is_table
 
     pending, seen = [value], dict[int, object]()
     while pending and len(seen) < _PARTS_MAX:
@@ -187,7 +187,7 @@ def shaped(found: Measured, value: object, restricted: Restricted | None) -> Mea
     Raises:
         UnwritableError: a column has no name.
     """
-    from comity.dagster_bridge.tables.arrow import column_names, is_table, pd, unwritable
+    from comity.steps.tables.arrow import column_names, is_table, pd, unwritable
 
     if not is_table(value) or is_spark(type(value)):
         # A store that pickles keeps a value as it is. Others write the data to which it leads.
@@ -275,7 +275,7 @@ def _shape(path: Path) -> tuple[int, tuple[str, ...]]:
     form = FORMATS.get(path.suffix.removeprefix(".").lower())
     if form is None or not path.is_file():
         return 0, ()
-    from comity.dagster_bridge.tables.arrow import parse_table, pq
+    from comity.steps.tables.arrow import parse_table, pq
 
     if form == "parquet":
         described = pq.read_metadata(path)

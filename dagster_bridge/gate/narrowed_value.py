@@ -23,11 +23,11 @@ from comity.dagster_bridge.gate.kept_content import paired
 from comity.dagster_bridge.gate.same_kind import arranged, restricted_in_kind
 from comity.dagster_bridge.gate.seen_tables import columns_in, is_columnar
 from comity.dagster_bridge.gate.stored_table import Given, distinct_values
-from comity.dagster_bridge.tables.arrow import pd, unwritable
-from comity.dagster_bridge.tables.data_frames import Wanted
-from comity.dagster_bridge.tables.duckdb_types import is_relation
-from comity.dagster_bridge.tables.restriction import Restricted
 from comity.node.client import PermittedOutput
+from comity.steps.tables.arrow import pd, unwritable
+from comity.steps.tables.data_frames import Wanted
+from comity.steps.tables.duckdb_types import is_relation
+from comity.steps.tables.restriction import Restricted
 
 _SHOWN: Final = 8
 """Most columns that an error names."""

@@ -9,9 +9,9 @@ from typing import Literal, Protocol, TypeAlias, get_args, runtime_checkable
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
-from comity.dagster_bridge.storage.port import Measured
 from comity.node.client import PermittedOutput
 from comity.protocol.errors import ConfigError
+from comity.steps.storage.port import Measured
 
 Reads: TypeAlias = Literal["refuse", "declared", "allow"]
 Writes: TypeAlias = Literal["refuse", "recorded", "allow"]

@@ -14,9 +14,9 @@ import dagster as dg
 from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, SET_APART, asset_name, is_partners
 from comity.dagster_bridge.dagster_facts.internals import assets_defs_of
 from comity.dagster_bridge.gate.failures import InputMissing, refused_locally
-from comity.dagster_bridge.tables.formats import FORMATS, Format, UnwritableError
 from comity.node.client import TermForm
 from comity.node.client.local_node import OUTSIDE
+from comity.steps.tables.formats import FORMATS, Format, UnwritableError
 
 SAMPLES: Final = "comity_samples"
 """The key of the IO manager that reads samples."""
@@ -43,8 +43,8 @@ class Samples(dg.IOManager):
         Raises:
             InputMissing: there is no sample, or it is not a table.
         """
-        from comity.dagster_bridge.tables.arrow import parse_table
-        from comity.dagster_bridge.tables.data_frames import Wanted
+        from comity.steps.tables.arrow import parse_table
+        from comity.steps.tables.data_frames import Wanted
 
         upstream = context.upstream_output
         name = str(upstream.definition_metadata[_SAMPLE_OF] if upstream is not None else context.name)

@@ -51,16 +51,16 @@ from comity.dagster_bridge.gate.verified_read import Reader
 from comity.dagster_bridge.gate.watched_results import RESERVED
 from comity.dagster_bridge.gate.withheld_metadata import bare_output
 from comity.dagster_bridge.gate.written import Written, say_left_out, written_metadata
-from comity.dagster_bridge.node_access.permitted_work import record_kept
-from comity.dagster_bridge.storage.loaded_content import UNBOUND, with_older_rows
-from comity.dagster_bridge.storage.port import Measured, WrittenFile
-from comity.dagster_bridge.tables.formats import UnhashableError, UnwritableError
 from comity.node.client import NodeError, PermittedOutput
+from comity.steps.node_access.permitted_work import record_kept
+from comity.steps.storage.loaded_content import UNBOUND, with_older_rows
+from comity.steps.storage.port import Measured, WrittenFile
+from comity.steps.tables.formats import UnhashableError, UnwritableError
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.gate.stored_table import Given
-    from comity.dagster_bridge.tables.restriction import Restricted
     from comity.node.client.subject_index import Subjects
+    from comity.steps.tables.restriction import Restricted
 
 
 class ProjectStores:

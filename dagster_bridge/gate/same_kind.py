@@ -12,7 +12,9 @@ from dataclasses import replace
 from typing import Any, Final
 
 from comity.dagster_bridge.gate.enforceable import NOT_ENFORCEABLE
-from comity.dagster_bridge.tables.arrow import (
+from comity.node.client import PermittedOutput
+from comity.protocol.values import CONDITIONS, REPLACEMENTS
+from comity.steps.tables.arrow import (
     Table,
     check_names,
     is_query,
@@ -22,13 +24,11 @@ from comity.dagster_bridge.tables.arrow import (
     shows_no_value,
     unwritable,
 )
-from comity.dagster_bridge.tables.data_frames import POLARS, in_kind
-from comity.dagster_bridge.tables.duckdb_types import is_relation
-from comity.dagster_bridge.tables.pandas_types import check_index, pandas_frame
-from comity.dagster_bridge.tables.replacing import changes_in
-from comity.dagster_bridge.tables.restriction import Restricted, restrict
-from comity.node.client import PermittedOutput
-from comity.protocol.values import CONDITIONS, REPLACEMENTS
+from comity.steps.tables.data_frames import POLARS, in_kind
+from comity.steps.tables.duckdb_types import is_relation
+from comity.steps.tables.pandas_types import check_index, pandas_frame
+from comity.steps.tables.replacing import changes_in
+from comity.steps.tables.restriction import Restricted, restrict
 
 _ROW: Final = "comity_row_number"
 """A column that tells which rows of a data frame stay. No store gets it."""

@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 
 from comity.dagster_bridge.dagster_facts.project_managers import AnyPath, files_below
 from comity.dagster_bridge.gate.kept_content import is_spark
-from comity.dagster_bridge.tables.arrow import Table, column_names, is_query, is_reader, is_table, pa, pd, pq
+from comity.steps.tables.arrow import Table, column_names, is_query, is_reader, is_table, pa, pd, pq
 
 _PARQUET: Final = b"PAR1"
 _LOGS: Final = ("_delta_log/", "metadata/")

@@ -28,16 +28,16 @@ from comity.dagster_bridge.gate.kept_content import (
     shaped,
 )
 from comity.dagster_bridge.gate.seen_tables import Seen, seen_at, seen_in
-from comity.dagster_bridge.storage.loaded_content import UNBOUND
-from comity.dagster_bridge.storage.port import Measured
-from comity.dagster_bridge.tables.arrow import Table, is_table, pa, pc, unwritable
-from comity.dagster_bridge.tables.formats import UnwritableError
-from comity.dagster_bridge.tables.replacing import Changing, changes_in, require_replaced
-from comity.dagster_bridge.tables.restriction import Restricted, all_obliged, counted
 from comity.node.client import PermittedOutput
 from comity.node.client.subject_index import subject_text
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.values import CONDITIONS, REPLACEMENTS
+from comity.steps.storage.loaded_content import UNBOUND
+from comity.steps.storage.port import Measured
+from comity.steps.tables.arrow import Table, is_table, pa, pc, unwritable
+from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.replacing import Changing, changes_in, require_replaced
+from comity.steps.tables.restriction import Restricted, all_obliged, counted
 
 _ROW_NUMBERS: Final = re.compile(r"|index|Unnamed: 0|__index_level_0__")
 """The names under which stores keep the row numbers of pandas."""

@@ -78,11 +78,11 @@ def subjects_of(
     column, partitions = subject_column(_metadata(context, key)), partitions_of(context, key)
     if not column:
         return value, {}
-    from comity.dagster_bridge.tables.arrow import arrow_table, gives_table, is_query, is_reader, unwritable
-    from comity.dagster_bridge.tables.columns import split
-    from comity.dagster_bridge.tables.data_frames import READER, in_kind, kind_of
-    from comity.dagster_bridge.tables.duckdb_types import is_relation
-    from comity.dagster_bridge.tables.subjects import NOT_INDEXED
+    from comity.steps.tables.arrow import arrow_table, gives_table, is_query, is_reader, unwritable
+    from comity.steps.tables.columns import split
+    from comity.steps.tables.data_frames import READER, in_kind, kind_of
+    from comity.steps.tables.duckdb_types import is_relation
+    from comity.steps.tables.subjects import NOT_INDEXED
 
     if not gives_table(value):
         raise unwritable(NOT_INDEXED, f"{SUBJECT} names a column, and a {type(value).__name__} is no table")
@@ -104,8 +104,8 @@ def subjects_of(
 
 
 def _subjects(value: object, column: str) -> Subjects:
-    from comity.dagster_bridge.tables.arrow import arrow_table, column_names, pd
-    from comity.dagster_bridge.tables.subjects import subjects_in
+    from comity.steps.tables.arrow import arrow_table, column_names, pd
+    from comity.steps.tables.subjects import subjects_in
 
     if isinstance(value, pd.DataFrame):
         # The store may take an index, or other columns, that Arrow cannot write.

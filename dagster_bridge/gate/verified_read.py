@@ -15,13 +15,13 @@ from comity.dagster_bridge.gate.failures import (
     unanswered,
     unavailable,
 )
-from comity.dagster_bridge.node_access.governed_assets import read_governed_assets
-from comity.dagster_bridge.node_access.node_place import NodePlace, client_of
-from comity.dagster_bridge.storage.input_asset import Found, InputAsset, NotAdmittedError, admitted
-from comity.dagster_bridge.storage.unpromoted import IN_PLACE, kept_in
 from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client import NodeClient, NodeError, ReadAnswer, ReadForm
 from comity.protocol.errors import ConfigError
+from comity.steps.node_access.governed_assets import read_governed_assets
+from comity.steps.node_access.node_place import NodePlace, client_of
+from comity.steps.storage.input_asset import Found, InputAsset, NotAdmittedError, admitted
+from comity.steps.storage.unpromoted import IN_PLACE, kept_in
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.gate.gate import Gate

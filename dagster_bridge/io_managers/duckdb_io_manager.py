@@ -12,14 +12,14 @@ from pydantic import Field, field_validator
 
 from comity.dagster_bridge.dagster_facts.asset_facts import asset_name, is_partners
 from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager
-from comity.dagster_bridge.storage.duckdb_connection import BUSY_MAX_S, BUSY_MOST_S
-from comity.dagster_bridge.storage.duckdb_input import FoundTable, TableInput
-from comity.dagster_bridge.storage.duckdb_storage import DuckDBStorage, PreparedTable, WrittenTable
-from comity.dagster_bridge.storage.input_asset import InputAsset
-from comity.dagster_bridge.storage.local_paths import local_setting
-from comity.dagster_bridge.storage.port import Slot
 from comity.dagster_bridge.ungoverned_tests import place_of
 from comity.protocol.errors import ConfigError
+from comity.steps.storage.duckdb_connection import BUSY_MAX_S, BUSY_MOST_S
+from comity.steps.storage.duckdb_input import FoundTable, TableInput
+from comity.steps.storage.duckdb_storage import DuckDBStorage, PreparedTable, WrittenTable
+from comity.steps.storage.input_asset import InputAsset
+from comity.steps.storage.local_paths import local_setting
+from comity.steps.storage.port import Slot
 
 
 class GovernedDuckDBIOManager(GovernedIOManager):
@@ -53,7 +53,7 @@ class GovernedDuckDBIOManager(GovernedIOManager):
         storage.promote(slot, storage.stage(slot, prepared), b"")
 
     def _table_written(self, written: WrittenTable) -> object:
-        from comity.dagster_bridge.tables.batches import whole
+        from comity.steps.tables.batches import whole
 
         return whole(self._storage("staged").adopt(written).table)
 
@@ -73,7 +73,7 @@ class GovernedDuckDBIOManager(GovernedIOManager):
         return replace(asset, storage=asset.storage.expecting(slots))
 
     def _parsed(self, asset: InputAsset[Any], found: FoundTable) -> object:
-        from comity.dagster_bridge.tables.kept_types import typed
+        from comity.steps.tables.kept_types import typed
 
         del asset
         kept = found.content

@@ -19,21 +19,21 @@ from comity.dagster_bridge.io_managers.given_away import published_by, say_given
 from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager, Publish
 from comity.dagster_bridge.io_managers.governed_write import WrittenVersion
 from comity.dagster_bridge.io_managers.partner_copies import Copied, PartnerCopies
-from comity.dagster_bridge.node_access.governed_assets import read_governed_assets
-from comity.dagster_bridge.storage.exchange import name_of
-from comity.dagster_bridge.storage.file_names import PARTITION_PREFIX
-from comity.dagster_bridge.storage.files import AssetFolder, FileError
-from comity.dagster_bridge.storage.files_input import FileInput, FoundFile, PartnerInput
-from comity.dagster_bridge.storage.files_storage import FilesStorage, PreparedFile
-from comity.dagster_bridge.storage.input_asset import Found, InputAsset
-from comity.dagster_bridge.storage.large_files import LargeFile, opened_large
-from comity.dagster_bridge.storage.local_paths import local_setting
-from comity.dagster_bridge.storage.port import Slot, WrittenFile
-from comity.dagster_bridge.storage.shared_locations import Shared, locations_setting, shared_locations
-from comity.dagster_bridge.tables.formats import FORMATS, MEDIA_TYPES, Format
 from comity.dagster_bridge.ungoverned_tests import place_of
 from comity.node.client import NodeClient, PermittedOutput
 from comity.protocol.errors import ConfigError
+from comity.steps.node_access.governed_assets import read_governed_assets
+from comity.steps.storage.exchange import name_of
+from comity.steps.storage.file_names import PARTITION_PREFIX
+from comity.steps.storage.files import AssetFolder, FileError
+from comity.steps.storage.files_input import FileInput, FoundFile, PartnerInput
+from comity.steps.storage.files_storage import FilesStorage, PreparedFile
+from comity.steps.storage.input_asset import Found, InputAsset
+from comity.steps.storage.large_files import LargeFile, opened_large
+from comity.steps.storage.local_paths import local_setting
+from comity.steps.storage.port import Slot, WrittenFile
+from comity.steps.storage.shared_locations import Shared, locations_setting, shared_locations
+from comity.steps.tables.formats import FORMATS, MEDIA_TYPES, Format
 
 PARTNER_BYTES_MAX: Final = 536_870_912
 """A partner's table in memory, unless configured: a few compressed bytes may stand for any number of values."""
@@ -91,8 +91,8 @@ class GovernedFilesIOManager(GovernedIOManager):
         self._own().write(path, prepared.content)
 
     def _table_written(self, written: WrittenFile) -> object:
-        from comity.dagster_bridge.tables.arrow import written_table
-        from comity.dagster_bridge.tables.parquet_batches import ParquetTable
+        from comity.steps.tables.arrow import written_table
+        from comity.steps.tables.parquet_batches import ParquetTable
 
         large = opened_large(Path(written.path)) if self._format() == "parquet" else None
         if large is not None:
@@ -112,8 +112,8 @@ class GovernedFilesIOManager(GovernedIOManager):
         return FileInput(name, place=self._own(), path=key.path, forms=(self._format(),))
 
     def _parsed(self, asset: InputAsset[Any], found: FoundFile) -> object:
-        from comity.dagster_bridge.tables.arrow import ReadBounds, parse_table
-        from comity.dagster_bridge.tables.parquet_batches import ParquetTable
+        from comity.steps.tables.arrow import ReadBounds, parse_table
+        from comity.steps.tables.parquet_batches import ParquetTable
 
         if isinstance(found.content.file, LargeFile):
             return ParquetTable(found.content.file.opened)

@@ -46,14 +46,18 @@ from comity.dagster_bridge.io_managers.partner_copies import (
     CopyFailedError,
     say_refused,
 )
-from comity.dagster_bridge.node_access.governed_assets import read_governed_assets
-from comity.dagster_bridge.node_access.node_place import NodePlace, node_place
-from comity.dagster_bridge.storage.declared import Declared
-from comity.dagster_bridge.storage.file_system import make_private
-from comity.dagster_bridge.storage.files import FileError, FileMissingError
-from comity.dagster_bridge.storage.held_to_permit import changes_values, obliged_columns
-from comity.dagster_bridge.storage.input_asset import Found, InputAsset, finish_recorded
-from comity.dagster_bridge.storage.port import (
+from comity.dagster_bridge.ungoverned_tests import in_test
+from comity.node.client import NodeClient, NodeError, PermittedOutput, RefusalForm, TermForm
+from comity.node.client.connections import HOME_VARIABLE
+from comity.protocol.errors import ConfigError
+from comity.steps.node_access.governed_assets import read_governed_assets
+from comity.steps.node_access.node_place import NodePlace, node_place
+from comity.steps.storage.declared import Declared
+from comity.steps.storage.file_system import make_private
+from comity.steps.storage.files import FileError, FileMissingError
+from comity.steps.storage.held_to_permit import changes_values, obliged_columns
+from comity.steps.storage.input_asset import Found, InputAsset, finish_recorded
+from comity.steps.storage.port import (
     TOGETHER_BYTES,
     TOGETHER_MAX,
     Measured,
@@ -62,16 +66,12 @@ from comity.dagster_bridge.storage.port import (
     Slot,
     Storage,
 )
-from comity.dagster_bridge.storage.unpromoted import IN_PLACE, kept_in, sample_of
-from comity.dagster_bridge.tables.formats import UnwritableError
-from comity.dagster_bridge.ungoverned_tests import in_test
-from comity.node.client import NodeClient, NodeError, PermittedOutput, RefusalForm, TermForm
-from comity.node.client.connections import HOME_VARIABLE
-from comity.protocol.errors import ConfigError
+from comity.steps.storage.unpromoted import IN_PLACE, kept_in, sample_of
+from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
     # Loading definitions must not cost the import of pandas and pyarrow: what needs them imports them.
-    from comity.dagster_bridge.tables.restriction import Restricted
+    from comity.steps.tables.restriction import Restricted
 
 VERSIONS_KEPT: Final = 2
 VERSIONS_MAX: Final = 1_000
@@ -136,7 +136,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
 
     def holds(self, kind: type, permitted: PermittedOutput) -> bool:
         """Whether values of a class may be tables, or tables by partition (see `BindsContent`)."""
-        from comity.dagster_bridge.tables.data_frames import Wanted
+        from comity.steps.tables.data_frames import Wanted
 
         if issubclass(kind, self._written_kind):
             return changes_values(permitted) or _unseen_groups(permitted) is None
@@ -146,7 +146,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
 
     def are_tables(self, value: object, partitions: Sequence[str]) -> bool:
         """Whether a value is kept in the store: a table, or tables by partition (see `BindsContent`)."""
-        from comity.dagster_bridge.tables.arrow import gives_table
+        from comity.steps.tables.arrow import gives_table
 
         several = _mapping(value)
         if any(partitions) and several:
@@ -164,7 +164,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         Raises:
             WriteRefused: the store has no place for an output, or this version cannot meet an obligation of its permit.
         """
-        from comity.dagster_bridge.tables.restriction import require_known
+        from comity.steps.tables.restriction import require_known
 
         name = "/".join(key.path)
         try:
@@ -251,7 +251,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         Raises:
             FileError: there is none, or it cannot be read.
         """
-        from comity.dagster_bridge.tables.arrow import column_names
+        from comity.steps.tables.arrow import column_names
 
         upstream = context.upstream_output
         asset = self._input(context.asset_key, upstream.definition_metadata if upstream is not None else {})
@@ -306,8 +306,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     # What every store is used for
 
     def _write_ungoverned(self, values: Mapping[Slot, object]) -> None:
-        from comity.dagster_bridge.tables.batches import returned
-        from comity.dagster_bridge.tables.data_frames import kind_of, marked
+        from comity.steps.tables.batches import returned
+        from comity.steps.tables.data_frames import kind_of, marked
 
         storage = self._storage(IN_PLACE)
         new = (
@@ -328,7 +328,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         self, step: GovernedStep, context: dg.OutputContext, values: Mapping[str, object]
     ) -> dict[str, _Written]:
         """Write the partitions of an asset under the permit."""
-        from comity.dagster_bridge.tables.data_frames import is_lazy
+        from comity.steps.tables.data_frames import is_lazy
 
         folder, key = kept_in(step.answer), context.asset_key
         storage = self._storage(folder)
@@ -361,8 +361,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         self, step: GovernedStep, storage: Storage[Any, Any], slot: Slot, value: object, declared: Declared
     ) -> _New:
         """A partition as its permit allows it, in the form that the store keeps."""
-        from comity.dagster_bridge.tables.data_frames import kind_of, marked
-        from comity.dagster_bridge.tables.restriction import restricted as within
+        from comity.steps.tables.data_frames import kind_of, marked
+        from comity.steps.tables.restriction import restricted as within
 
         permitted = step.permitted(slot.name, slot.partition)
         publish = self._publication(permitted, slot) if kept_in(step.answer) == IN_PLACE else None
@@ -402,7 +402,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
                 raise unanswered(WriteRefused, what, exc, step.answer) from exc
 
     def _load(self, context: dg.InputContext) -> object:
-        from comity.dagster_bridge.tables.data_frames import AS_STORED, Wanted
+        from comity.steps.tables.data_frames import AS_STORED, Wanted
 
         step_context = _step_context(context)
         upstream = context.upstream_output
@@ -533,8 +533,8 @@ def _values(
     Raises:
         UnwritableError: the table cannot be split.
     """
-    from comity.dagster_bridge.tables.arrow import gives_table
-    from comity.dagster_bridge.tables.columns import split
+    from comity.steps.tables.arrow import gives_table
+    from comity.steps.tables.columns import split
 
     values = {str(key): value for key, value in _mapping(obj).items()}
     if values and set(values) <= set(partitions):

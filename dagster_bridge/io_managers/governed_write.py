@@ -14,12 +14,6 @@ from comity.dagster_bridge.gate.failures import (
     unanswered,
 )
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.dagster_bridge.node_access.permitted_work import DENIED, BegunOutput, fitting_together
-from comity.dagster_bridge.storage.declared import NOTHING, Declared
-from comity.dagster_bridge.storage.files import FileError
-from comity.dagster_bridge.storage.input_asset import decoded_sidecar
-from comity.dagster_bridge.storage.port import Measured, Prepared, Slot, Storage
-from comity.dagster_bridge.tables.formats import UnwritableError
 from comity.node.client import (
     STARTED_TOGETHER_MAX,
     ActuationForm,
@@ -29,6 +23,12 @@ from comity.node.client import (
     TermForm,
     WithheldForm,
 )
+from comity.steps.node_access.permitted_work import DENIED, BegunOutput, fitting_together
+from comity.steps.storage.declared import NOTHING, Declared
+from comity.steps.storage.files import FileError
+from comity.steps.storage.input_asset import decoded_sidecar
+from comity.steps.storage.port import Measured, Prepared, Slot, Storage
+from comity.steps.tables.formats import UnwritableError
 
 P = TypeVar("P", bound=Prepared)
 S = TypeVar("S")

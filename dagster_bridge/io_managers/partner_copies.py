@@ -19,14 +19,14 @@ import dagster as dg
 
 from comity.dagster_bridge.gate.failures import Metadata, term_values
 from comity.dagster_bridge.io_managers.given_away import GivenAway, Publication, tell_published
-from comity.dagster_bridge.storage.exchange import EVERYBODY, Exchange, FolderExchange, in_turn
-from comity.dagster_bridge.storage.files import NEXT_FOLDER, AssetFolder, FileError, read_file
-from comity.dagster_bridge.storage.input_asset import decoded_sidecar
-from comity.dagster_bridge.storage.large_files import Written
-from comity.dagster_bridge.storage.shared_locations import Shared
 from comity.node.client import NodeClient, NodeError, NotFoundError, RefusalForm, ReleaseForm, TermForm
 from comity.protocol.errors import DecodeError
 from comity.protocol.sidecar import decode_sidecar
+from comity.steps.storage.exchange import EVERYBODY, Exchange, FolderExchange, in_turn
+from comity.steps.storage.files import NEXT_FOLDER, AssetFolder, FileError, read_file
+from comity.steps.storage.input_asset import decoded_sidecar
+from comity.steps.storage.large_files import Written
+from comity.steps.storage.shared_locations import Shared
 
 NOT_COPIED: Final = "comity/not_copied"
 """Metadata of a materialization: why partners get no copy of it."""

@@ -63,14 +63,6 @@ from comity.dagster_bridge.launch.report import (
     time_text,
     words_of,
 )
-from comity.dagster_bridge.node_access.governed_assets import read_governed_assets
-from comity.dagster_bridge.node_access.node_place import (
-    NO_NODE,
-    NodePlace,
-    client_of,
-    node_place,
-)
-from comity.dagster_bridge.node_access.preview_choice import authority
 from comity.node.client import (
     AnswerInvalidError,
     EndedRunForm,
@@ -85,6 +77,14 @@ from comity.node.client import (
 from comity.node.client.connections import HOME_VARIABLE
 from comity.node.client.ticket_tags import ticket_in
 from comity.protocol.errors import ConfigError
+from comity.steps.node_access.governed_assets import read_governed_assets
+from comity.steps.node_access.node_place import (
+    NO_NODE,
+    NodePlace,
+    client_of,
+    node_place,
+)
+from comity.steps.node_access.preview_choice import authority
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.dagster_facts.instance import Workspace

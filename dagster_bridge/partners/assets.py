@@ -18,18 +18,18 @@ import msgspec
 from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY
 from comity.dagster_bridge.dagster_facts.column_facts import COLUMN_SCHEMA
 from comity.dagster_bridge.gate.failures import term_values
-from comity.dagster_bridge.node_access.governed_assets import WORKER_WAIT_S, read_governed_assets
-from comity.dagster_bridge.node_access.measurement import CELLS
-from comity.dagster_bridge.node_access.node_place import NodePlace, client_of, is_local, node_place
-from comity.dagster_bridge.node_access.patient_client import PatientClient
-from comity.dagster_bridge.storage.exchange import EVERYBODY, Exchange
-from comity.dagster_bridge.storage.file_names import slot_of_file
-from comity.dagster_bridge.storage.files import FileError
-from comity.dagster_bridge.storage.shared_locations import Locations, Shared, shared_locations
-from comity.dagster_bridge.tables.formats import FORMATS
 from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client import NodeClient, NodeError, NodeUnreachableError, PartnerAsset, ReadForm
 from comity.protocol.errors import ConfigError
+from comity.steps.evidence.measurement import CELLS
+from comity.steps.node_access.governed_assets import WORKER_WAIT_S, read_governed_assets
+from comity.steps.node_access.node_place import NodePlace, client_of, is_local, node_place
+from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.storage.exchange import EVERYBODY, Exchange
+from comity.steps.storage.file_names import slot_of_file
+from comity.steps.storage.files import FileError
+from comity.steps.storage.shared_locations import Locations, Shared, shared_locations
+from comity.steps.tables.formats import FORMATS
 
 CACHE_FILE: Final = "partner-assets.json"
 """File in the node's home with the last answer, so that definitions load while the node is down. Data is always

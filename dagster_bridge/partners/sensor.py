@@ -12,12 +12,12 @@ from typing import Any, Final
 import dagster as dg
 import msgspec
 
-from comity.dagster_bridge.node_access.node_place import is_local
 from comity.dagster_bridge.partners.assets import client_and_place, newest_of_partners
-from comity.dagster_bridge.storage.files import FileError
-from comity.dagster_bridge.storage.shared_locations import Locations, shared_locations
 from comity.node.client import NodeClient, NodeError, PartnerAsset
 from comity.protocol.errors import ConfigError
+from comity.steps.node_access.node_place import is_local
+from comity.steps.storage.files import FileError
+from comity.steps.storage.shared_locations import Locations, shared_locations
 
 INTERVAL_S: Final = 30
 """The interval of Dagster's own sensors. Each look only asks the organization's own node."""

@@ -28,7 +28,7 @@ JOB_S: Final = 3_600.0
 STOP_S: Final = 2.0
 """The time in which a runner has to give up a cancelled job. Otherwise it is ended, and its extracts are lost."""
 WALLS: Final = ("limits", "landlock", "seccomp")
-PROGRAM: Final = "comity.dagster_bridge.queries.runner"
+PROGRAM: Final = "comity.steps.agent_queries.runner"
 
 log = structlog.get_logger("comity.node.agents")
 

@@ -1,4 +1,4 @@
-"""The command `comity`. One module for each group of commands; `app` puts them together."""
+"""The command `comity`. Its commands are in a folder for each subject; `app` puts them together."""
 
 import codecs
 import gc

@@ -11,40 +11,15 @@ from typing import Annotated
 import typer
 
 from comity import __version__
-from comity.node.cli import adopt as cli_adopt
-from comity.node.cli import agent as cli_agent
-from comity.node.cli import approve as cli_approve
-from comity.node.cli import audit as cli_audit
-from comity.node.cli import cause as cli_cause
-from comity.node.cli import coalition as cli_coalition
-from comity.node.cli import credential as cli_credential
-from comity.node.cli import custody as cli_custody
-from comity.node.cli import dev as cli_dev
-from comity.node.cli import doctor as cli_doctor
-from comity.node.cli import evidence as cli_evidence
-from comity.node.cli import exec as cli_exec
-from comity.node.cli import init as cli_init
-from comity.node.cli import intent as cli_intent
-from comity.node.cli import launch as cli_launch
-from comity.node.cli import lineage as cli_lineage
-from comity.node.cli import memberships as cli_memberships
-from comity.node.cli import node as cli_node
-from comity.node.cli import observe as cli_observe
-from comity.node.cli import page as cli_page
-from comity.node.cli import policy as cli_policy
-from comity.node.cli import preview as cli_preview
-from comity.node.cli import proposals as cli_proposals
-from comity.node.cli import prune as cli_prune
-from comity.node.cli import publish as cli_publish
-from comity.node.cli import release as cli_release
-from comity.node.cli import shared_keys as cli_shared_keys
-from comity.node.cli import successors as cli_successors
-from comity.node.cli import uses as cli_uses
-from comity.node.cli import verification as cli_verification
-from comity.node.cli import why as cli_why
-from comity.node.cli import withheld as cli_withheld
-from comity.node.cli import worker as cli_worker
-from comity.node.cli.terminal import STATUSES, Commands
+from comity.node.cli.authority import agent, credential, shared_keys
+from comity.node.cli.decisions import approve, cause, intent, why, withheld
+from comity.node.cli.membership import coalition, memberships, proposals, successors
+from comity.node.cli.operating import custody, doctor, init, node, page, prune, worker
+from comity.node.cli.output.terminal import STATUSES, Commands
+from comity.node.cli.provenance import audit, lineage, uses, verification
+from comity.node.cli.rules import evidence, observe, policy, publish, release
+from comity.node.cli.running import adopt, dev, launch, preview
+from comity.node.cli.running import exec as exec_command
 
 app = typer.Typer(
     name="comity",
@@ -67,50 +42,50 @@ app = typer.Typer(
     add_completion=False,
     pretty_exceptions_enable=False,
 )
-cli_node.app.add_typer(cli_custody.nodes)
-cli_coalition.app.add_typer(cli_memberships.app)
-cli_coalition.app.add_typer(cli_successors.app)
-cli_coalition.app.add_typer(cli_proposals.app)
-cli_node.app.add_typer(cli_doctor.app)
-cli_node.app.add_typer(cli_prune.app)
-cli_credential.keys.add_typer(cli_custody.keys)
-cli_credential.keys.add_typer(cli_shared_keys.keys)
+node.app.add_typer(custody.nodes)
+coalition.app.add_typer(memberships.app)
+coalition.app.add_typer(successors.app)
+coalition.app.add_typer(proposals.app)
+node.app.add_typer(doctor.app)
+node.app.add_typer(prune.app)
+credential.keys.add_typer(custody.keys)
+credential.keys.add_typer(shared_keys.keys)
 for group in (
-    cli_init.app,
-    cli_node.app,
-    cli_node.config,
-    cli_coalition.app,
-    cli_credential.app,
-    cli_credential.keys,
-    cli_agent.app,
-    cli_agent.top,
-    cli_policy.app,
-    cli_policy.taxonomy,
-    cli_preview.app,
-    cli_intent.app,
-    cli_intent.decision,
-    cli_publish.transition,
-    cli_publish.owner_policy,
-    cli_publish.reference,
-    cli_evidence.app,
-    cli_publish.record,
-    cli_release.app,
-    cli_lineage.app,
-    cli_verification.app,
-    cli_adopt.app,
-    cli_approve.app,
-    cli_dev.app,
-    cli_exec.app,
-    cli_launch.app,
-    cli_audit.app,
-    cli_lineage.top,
-    cli_observe.app,
-    cli_page.app,
-    cli_uses.app,
-    cli_cause.app,
-    cli_why.app,
-    cli_withheld.app,
-    cli_worker.app,
+    init.app,
+    node.app,
+    node.config,
+    coalition.app,
+    credential.app,
+    credential.keys,
+    agent.app,
+    agent.top,
+    policy.app,
+    policy.taxonomy,
+    preview.app,
+    intent.app,
+    intent.decision,
+    publish.transition,
+    publish.owner_policy,
+    publish.reference,
+    evidence.app,
+    publish.record,
+    release.app,
+    lineage.app,
+    verification.app,
+    adopt.app,
+    approve.app,
+    dev.app,
+    exec_command.app,
+    launch.app,
+    audit.app,
+    lineage.top,
+    observe.app,
+    page.app,
+    uses.app,
+    cause.app,
+    why.app,
+    withheld.app,
+    worker.app,
 ):
     app.add_typer(group)
 

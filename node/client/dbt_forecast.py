@@ -1,6 +1,6 @@
 """Foresees the sources of the columns of a dbt model from its code, before dbt has rendered the Jinja in it.
 
-A forecast can miss a source. The process of dbt reads the compiled SQL again (`dagster_bridge/dbt/lost_classes.py`).
+A forecast can miss a source. The process of dbt reads the compiled SQL again (`steps/dbt/lost_classes.py`).
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ from comity.protocol.identifiers import Realm
 from comity.protocol.ways import APART
 
 APART_FOLDER: Final = ".apart"
-"""The folder in which Comity's IO managers and `comity exec` keep previews (dagster_bridge/storage/files.py)."""
+"""The folder in which Comity's IO managers and `comity exec` keep previews (steps/storage/files.py)."""
 SEEN_MAX: Final = 64
 """Versions that the statement on a preview names."""
 _UNDECIDED: Final = frozenset({"asking", "deferred", "held"})

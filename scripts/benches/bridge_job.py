@@ -24,7 +24,7 @@ import dagster as dg
 import pyarrow as pa
 
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.dagster_bridge.tables.arrow import arrow_table, parse_table, table_bytes
+from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
 
 COLUMNS = ("time", "status", "sex", "ph_ecog", "age_decade")
 """The columns that the purpose needs. So a permit withholds nothing, and both kinds of runs write the same table."""

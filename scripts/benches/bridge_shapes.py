@@ -32,9 +32,9 @@ ROWS: Final = 100
 AT_FIRST_USE: Final = (
     "duckdb",
     "comity.dagster_bridge.gate.narrowed_value",
-    "comity.dagster_bridge.tables.columns",
-    "comity.dagster_bridge.tables.content_digest",
-    "comity.dagster_bridge.tables.kept_types",
+    "comity.steps.tables.columns",
+    "comity.steps.tables.content_digest",
+    "comity.steps.tables.kept_types",
 )
 """Modules that the bridge imports within the first step. An ungoverned run has imported all of its modules before."""
 

@@ -17,11 +17,11 @@ from typing import Any, Final
 from benches.bridge import Coalition
 from benches.figures import figure, lines, machine
 from benches.past import add_past, store_of
-from comity.dagster_bridge.node_access.patient_client import PatientClient
-from comity.dagster_bridge.node_access.permitted_work import begin_work, record_kept
-from comity.dagster_bridge.storage.port import Measured
 from comity.node.client import ContextForm, NodeClient, OutputForm, StepForm
 from comity.protocol.identifiers import sha256
+from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.node_access.permitted_work import begin_work, record_kept
+from comity.steps.storage.port import Measured
 from houses import short_folder
 
 DIGEST: Final = sha256(b"code").hex()

@@ -11,9 +11,9 @@ import time
 import pyarrow as pa
 
 from benches.figures import figure, lines, machine
-from comity.dagster_bridge.tables.restriction import restrict
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.value_forms import PermitValues
+from comity.steps.tables.restriction import restrict
 
 
 def main() -> None:

@@ -20,7 +20,7 @@ RUN_S: Final = 120.0
 PRELOADED: Final = (
     "alembic.command",
     "comity.dagster_bridge.io_managers.files_io_manager",
-    "comity.dagster_bridge.tables.arrow",
+    "comity.steps.tables.arrow",
     "dagster._core.storage.sqlite_storage",
     "pandas",
     "pyarrow.parquet",

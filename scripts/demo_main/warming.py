@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-OF_DAGSTER: Final = ("comity.dagster_bridge.tables.arrow", "lifelines")
+OF_DAGSTER: Final = ("comity.steps.tables.arrow", "lifelines")
 _DEFINITIONS: Final = """
 import dagster as dg
 

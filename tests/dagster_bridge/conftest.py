@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 
 import dagster as dg
 import pytest
 
 from dagster_databases import close_databases, quick_databases
-from exec_runs import Bench, vouch
-from fake_node import FakeNode, execute, fake_home
-from houses import short_folder
+from step_fixtures import bench, home, node, place, quiet_dagster
+
+__all__ = ["bench", "home", "node", "place", "quiet_dagster"]
 
 
 @pytest.fixture(autouse=True, scope="session")
@@ -24,43 +23,6 @@ def databases() -> Iterator[None]:
 def databases_of_the_test() -> Iterator[None]:
     yield
     close_databases()
-
-
-@pytest.fixture(autouse=True)
-def quiet_dagster(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No telemetry, and no node but the test's own."""
-    monkeypatch.setenv("DAGSTER_DISABLE_TELEMETRY", "1")
-    monkeypatch.delenv("COMITY_HOME", raising=False)
-    monkeypatch.delenv("COMITY_TICKET", raising=False)
-
-
-@pytest.fixture
-def place() -> Iterator[Path]:
-    """A folder whose path is short enough for the sockets in it."""
-    with short_folder() as folder:
-        yield folder
-
-
-@pytest.fixture
-def home() -> Iterator[Path]:
-    with fake_home() as home:
-        yield home
-
-
-@pytest.fixture
-def node(home: Path) -> Iterator[FakeNode]:
-    with FakeNode(home).running() as node:
-        yield node
-
-
-@pytest.fixture
-def bench(node: FakeNode, tmp_path: Path) -> Bench:
-    """A folder for `comity exec`, whose input is vouched for."""
-    (node.home / "node.toml").write_text("")
-    node.otherwise = execute
-    bench = Bench(tmp_path, node.home)
-    vouch(node, bench.patients, "patients")
-    return bench
 
 
 @pytest.fixture

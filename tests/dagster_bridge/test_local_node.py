@@ -16,12 +16,12 @@ import pytest
 from dagster._generate import generate_project
 
 from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets, partner_sensor
-from comity.dagster_bridge.node_access.governed_assets import GOVERNED_FILE, read_governed_assets
-from comity.dagster_bridge.node_access.node_place import local_place
 from comity.node.client.dagster_webserver import Launch
 from comity.node.client.local_node import LocalNode, is_development, local_node_for
 from comity.node.dev.lifeline import guarded
 from comity.node.dev.processes import end_processes, start_process
+from comity.steps.node_access.governed_assets import GOVERNED_FILE, read_governed_assets
+from comity.steps.node_access.node_place import local_place
 from command_line import comity
 from dagster_service import Service
 from houses import short_folder

@@ -13,11 +13,11 @@ import pytest
 from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyRequest, evaluate
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.rules import compile_rules, schema_text
-from comity.dagster_bridge.tables.restriction import restrict
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.coalition.governance_files import TAXONOMY_TEMPLATE, read_policy, read_taxonomy
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.outcome import Mode, Outcome, indices_of
+from comity.steps.tables.restriction import restrict
 
 PAGE = (Path(__file__).parents[2] / "docs" / "rules.md").read_text()
 RULE = re.compile(

@@ -15,14 +15,14 @@ import pytest
 from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyRequest, evaluate
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.rules import compile_rules
-from comity.dagster_bridge.storage.held_to_permit import require_within
-from comity.dagster_bridge.tables.data_frames import in_kind, kind_of
-from comity.dagster_bridge.tables.formats import UnwritableError
-from comity.dagster_bridge.tables.restriction import restrict
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.value_forms import ListedValues, PermitValues
 from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.values import VALUE_OBLIGATIONS
+from comity.steps.storage.held_to_permit import require_within
+from comity.steps.tables.data_frames import in_kind, kind_of
+from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.restriction import restrict
 from world import policy_body
 
 PAGE = (Path(__file__).parents[2] / "docs/values.md").read_text()

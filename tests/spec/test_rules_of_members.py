@@ -16,8 +16,6 @@ import pytest
 from comity.attestation.authority.signing import add_signature
 from comity.attestation.machines.holdings import Holdings
 from comity.dagster_bridge import govern
-from comity.dagster_bridge.node_access import measurement
-from comity.dagster_bridge.node_access.measurement import measure_code, measure_context
 from comity.node.coalition import coalition_file, signed_successors
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
 from comity.node.coalition.founding import certify
@@ -26,6 +24,8 @@ from comity.node.home.home import Home
 from comity.node.signing.hand import now
 from comity.protocol.envelope import assemble
 from comity.protocol.errors import ConfigError, VerificationError
+from comity.steps.evidence import measurement
+from comity.steps.evidence.measurement import measure_code, measure_context
 from command_line import comity
 from houses import card_of, found, hand_of, make_member, short_folder
 from next_epochs import successor

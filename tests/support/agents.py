@@ -13,14 +13,14 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from comity.dagster_bridge.storage.files import AssetFolder
-from comity.node.cli.mcp_server import Caller
+from comity.node.cli.authority.mcp_server import Caller
 from comity.node.client import ActuationForm, OutputForm, StartForm
 from comity.node.client.agent_client import AgentClient
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
 from comity.node.home.keystore import author_from_key
 from comity.protocol.identifiers import sha256
+from comity.steps.storage.files import AssetFolder
 from command_line import comity
 from studies import Member, Studies, policy
 

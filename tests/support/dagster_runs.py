@@ -108,5 +108,9 @@ def _without_times(value: Any) -> Any:
     if isinstance(value, dict):
         return {key: _without_times(each) for key, each in value.items() if key not in _TIMES}
     if isinstance(value, list):
-        return [_without_times(each) for each in value if "/comity/dagster_bridge/" not in str(each)[:400]]
+        return [
+            _without_times(each)
+            for each in value
+            if not re.search("/comity/(dagster_bridge|steps)/", str(each)[:400])
+        ]
     return value

@@ -12,7 +12,7 @@ from typing import Any
 from comity_process import DEVNULL, ComityProcess
 
 DBT = str(Path(sys.executable).with_name("dbt"))
-HELD = [sys.executable, "-P", "-m", "comity.dagster_bridge.dbt"]
+HELD = [sys.executable, "-P", "-m", "comity.steps.dbt"]
 """dbt under a plan, which comes next."""
 
 

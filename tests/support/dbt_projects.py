@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from comity.dagster_bridge.dbt.plan import Built, ModelPlan, Plan, Results, write_plan
+from comity.steps.dbt.plan import Built, ModelPlan, Plan, Results, write_plan
 from dbt_processes import HELD, run_dbt
 
 PROJECT = """\

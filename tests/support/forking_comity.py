@@ -29,8 +29,8 @@ from typing import Any, Final
 _STREAMS: Final = 3
 _COMITY: Final = [sys.executable, "-P", "-m", "comity.node.cli"]
 _NEEDED: Final = (
-    "comity.dagster_bridge.process.governed_process",
-    "comity.dagster_bridge.tables.arrow",
+    "comity.steps.exec.governed_process",
+    "comity.steps.tables.arrow",
     "comity.gossip.libp2p_gossip",
     "comity.node.api.app",
     "comity.node.cli",

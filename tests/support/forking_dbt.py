@@ -2,7 +2,7 @@
 
     python forking_dbt.py SOCKET
 
-The first word of a command is `dbt`, or `held` for `comity.dagster_bridge.dbt`, which holds dbt to a plan.
+The first word of a command is `dbt`, or `held` for `comity.steps.dbt`, which holds dbt to a plan.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 from dbt.adapters.factory import FACTORY
 from dbt.cli.main import cli, dbtRunner
 
-from comity.dagster_bridge.dbt.__main__ import main
+from comity.steps.dbt.__main__ import main
 
 sys.path.insert(0, str(Path(__file__).parent))
 from forking_comity import _serve

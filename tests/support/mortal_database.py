@@ -23,11 +23,11 @@ import pyarrow as pa
 
 from comity.dagster_bridge.gate.check_reports import CheckReports
 from comity.dagster_bridge.io_managers.governed_write import NewVersion, write_versions
-from comity.dagster_bridge.node_access.permitted_work import BegunOutput
-from comity.dagster_bridge.storage import duckdb_connection, duckdb_storage
-from comity.dagster_bridge.storage.port import Slot
-from comity.dagster_bridge.tables import digest as table_digest
 from comity.node.client import NodeClient, PermittedOutput, StartForm, StepAnswer
+from comity.steps.node_access.permitted_work import BegunOutput
+from comity.steps.storage import duckdb_connection, duckdb_storage
+from comity.steps.storage.port import Slot
+from comity.steps.tables import digest as table_digest
 
 RELEASED = Slot(("released",))
 PERMITTED = PermittedOutput("clinic-north.example/released", "", "execute", [], True)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from comity.dagster_bridge.node_access.tpm import ENDORSEMENT_KEYS, PASSWORD, connected, sized
+from comity.steps.evidence.tpm import ENDORSEMENT_KEYS, PASSWORD, connected, sized
 from machine_tools import cannot
 from made_tpm import ROOT, Root
 

@@ -356,7 +356,7 @@ def constructions(source: str) -> list[int]:
 def test_only_verification_makes_verified_records() -> None:
     makers = {
         str(path.relative_to(ROOT))
-        for room in ("protocol", "attestation", "gossip", "node", "dagster_bridge")
+        for room in ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
         for path in (ROOT / room).rglob("*.py")
         if "VerifiedRecord" in (source := path.read_text(encoding="utf-8")) and constructions(source)
     }

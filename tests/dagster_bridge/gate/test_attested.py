@@ -18,14 +18,14 @@ import pytest
 import made_evidence
 from comity.attestation.judgement import evidence as appraisal
 from comity.dagster_bridge import govern
-from comity.dagster_bridge.node_access import attesting_client, permitted_work
-from comity.dagster_bridge.node_access.patient_client import PatientClient
 from comity.node.api import step_challenges
 from comity.node.client import ActuationForm, NodeError, OutputForm, StartForm
 from comity.node.client.evidence_forms import Challenged, ChallengesForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm, StandingsForm
 from comity.node.intents import evidence
 from comity.protocol.records import decode_body
+from comity.steps.node_access import attesting_client, permitted_work
+from comity.steps.node_access.patient_client import PatientClient
 from command_line import comity
 from dagster_runs import failure
 from made_tpm import ROOT, MadeTpm

@@ -13,9 +13,9 @@ from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 from api_calls import solo
 from comity.dagster_bridge import govern
-from comity.dagster_bridge.dbt.plan import Built
 from comity.dagster_bridge.gate.dbt_models import restriction_of
 from comity.node.client import PermittedOutput, TermForm, WithheldForm
+from comity.steps.dbt.plan import Built
 from dagster_runs import failure, materialize, materialized, run_beside
 from dbt_locations import definitions, fork_dbt, write_project
 from fake_node import FakeNode, execute, restricted

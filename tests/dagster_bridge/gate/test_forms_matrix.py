@@ -447,9 +447,7 @@ def test_no_form_parses_an_input_that_is_not_admitted(
     bench = Bench(node, tmp_path, form)
     pq.write_table(pa.table({"inst": [1], "time": [1]}), bench.base / "patients.parquet")
     parsed: list[bytes] = []
-    monkeypatch.setattr(
-        "comity.dagster_bridge.tables.arrow.parse_table", lambda data, *_, **__: parsed.append(data)
-    )
+    monkeypatch.setattr("comity.steps.tables.arrow.parse_table", lambda data, *_, **__: parsed.append(data))
     result = bench.run()
     text, metadata = failure(result, unit(result))
     assert "patients is not admitted: the bytes are not those that were made" in text

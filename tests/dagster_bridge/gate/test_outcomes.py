@@ -15,9 +15,9 @@ from comity.dagster_bridge import govern
 from comity.dagster_bridge.dagster_facts.internals import place_gate
 from comity.dagster_bridge.gate.failures import not_permitted
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
-from comity.dagster_bridge.node_access.measurement import measure_code
 from comity.node.client.forms import RefusalForm, StartAnswer, StartForm, StepAnswer, StepForm, TermForm
 from comity.protocol.errors import ConfigError
+from comity.steps.evidence.measurement import measure_code
 from dagster_runs import failure, materialized
 from fake_node import (
     FakeNode,
@@ -284,7 +284,7 @@ def test_definitions_are_governed_once_and_by_one_node(
         assert govern(defs, home=node.home, ticket="ticket", unbound_writes="allow") is defs
     with fake_home() as other, pytest.raises(ConfigError, match="governed already"):
         govern(defs, home=other, ticket="ticket", unbound_writes="allow")
-    monkeypatch.setattr("comity.dagster_bridge.node_access.requester._ticket_bytes", lambda path: b"signed")
+    monkeypatch.setattr("comity.steps.node_access.requester._ticket_bytes", lambda path: b"signed")
     node.otherwise = execute
     assert dg.materialize([made]).success
     assert len(node.steps) == 1

@@ -15,9 +15,9 @@ from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 import dagster_runs
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile, govern
-from comity.dagster_bridge.node_access.preview_choice import authority, preview_of
 from comity.node.client import StepAnswer
 from comity.protocol.errors import ConfigError
+from comity.steps.node_access.preview_choice import authority, preview_of
 from dagster_runs import failure
 from fake_node import FakeNode, execute
 

@@ -21,7 +21,7 @@ from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.dagster_bridge.gate import kept_content, project_stores
 from comity.dagster_bridge.gate.kept_content import declared_content, leads_elsewhere
-from comity.dagster_bridge.tables.restriction import Restricted
+from comity.steps.tables.restriction import Restricted
 from dagster_runs import failure, materialize, materialized, run_beside
 from fake_node import FakeNode, execute, restricted, ungoverned
 from houses import RunningHouse

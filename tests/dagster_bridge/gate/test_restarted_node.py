@@ -14,7 +14,7 @@ import pytest
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.dagster_bridge.dagster_facts.internals import place_gate
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
-from comity.dagster_bridge.node_access.measurement import measure_code
+from comity.steps.evidence.measurement import measure_code
 from dagster_runs import failure
 from exec_runs import Bench, Done, vouch
 from fake_node import FakeNode, Refusal, execute, fake_home

@@ -14,9 +14,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile
-from comity.dagster_bridge.storage.unpromoted import SAMPLE_ROWS_MAX, sample_of
-from comity.dagster_bridge.tables.arrow import row_count
 from comity.node.client import StepAnswer, StepForm, TermForm, WayTried
+from comity.steps.storage.unpromoted import SAMPLE_ROWS_MAX, sample_of
+from comity.steps.tables.arrow import row_count
 from dagster_runs import failure, materialize, materialized
 from fake_node import MEMBER, FakeNode, execute, fake_home, restricted
 

@@ -14,8 +14,8 @@ import pytest
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.io_managers import governed_io_manager
-from comity.dagster_bridge.storage import duckdb_connection, duckdb_versions
 from comity.node.client.forms import ActuationAnswer, ActuationForm
+from comity.steps.storage import duckdb_connection, duckdb_versions
 from dagster_runs import failure, materialize
 from duckdb_tables import Own
 from fake_node import Decide, FakeNode, Refusal, execute, ungoverned

@@ -19,10 +19,10 @@ import pyarrow as pa
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenTable
-from comity.dagster_bridge.storage.files import FileError
-from comity.dagster_bridge.storage.port import Slot
-from comity.dagster_bridge.tables.digest import TABLE_MEDIA_TYPE, table_digest
 from comity.node.client import TermForm
+from comity.steps.storage.files import FileError
+from comity.steps.storage.port import Slot
+from comity.steps.tables.digest import TABLE_MEDIA_TYPE, table_digest
 from dagster_runs import failure, materialize, materialized
 from duckdb_tables import EVERY_TYPE, RELEASED, Own, consumed, frame, returning, writing
 from fake_node import FakeNode, execute, fake_home, restricted, ungoverned
@@ -190,7 +190,7 @@ def test_partitions_of_other_types_are_not_made_alike(node: FakeNode, own: Own) 
 
 
 def test_more_partitions_than_a_view_shows_say_so(own: Own, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comity.dagster_bridge.storage.duckdb_versions.PARTITIONS_SHOWN", 2)
+    monkeypatch.setattr("comity.steps.storage.duckdb_versions.PARTITIONS_SHOWN", 2)
     storage = own.storage()
     for key in "abc":
         slot = Slot(("released",), key)
@@ -243,8 +243,8 @@ import importlib.util
 found = importlib.util.find_spec
 importlib.util.find_spec = lambda name, *more: None if name == "duckdb" else found(name, *more)
 import comity.dagster_bridge as bridge
-from comity.dagster_bridge.storage.duckdb_storage import DuckDBStorage
-from comity.dagster_bridge.storage.port import Slot
+from comity.steps.storage.duckdb_storage import DuckDBStorage
+from comity.steps.storage.port import Slot
 from comity.protocol.errors import ConfigError
 from pathlib import Path
 bridge.GovernedDuckDBIOManager(database=sys.argv[1])
@@ -258,7 +258,7 @@ except ConfigError as exc:
     words = [sys.executable, "-c", program, str(tmp_path / "x.duckdb")]
     done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert "pip install '/path/to/comity[dagster,duckdb]'" in done.stdout
+    assert "pip install '/path/to/comity[tables,duckdb]'" in done.stdout
 
 
 def test_a_folder_that_cannot_be_written_is_named(own: Own) -> None:
@@ -273,7 +273,7 @@ def test_a_table_that_is_larger_than_memory_allows_is_refused(
 ) -> None:
     storage = own.storage()
     storage.promote(RELEASED, storage.stage(RELEASED, storage.prepare(EVERY_TYPE)), b"{}")
-    monkeypatch.setattr("comity.dagster_bridge.storage.duckdb_versions.FILE_BYTES_MAX", 10)
+    monkeypatch.setattr("comity.steps.storage.duckdb_versions.FILE_BYTES_MAX", 10)
     with pytest.raises(FileError, match="more than 10 bytes"):
         storage.current(RELEASED)
 

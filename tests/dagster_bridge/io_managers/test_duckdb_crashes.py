@@ -15,8 +15,8 @@ import pyarrow as pa
 import pytest
 
 from comity.dagster_bridge.gate.verified_read import Reader
-from comity.dagster_bridge.storage import duckdb_connection
-from comity.dagster_bridge.storage.duckdb_input import TableInput
+from comity.steps.storage import duckdb_connection
+from comity.steps.storage.duckdb_input import TableInput
 from duckdb_tables import Own, consumed
 from fake_node import FakeNode, execute, fake_home
 from forking import WITHOUT_THREADS

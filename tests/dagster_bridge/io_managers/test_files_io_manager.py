@@ -222,9 +222,7 @@ def test_tampered_input_of_a_partner_is_refused_and_never_parsed(
     )
     seen: list[object] = []
     parsed: list[bytes] = []
-    monkeypatch.setattr(
-        "comity.dagster_bridge.tables.arrow.parse_table", lambda data, *_, **__: parsed.append(data)
-    )
+    monkeypatch.setattr("comity.steps.tables.arrow.parse_table", lambda data, *_, **__: parsed.append(data))
     result = materialize(node, partner, pooling(partner, seen), resources=resources)
     text, metadata = failure(result, "pooled")
     assert "clinic-north.example/released is not admitted: the bytes are not those that were made" in text

@@ -17,11 +17,11 @@ import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile
 from comity.dagster_bridge.gate.verified_read import Reader
-from comity.dagster_bridge.storage.files import NEXT_FOLDER, AssetFolder, sidecar_of
-from comity.dagster_bridge.storage.files_input import FileInput
-from comity.dagster_bridge.storage.files_storage import FilesStorage
-from comity.dagster_bridge.storage.port import Slot
 from comity.node.client import TermForm
+from comity.steps.storage.files import NEXT_FOLDER, AssetFolder, sidecar_of
+from comity.steps.storage.files_input import FileInput
+from comity.steps.storage.files_storage import FilesStorage
+from comity.steps.storage.port import Slot
 from dagster_runs import failure, materialize, materialized
 from fake_node import FakeNode, Refusal, execute, fake_home, restricted
 from forking import WITHOUT_THREADS
@@ -219,12 +219,12 @@ from pathlib import Path
 from types import SimpleNamespace
 import pandas as pd
 from comity.dagster_bridge.gate.check_reports import CheckReports
-from comity.dagster_bridge.storage.files import AssetFolder
-from comity.dagster_bridge.storage.files_storage import FilesStorage
+from comity.steps.storage.files import AssetFolder
+from comity.steps.storage.files_storage import FilesStorage
 from comity.dagster_bridge.io_managers.governed_write import NewVersion, write_versions
-from comity.dagster_bridge.node_access.permitted_work import BegunOutput
-from comity.dagster_bridge.storage.port import Slot
-from comity.dagster_bridge.tables.arrow import arrow_table
+from comity.steps.node_access.permitted_work import BegunOutput
+from comity.steps.storage.port import Slot
+from comity.steps.tables.arrow import arrow_table
 from comity.node.client import NodeClient, PermittedOutput, StartForm, StepAnswer
 
 base, home = Path(sys.argv[1]), sys.argv[2]

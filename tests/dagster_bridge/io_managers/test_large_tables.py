@@ -16,11 +16,11 @@ import pyarrow.parquet as pq
 import pytest
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, WrittenFile
-from comity.dagster_bridge.storage import large_files
-from comity.dagster_bridge.tables import batches
-from comity.dagster_bridge.tables.arrow import table_bytes
-from comity.dagster_bridge.tables.restriction import restrict
 from comity.node.client import TermForm
+from comity.steps.storage import large_files
+from comity.steps.tables import batches
+from comity.steps.tables.arrow import table_bytes
+from comity.steps.tables.restriction import restrict
 from dagster_runs import failure, materialize
 from fake_node import FakeNode, execute, fake_home, restricted
 

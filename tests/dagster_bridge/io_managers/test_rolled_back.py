@@ -13,12 +13,12 @@ import trio
 
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.dagster_bridge.storage.bucket import BucketExchange
-from comity.dagster_bridge.storage.files import kept_versions
-from comity.dagster_bridge.storage.files_storage import FilesStorage
 from comity.node.client import VerificationForm
 from comity.protocol.governance import Release
 from comity.protocol.sidecar import decode_sidecar
+from comity.steps.storage.bucket import BucketExchange
+from comity.steps.storage.files import kept_versions
+from comity.steps.storage.files_storage import FilesStorage
 from dagster_runs import failure, materialized, run_beside
 from houses import RunningHouse
 from s3_server import bucket, s3_server

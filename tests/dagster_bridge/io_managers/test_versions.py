@@ -18,18 +18,18 @@ import pyarrow as pa
 import pytest
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, WrittenFile, WrittenTable
-from comity.dagster_bridge.storage.duckdb_input import TableInput
-from comity.dagster_bridge.storage.duckdb_storage import DuckDBStorage
-from comity.dagster_bridge.storage.exchange import FolderExchange, in_turn
-from comity.dagster_bridge.storage.file_system import make_private
-from comity.dagster_bridge.storage.files import AssetFolder, FileError, kept_versions, sidecar_of, unfinished
-from comity.dagster_bridge.storage.files_input import FileInput
-from comity.dagster_bridge.storage.files_storage import FilesStorage
-from comity.dagster_bridge.storage.generations import generation_of
-from comity.dagster_bridge.storage.input_asset import InputAsset
-from comity.dagster_bridge.storage.locks import alone_in
-from comity.dagster_bridge.storage.port import Slot, Storage
 from comity.node.client import ActuationForm
+from comity.steps.storage.duckdb_input import TableInput
+from comity.steps.storage.duckdb_storage import DuckDBStorage
+from comity.steps.storage.exchange import FolderExchange, in_turn
+from comity.steps.storage.file_system import make_private
+from comity.steps.storage.files import AssetFolder, FileError, kept_versions, sidecar_of, unfinished
+from comity.steps.storage.files_input import FileInput
+from comity.steps.storage.files_storage import FilesStorage
+from comity.steps.storage.generations import generation_of
+from comity.steps.storage.input_asset import InputAsset
+from comity.steps.storage.locks import alone_in
+from comity.steps.storage.port import Slot, Storage
 from dagster_runs import materialize
 from duckdb_tables import returning
 from fake_node import MEMBER, FakeNode, execute, fake_home, restricted

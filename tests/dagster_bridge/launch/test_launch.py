@@ -37,7 +37,7 @@ defs = govern(
             {
                 "max_concurrent": 2,
                 # Each step has a process of its own; libraries are loaded once for all of them.
-                "start_method": {"forkserver": {"preload_modules": ["comity.dagster_bridge.tables.arrow"]}},
+                "start_method": {"forkserver": {"preload_modules": ["comity.steps.tables.arrow"]}},
             }
         ),
     ),

@@ -16,7 +16,6 @@ import pytest
 import trio
 
 from agents import RULES, Holder, agent, cells, officer, put, serving
-from comity.dagster_bridge.queries.projects import Project
 from comity.node.agents import tables as catalogue
 from comity.node.agents.calls import BURST_S, SHARE, Calls
 from comity.node.client import ActuationForm, OutputForm, StartForm
@@ -25,6 +24,7 @@ from comity.node.client.subject_client import send_index
 from comity.node.client.subject_index import Subjects
 from comity.node.home.home import Home
 from comity.protocol.identifiers import sha256
+from comity.steps.agent_queries.projects import Project
 from houses import environment
 from studies import Member, eventually, policy, studies
 

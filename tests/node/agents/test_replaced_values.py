@@ -11,19 +11,19 @@ import pyarrow as pa
 import pytest
 
 from agents import Holder, agent, serving
-from comity.dagster_bridge.node_access.patient_client import PatientClient
-from comity.dagster_bridge.node_access.permitted_work import NotBegunError, begin_work
-from comity.dagster_bridge.storage.declared import Declared
-from comity.dagster_bridge.storage.files import AssetFolder
-from comity.dagster_bridge.storage.files_storage import FilesStorage
-from comity.dagster_bridge.storage.input_asset import decoded_sidecar
-from comity.dagster_bridge.storage.port import Slot
-from comity.dagster_bridge.tables.formats import UnwritableError
-from comity.dagster_bridge.tables.restriction import restrict
 from comity.node.client import NodeError, OutputForm
 from comity.node.client.subject_client import permit_values
 from comity.node.home.data_keys import derived_key, shared_key, shared_place
 from comity.node.home.home import Home
+from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.node_access.permitted_work import NotBegunError, begin_work
+from comity.steps.storage.declared import Declared
+from comity.steps.storage.files import AssetFolder
+from comity.steps.storage.files_storage import FilesStorage
+from comity.steps.storage.input_asset import decoded_sidecar
+from comity.steps.storage.port import Slot
+from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.restriction import restrict
 from patient_values import pseudonym
 from studies import Member, policy, studies
 

@@ -16,7 +16,6 @@ import pytest
 import trio
 
 from api_calls import CODE, equip, make, step, submit
-from comity.dagster_bridge.node_access.patient_client import PatientClient
 from comity.node.api import bridge_routes, launch_routes
 from comity.node.client import (
     ActuationForm,
@@ -47,6 +46,7 @@ from comity.node.home.home import Home
 from comity.node.home.worker_certificates import server_files, trusted_by_workers
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import sha256
+from comity.steps.node_access.patient_client import PatientClient
 from command_line import comity
 from cutting_proxy import Cut, CuttingProxy
 from serving_workers import Served, serving

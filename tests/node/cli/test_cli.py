@@ -17,7 +17,7 @@ import typer
 from comity.attestation.bundles.roots import format_roots
 from comity.gossip.no_peers import NoPeers
 from comity.node.cli.app import app
-from comity.node.cli.node import _why_no_vote, transport_for
+from comity.node.cli.operating.node import _why_no_vote, transport_for
 from comity.node.home.keystore import companion
 from comity.node.run import libp2p_transport, read_home_contents
 from comity.node.signing.credentials import Wish, issued

@@ -14,7 +14,7 @@ import msgspec
 import trio
 
 from api_calls import equip, make, released, solo, step, submit
-from comity.node.cli.intent_words import because, columns_of
+from comity.node.cli.decisions.intent_words import because, columns_of
 from comity.node.client import (
     ActuationForm,
     ContextForm,

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import pytest
 
-from comity.node.cli import node as cli_node
+from comity.node.cli.operating import node as cli_node
 from comity.node.client import NodeClient, NodeNotRunningError
 from comity.node.client.node_errors import NodeStartingError
 from command_line import comity

@@ -12,7 +12,7 @@ import trio
 import trio.testing
 from rich.console import Console
 
-from comity.node.cli.observe import say_report
+from comity.node.cli.rules.observe import say_report
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm
 from comity.node.client.observed import EVERYTHING, Observed

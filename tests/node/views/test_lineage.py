@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from comity.node.cli.lineage import say_lineage
+from comity.node.cli.provenance.lineage import say_lineage
 from comity.node.client.problems import Refused
 from comity.node.store.port import Head
 from comity.node.views.lineage import target_of

@@ -8,7 +8,7 @@ import msgspec
 import trio.testing
 from rich.console import Console
 
-from comity.node.cli import lineage as cli_lineage
+from comity.node.cli.provenance import lineage as cli_lineage
 from comity.node.client.selections import Selection
 from comity.node.core.core import Core
 from comity.node.views import lineage as ancestry

@@ -1,0 +1,1 @@
+"""Commands about who may act: keys, credentials and agents."""

@@ -1,0 +1,402 @@
+"""`comity mcp` and `comity agent`: serve an agent, see what it does, and suspend, resume or narrow it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from comity.node.cli.authority.credential import RequestsOption, RowsOption
+from comity.node.cli.output.listing import seconds_of
+from comity.node.cli.output.terminal import (
+    NEGATIVE,
+    Here,
+    PassphraseOption,
+    Signer,
+    argument,
+    command,
+    counted,
+    flag,
+    minute,
+    new_app,
+    number,
+    option,
+    short,
+    show,
+    show_rows,
+    when,
+)
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.client.agent_client import AgentClient
+    from comity.node.client.agent_forms import AgentCall, AgentCredential, AgentDetails
+    from comity.node.signing.agents import Narrowing, Owner
+    from comity.protocol.envelope import SignedRecord
+
+app = new_app("agent", "See what agents ask for, and suspend, resume or narrow them.")
+top = new_app()
+
+VARIABLES_BYTES_MAX: Final = 65_536
+NameArgument = Annotated[str, argument("NAME", "The agent, such as agent/a1, or the end of its name.")]
+KeyOption = Annotated[
+    Path | None, option("FILE", "The delegator's own private key. Default: the organization's key.", "--key")
+]
+Several = list[str] | None
+WaitOption = Annotated[
+    int,
+    number(
+        0,
+        3_600,
+        "Wait at most this long until all members have acknowledged it. Status 1 if a quorum has not by then.",
+        metavar="SECONDS",
+    ),
+]
+
+
+@command(top, "mcp", "comity mcp --key agent.pem")
+def mcp(
+    at: Here,
+    key: Annotated[Path, option("FILE", "The agent's own private key.", "--key")],
+    passphrase_file: PassphraseOption = None,
+) -> None:
+    """Serve an agent the tools to query data under policy, by the Model Context Protocol on standard input and output.
+
+    The agent's client starts this command. It finds the node by the file beside the key that ends with `.env`, as
+    `comity worker issue --agent` writes it. Without that file it takes the variables of a worker, or else the home.
+    """
+    from importlib.util import find_spec
+
+    if find_spec("mcp") is None:
+        raise ConfigError(
+            "this command needs the package mcp. Install it from where Comity was installed: pip install"
+            " '/path/to/comity[mcp]'"
+        )
+    from comity.node.cli.authority.mcp_server import Caller, serve
+    from comity.node.client import NodeClient, worker_access
+    from comity.node.client.agent_client import AgentClient
+    from comity.node.home.home import find_home
+    from comity.node.home.keystore import author_from_key
+    from comity.node.home.owner_files import read_file
+    from comity.node.signing.hand import passphrase_from
+
+    author = author_from_key(key, "", passphrase=passphrase_from(passphrase_file))
+    beside = key.with_name(f"{key.name.removesuffix('.pem')}.env")
+
+    def client() -> AgentClient:
+        """Read for each call, so that a renewed token needs no restart."""
+        variables: Any = os.environ
+        if beside.exists():
+            lines = read_file(beside, VARIABLES_BYTES_MAX)[0].decode("utf-8-sig", "replace").splitlines()
+            variables = {name.strip(): value for name, _, value in (line.partition("=") for line in lines)}
+        access = worker_access(variables) if at.home is None else None
+        if access is not None:
+            return AgentClient(NodeClient.of_worker(access))
+        home = find_home(at.home, os.environ)
+        if not os.access(home.config, os.R_OK):
+            raise ConfigError(
+                f"no node is named: its operator writes {beside} with `comity worker issue NAME --agent --out FILE`"
+            )
+        return AgentClient(NodeClient.of_home(home.path))
+
+    serve(Caller(author, client))
+
+
+def _client(at: Here) -> AgentClient:
+    from comity.node.client.agent_client import AgentClient
+
+    return AgentClient(at.hand().reader())
+
+
+def _name(subject: str, member: str) -> str:
+    return subject.removeprefix(f"spiffe://{member}/")
+
+
+@command(app, "list", "comity agent list", "comity agent list --json")
+def list_agents(at: Here) -> None:
+    """List the agents of all coalitions: who has delegated to each, and whether it may work."""
+    own = at.hand().config().member
+
+    def cells(row: Any) -> Sequence[object]:
+        newest = next(
+            (each for each in row["credentials"] if each["state"] == "in force"), row["credentials"][0]
+        )
+        by = _name(newest["delegators"][0], own) if newest["delegators"] else row["member"]
+        today = row["requests_today"] if row["member"] == own else "-"
+        return _name(row["agent"], own), _state(newest), by, minute(newest["not_after"]), today
+
+    columns = ("AGENT", "STATE", "DELEGATED BY", "UNTIL", "REQUESTS TODAY")
+    show_rows(_client(at).agents(), at.as_json, columns, cells, "No agent has a credential.")
+
+
+def _state(row: AgentCredential) -> str:
+    # A node of an earlier release does not say whether a credential waits.
+    if row["state"] == "in force" and row.get("unconfirmed"):
+        return "waits for node restore --confirm"
+    return f"suspended until {minute(row['suspended_until'])}" if row["suspended_until"] else row["state"]
+
+
+@command(
+    app, "show", "comity agent show agent/a1", "comity agent show a1 --since 2026-01-31 --limit 500 --json"
+)
+def show_agent(
+    at: Here,
+    name: NameArgument,
+    since: Annotated[str, option("TIME", "Only requests from this time on, in UTC: 2026-01-31.")] = "",
+    before: Annotated[
+        str, option("REQUEST", "Only requests before this one, as the last page names it.")
+    ] = "",
+    limit: Annotated[int, number(1, 1_000, "The most requests of one page.")] = 50,
+) -> None:
+    """Show who has delegated what to an agent, and everything that it has asked, got and made."""
+    said = _client(at).agent(name, before, seconds_of("--since", since), limit)
+    show(said, at.as_json, lambda out: _say_agent(out, said, at.hand().config().member))
+
+
+def _say_agent(out: Console, said: AgentDetails, own: str) -> None:
+    out.print(f"{said['agent']}: {said['state']}")
+    for row in said["credentials"]:
+        by = ", under ".join(_name(each, own) for each in row["delegators"]) or row["member"]
+        out.print(
+            f"  {short(row['credential'])} in {row['coalition_name']}: {_state(row)}; delegated by {by}"
+        )
+        out.print(f"    {_terms(row)}")
+    if said["member"] != own:
+        out.print("Only its own node knows its queries.")
+    elif not said["calls"]:
+        out.print("It has called no tool.")
+    else:
+        out.print(f"Calls, the newest first. Today, {counted(said['requests_today'], 'request')} counted:")
+    for call in said["calls"]:
+        out.print(f"  {when(call['at'])} {call['tool']}: {_became(call)} ({call['request']})")
+        for argument_name, value in call["arguments"].items():
+            for place, line in enumerate(str(value).splitlines()):
+                out.print(f"    {'' if place else argument_name:8}| {line}")
+        if call["tables"]:
+            out.print(f"    opened  | {', '.join(call['tables'])}")
+    if said["next"]:
+        out.print(f"Older calls are left out. For the next page: --before {said['next']}")
+    if said["intents"]:
+        out.print(f"Its other intents. `comity intent list --person {said['agent']}` has all:")
+    for intent in said["intents"]:
+        assets = ", ".join(each["asset"] for each in intent["assets"])
+        out.print(f"  {when(intent['at'])} {assets}: {intent['standing']} ({short(intent['intent'])})")
+
+
+def _terms(row: AgentCredential) -> str:
+    """The bounds of a delegation in words."""
+    reads, makes = (
+        ", ".join(each.removeprefix(f"{row['member']}/") for each in patterns) or "nothing"
+        for patterns in (row["reads"], row["makes"])
+    )
+    limits = [(row["requests_max"], "request", "a day"), (row["rows_max"], "row", "an answer")]
+    purposes = ", ".join(row["purposes"]) or "any purpose"
+    return (
+        f"reads {reads}; makes {makes}; as {', '.join(row['classes'])}, for {purposes},"
+        f" in {', '.join(row['realms'])}, until {minute(row['not_after'])}"
+        + "".join(f"; {counted(most, noun)} {each}" for most, noun, each in limits if most)
+    )
+
+
+def _became(call: AgentCall) -> str:
+    if call["code"]:
+        return f"{call['outcome']}, {call['code']}" + (f": {call['detail']}" if call["detail"] else "")
+    if call["version"]:
+        return f"{call['outcome']}, made version {short(call['version'])} of {counted(call['rows'], 'row')}"
+    return call["outcome"] + (f", got {counted(call['rows'], 'row')}" if call["rows"] else "")
+
+
+def _credentials(at: Signer, name: str) -> list[AgentCredential]:
+    """The credentials of an own agent, or of all own agents, in the coalitions that are meant."""
+    hand, client = at.hand(), _client(at)
+    own = hand.config().member
+    agents = [client.agent(name, limit=1)] if name else client.agents()
+    if name and agents[0]["member"] != own:
+        raise ConfigError(
+            f"{agents[0]['agent']} is a partner's, and only its organization can suspend or narrow it"
+        )
+    meant = hand.coalition_id().hex() if at.coalition and not os.environ.get("COMITY_COALITION") else ""
+    return [
+        row
+        for each in agents
+        if each["member"] == own
+        for row in each["credentials"]
+        if meant in ("", row["coalition"])
+    ]
+
+
+def _owner(at: Signer, key: Path | None) -> Owner:
+    from comity.node.signing.agents import Owner
+
+    return Owner(at.hand(), key, at.organization_key)
+
+
+def _is_usable(row: AgentCredential) -> bool:
+    """Whether a credential counts now, or will count by itself."""
+    from comity.node.signing.agents import USABLE
+
+    return row["state"] in USABLE or bool(row["suspended_until"])
+
+
+@command(
+    app,
+    "suspend",
+    "comity agent suspend agent/a1",
+    "comity agent suspend --all --until 2026-01-31T18:00:00",
+    "comity agent suspend agent/a1 --key me.pem",
+)
+def suspend(
+    at: Signer,
+    name: NameArgument = "",
+    every: Annotated[
+        bool, flag("--all", "All agents of the organization; with --key, all below that key.")
+    ] = False,
+    until: Annotated[str, option("TIME", "The time at which it goes on by itself, in UTC.")] = "",
+    key: KeyOption = None,
+    wait: WaitOption = 10,
+) -> None:
+    """Suspend an agent in all coalitions, and say which members have acknowledged it.
+
+    Its own node refuses it at once, and discards its work under way when that ends. So does every member as soon as it
+    holds the suspension. The agents to which it has delegated are suspended with it.
+    """
+    from comity.node.signing.hand import now
+
+    if bool(name) == every:
+        raise ConfigError("name one agent, or give --all")
+    ends = seconds_of("--until", until)
+    if until and ends <= now():
+        raise ConfigError(f"--until {until} has passed: it is {when(now())} now")
+    owner = _owner(at, key)
+    # An agent that is suspended only through its delegator would go on when that suspension ends.
+    rows = [
+        row
+        for row in _credentials(at, name)
+        if (_is_usable(row) or (row["state"] == "suspended" and not row["suspensions"]))
+        and (name or owner.author_above(row) is not None)
+    ]
+    did = f"Suspended until {when(ends)}" if ends else "Suspended"
+    _publish(at, did, rows, [owner.suspension(row, ends) for row in rows], wait)
+
+
+def _add_continuing(verb: str, text: str, *examples: str) -> None:
+    """Add `resume` or `narrow`. They have the same options."""
+
+    def run(
+        at: Signer,
+        name: NameArgument,
+        key: KeyOption = None,
+        read: Annotated[
+            Several, option("PATTERN", "It may query only these assets. May be repeated.")
+        ] = None,
+        asset: Annotated[
+            Several, option("PATTERN", "It may make only these assets. May be repeated.")
+        ] = None,
+        read_only: Annotated[bool, flag("--read-only", "It may make nothing.")] = False,
+        purpose: Annotated[
+            Several, option("NAME", "It may work only for this purpose. May be repeated.")
+        ] = None,
+        days: Annotated[int, number(0, 3_650, "The delegation ends after so many days at the latest.")] = 0,
+        requests_per_day: RequestsOption = 0,
+        rows_per_answer: RowsOption = 0,
+        wait: WaitOption = 10,
+    ) -> None:
+        from comity.node.signing.agents import Narrowing
+
+        wish = Narrowing(
+            read or (), asset or (), read_only, purpose or (), days, requests_per_day, rows_per_answer
+        )
+        if verb == "narrow" and wish == Narrowing():
+            raise ConfigError(
+                "say what to narrow: --read, --asset, --read-only, --purpose, --days, or a limit"
+            )
+        _continue(at, name, key, wish, wait, is_suspended=verb == "resume")
+
+    run.__doc__ = text
+    command(app, verb, *examples)(run)
+
+
+_add_continuing(
+    "resume",
+    "Let a suspended agent work again, in all coalitions: as before, or narrowed by the options.\n\n"
+    "It gets a new credential from the same delegator, which `comity mcp` finds by itself.",
+    "comity agent resume agent/a1 --key me.pem",
+    "comity agent resume a1 --key me.pem --read-only",
+)
+_add_continuing(
+    "narrow",
+    "Narrow what an agent may do, in all coalitions, and say which members have acknowledged it.\n\n"
+    "Its credential is suspended, and it gets a narrower one from the same delegator. Work under way is discarded.",
+    "comity agent narrow agent/a1 --key me.pem --read visits --asset 'drafts/visits/**'",
+    "comity agent narrow agent/a1 --key me.pem --read-only --requests-per-day 100 --rows-per-answer 20",
+)
+
+
+def _continue(
+    at: Signer, name: str, key: Path | None, wish: Narrowing, wait: int, *, is_suspended: bool
+) -> None:
+    owner, rows = _owner(at, key), _credentials(at, name)
+    states = ("suspended",) if is_suspended else ("in force", "not yet")
+    chosen = [row for row in rows if row["current"] and row["state"] in states]
+    if not chosen:
+        other = "narrow" if is_suspended else "resume"
+        said = "not suspended" if is_suspended else "without a credential in force"
+        raise ConfigError(
+            f"{name} is {said}: `comity agent show {name}` says more; perhaps you mean `comity agent {other}`"
+        )
+    issued = owner.continuing(chosen, wish)
+    # A suspension with an end would let the wider credential come back.
+    old = [row for row in rows if _is_usable(row) and (not is_suspended or row["suspended_until"])]
+    signed = [*(owner.suspension(row, reason="replaced") for row in old), *issued]
+    _publish(at, "Resumed" if is_suspended else "Narrowed", chosen, signed, wait)
+
+
+def _publish(
+    at: Signer, did: str, rows: Sequence[AgentCredential], signed: Sequence[SignedRecord], wait: int
+) -> None:
+    """Publish records in their order, and say who has acknowledged those that take something back."""
+    from comity.node.signing.agents import acknowledged
+
+    hand = at.hand()
+    for record in signed:
+        hand.within(record.header.coalition).deliver(record, None)
+    taken_back = [each for each in signed if each.header.kind != "credential"]
+    names = {row["coalition"]: row["coalition_name"] for row in rows}
+    reached = [
+        {**row, "coalition": names.get(coalition := (record.header.coalition or b"").hex(), coalition)}
+        for record, row in zip(taken_back, acknowledged(hand, taken_back, wait), strict=True)
+    ]
+    agents = sorted({row["subject"] for row in rows})
+    new = {each.id.hex() for each in signed}
+    issued = [row for each in _client(at).agents() for row in each["credentials"] if row["credential"] in new]
+    value: dict[str, Any] = {"agents": agents, "suspensions": reached, "credentials": issued}
+
+    def say(out: Console) -> None:
+        out.print(
+            f"{did}: {', '.join(agents)}" if agents else "Nothing was suspended: no such agent may work now."
+        )
+        for row in issued:
+            out.print(f"  in {row['coalition_name']} it now {_terms(row)}")
+        for line in dict.fromkeys(map(_reached, reached)):
+            out.print(f"  {line}")
+
+    show(value, at.as_json, say)
+    if wait and not all(each["effective"] for each in reached):
+        raise typer.Exit(NEGATIVE)
+
+
+def _reached(row: Any) -> str:
+    said = f"in {row['coalition']}, acknowledged by {', '.join(row['acknowledged']) or 'nobody'}"
+    if not row["missing"]:
+        return f"{said}: all members"
+    effect = (
+        "a quorum has it"
+        if row["effective"]
+        else "no quorum has it yet, but this node refuses the agent already"
+    )
+    return f"{said}; not yet by {', '.join(row['missing'])}: {effect}"

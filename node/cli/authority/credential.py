@@ -1,0 +1,432 @@
+"""`comity credential` and `comity key`: the authority to act in an organization's name."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import typer
+
+from comity.node.cli.output.listing import page_of, show_listed
+from comity.node.cli.output.terminal import (
+    DaysOption,
+    JsonOption,
+    Lister,
+    OutOption,
+    PassphraseOption,
+    Signer,
+    StrictOption,
+    argument,
+    command,
+    flag,
+    minute,
+    new_app,
+    number,
+    option,
+    short,
+    show,
+    warn,
+    when,
+)
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.client.governance_answers import CredentialEntry, RevocationEntry, RevokedRecord
+    from comity.node.signing.hand import Hand
+    from comity.protocol.envelope import SignedRecord
+    from comity.protocol.governance import Credential
+
+
+class Action(StrEnum):
+    """An action that a credential allows."""
+
+    MATERIALIZE = "materialize"
+    APPROVE = "approve"
+    OBSERVE = "observe"
+
+
+app = new_app("credential", "Issue, list and revoke the authority of people, agents and code locations.")
+keys = new_app("key", "Make keys for people and agents, and replace lost or stolen ones.")
+
+UnderOption = Annotated[
+    str, option("CREDENTIAL", "The delegator's credential: its file, or its id at the node.", "--under")
+]
+HolderKeyOption = Annotated[
+    Path | None, option("FILE", "The delegator's own private key. Goes with --under.", "--key")
+]
+
+
+ClassesOption = Annotated[
+    list[str],
+    option(
+        "CLASS", "A class of the taxonomy. `comity coalition show` lists them. May be repeated.", "--class"
+    ),
+]
+PublicOption = Annotated[
+    Path | None, option("FILE", "The file with the subject's public key, as `comity key new` writes it.")
+]
+ActionsOption = Annotated[
+    list[Action] | None,
+    typer.Option(help="What the credential allows; without it, materialize. May be repeated."),
+]
+AssetsOption = Annotated[
+    list[str] | None,
+    option(
+        "PATTERN",
+        "The assets: `released`, `drafts/**`, `*/pooled`. Without it, all assets of the organization. With "
+        "--action approve these are the assets of the intents that may be approved; name partners' assets "
+        "with their member or `*`. May be repeated.",
+    ),
+]
+PurposesOption = Annotated[
+    list[str] | None,
+    option("NAME", "A purpose that the credential is for; without it, any. May be repeated."),
+]
+RealmsOption = Annotated[
+    list[str] | None, option("REALM", "The realm: production, or preview/NAME. May be repeated.")
+]
+WaitOption = Annotated[
+    int,
+    number(
+        0,
+        3_600,
+        "Wait at most this long until a quorum of members has acknowledged the revocation. Status 1 if it "
+        "has not by then.",
+        metavar="SECONDS",
+    ),
+]
+ReadsOption = Annotated[
+    list[str] | None,
+    option(
+        "PATTERN",
+        "Assets that an agent may query through `comity mcp`. It then makes only those of --asset. May be repeated.",
+    ),
+]
+RequestsOption = Annotated[
+    int,
+    number(0, 1_000_000_000, "The most queries of a day through `comity mcp`, with those of its delegates."),
+]
+RowsOption = Annotated[int, number(0, 10_000, "The most rows of one answer through `comity mcp`.")]
+PreviousOption = Annotated[
+    str, option("CREDENTIAL", "The credential of the same subject that the new one continues.")
+]
+
+
+@command(keys, "new", "comity key new dpo.pem", "comity key new agent.pem --encrypt")
+def key_new(
+    file: Annotated[Path, argument("FILE", "The file for the private key. It must not exist yet.")],
+    encrypt: Annotated[bool, flag("--encrypt", "Encrypt the key with a passphrase.")] = False,
+    passphrase_file: PassphraseOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Make a key for a person or an agent: a private file, and beside it a public file.
+
+    The organization issues a credential for the public file. The private file stays with the person or the agent;
+    nobody else needs it, and no node does.
+    """
+    from comity.node.home.keystore import companion, create_key
+    from comity.node.signing.hand import passphrase_from
+
+    secret = passphrase_from(passphrase_file)(file) if encrypt else None
+    key = create_key(file, passphrase=secret)
+    value = {
+        "private": str(file),
+        "public": str(companion(file)),
+        "key_id": key.key_id.hex(),
+        "encrypted": encrypt,
+    }
+
+    def say(out: Console) -> None:
+        out.print(f"Private key: {file}. Keep it, and give it to nobody.")
+        out.print(f"Public key:  {companion(file)}. Ask the organization to issue a credential for it:")
+        out.print(
+            f"  comity credential issue --subject operator/7f3a --kind person --public {companion(file)} ..."
+        )
+
+    show(value, as_json, say)
+
+
+@command(
+    app,
+    "issue",
+    "comity credential issue --subject node/n1 --kind automation --node-key --class data-steward",
+    "comity credential issue --subject operator/7f3a --kind person --public op.pub.json"
+    " --class analyst --class analyst/agent --action materialize --asset '**' --delegations 1",
+    "comity credential issue --subject agent/a1 --kind agent --public agent.pub.json --class analyst/agent"
+    " --read patients --asset 'drafts/**' --days 30 --under CREDENTIAL --key op.pem",
+)
+def issue(
+    at: Signer,
+    subject: Annotated[str, option("NAME", "A name, e.g. operator/7f3a, but not a person's name.")],
+    kind: Annotated[Literal["person", "agent", "automation"], typer.Option(help="What the subject is.")],
+    authority_class: ClassesOption,
+    public: PublicOption = None,
+    node_key: Annotated[
+        bool, flag("--node-key", "Issue it to the node's own key, for runs without a signer.")
+    ] = False,
+    action: ActionsOption = None,
+    asset: AssetsOption = None,
+    read: ReadsOption = None,
+    requests_per_day: RequestsOption = 0,
+    rows_per_answer: RowsOption = 0,
+    purpose: PurposesOption = None,
+    realm: RealmsOption = None,
+    days: DaysOption = 90,
+    delegations: Annotated[int, number(0, 7, "How many further links may be delegated below it.")] = 0,
+    previous: PreviousOption = "",
+    under: UnderOption = "",
+    key: HolderKeyOption = None,
+    out: OutOption = None,
+    publish: Annotated[
+        bool, flag("--publish", "With --out, publish it through the local node, too.")
+    ] = False,
+    strict: StrictOption = False,
+) -> None:
+    """Issue a credential, signed by the organization's key; or delegate one with --under and the delegator's own key.
+
+    A delegated credential can only narrow the delegator's: its classes, actions, assets, purposes, realms and time.
+    The credential is published through the local node, or written to a file with --out. A class, purpose or asset
+    that nobody has published has no effect, and you are warned.
+    """
+    from comity.node.signing.credentials import Wish, issued, wider_than_before
+
+    hand = at.hand().holding(under or previous)
+    wish = Wish(
+        subject=subject,
+        kind=kind,
+        classes=tuple(authority_class),
+        public=public,
+        node_key=node_key,
+        actions=tuple(each.value for each in action or (Action.MATERIALIZE,)),
+        assets=tuple(asset or ()),
+        purposes=tuple(purpose or ()),
+        realms=tuple(realm or ("production",)),
+        days=days,
+        delegations=delegations,
+        previous=previous,
+        reads=tuple(read or ()),
+        requests_max=requests_per_day,
+        rows_max=rows_per_answer,
+    )
+    record, body = issued(hand, wish, under=under, key=key, organization_key=at.organization_key)
+    warnings = credential_warnings(hand, body, named=bool(asset or read)) + wider_than_before(
+        hand, previous, body
+    )
+    warn(warnings, strict=strict)
+    done = hand.deliver(record, out, publish=out is None or publish) | {"warnings": warnings}
+    value = {"credential": record.id.hex(), "subject": body.subject, "not_after": body.not_after} | done
+
+    show(value, at.as_json, lambda console: _say_issued(console, record, body, value))
+
+
+def credential_warnings(hand: Hand, body: Credential, *, named: bool) -> list[str]:
+    """Return warnings about parts of a credential that have no effect, or perhaps not the intended one.
+
+    Args:
+        named: whether the user named the assets. By default they are all assets of the organization.
+    """
+    from comity.node.signing.known_names import known_names
+    from comity.protocol.extracts import source_of
+
+    known = known_names(hand)
+    warnings: list[str] = []
+    if known is not None:
+        warnings += known.class_warnings(body.classes) + known.purpose_warnings(body.purposes)
+        warnings += known.asset_warnings(source_of(each) or each for each in body.assets)
+    if "approve" in body.actions and not named:
+        warnings.append(
+            f"it approves only intents for {', '.join(body.assets)}: to approve partners' intents, name their assets "
+            "with --asset, e.g. '*/pooled'"
+        )
+    return warnings
+
+
+def _say_issued(console: Console, record: SignedRecord, body: Credential, done: dict[str, Any]) -> None:
+    from comity.protocol.extracts import source_of
+
+    named = [f"extracts of {source_of(each)}" if source_of(each) else each for each in body.assets]
+    console.print(f"Credential {record.id.hex()}")
+    console.print(f"  {body.subject} may {', '.join(body.actions)} {', '.join(named)}")
+    purposes = f", for {', '.join(body.purposes)} only" if body.purposes else ", for any purpose"
+    console.print(
+        f"  as {', '.join(body.classes)}{purposes}, in {', '.join(body.realms)}, until {when(body.not_after)}"
+    )
+    if "file" in done:
+        console.print(f"  written to {done['file']}")
+    if done["published"]:
+        console.print("  published: every member learns of it")
+    if body.subject_kind == "automation" and "production" in body.realms:
+        console.print("  runs without a ticket use it, if it is issued to the node's own key")
+    elif body.subject_kind == "automation":
+        console.print("  only runs that name it use it; runs in production use other credentials")
+
+
+@command(
+    app,
+    "list",
+    "comity credential list",
+    "comity credential list --member clinic-south.example",
+    in_each=True,
+)
+def list_credentials(at: Lister) -> None:
+    """List the credentials that the local node holds: the subject, what it may do, and whether it is in force."""
+    show_listed(
+        page_of(at, "credentials"),
+        at,
+        ("SUBJECT", "CLASSES", "STATE", "UNTIL", "KIND", "ACTIONS", "CREDENTIAL"),
+        lambda each: (
+            each["subject"],
+            " ".join(each["classes"]),
+            _state_of(each)
+            + (f", no class {' '.join(each['classes_unknown'])}" if each["classes_unknown"] else ""),
+            minute(each["not_after"]),
+            each["subject_kind"],
+            " ".join(each["actions"]),
+            short(each["credential"]),
+        ),
+        "No credentials.",
+    )
+
+
+def _state_of(row: CredentialEntry) -> str:
+    """Return the state of a credential, and since when another one replaces it."""
+    if not row["replaced_at"]:
+        return row["state"]
+    state = "" if row["state"] == "replaced" else f"{row['state']}, "
+    return f"{state}replaced since {when(row['replaced_at'])}"
+
+
+@command(
+    app,
+    "revoke",
+    "comity credential revoke CREDENTIAL --reason key_lost",
+    "comity credential revoke CREDENTIAL --wait 60",
+    "comity credential revoke CREDENTIAL --under DELEGATORS-CREDENTIAL --key op.pem",
+)
+def revoke(
+    at: Signer,
+    credential: Annotated[
+        str, argument("CREDENTIAL", "The credential, or the certificate of a node: its file, or its id.")
+    ],
+    reason: Annotated[
+        str, option("CODE", "The reason, as a code: lower-case letters, digits and underscores.")
+    ] = "withdrawn",
+    wait: WaitOption = 0,
+    under: UnderOption = "",
+    key: HolderKeyOption = None,
+    out: OutOption = None,
+) -> None:
+    """Revoke a credential or the certificate of a node, with the organization's key or with the delegator's.
+
+    A member that holds the revocation no longer accepts the credential, and refuses work that it permitted and that
+    has not begun. Finished work stands.
+
+    The revocation is effective once a quorum has acknowledged it. From then on nothing new is permitted under the
+    credential, even by members that have not received the revocation. Ten minutes later no permitted work can begin.
+
+    The same holder and key lose their credentials in the home's other coalitions, too, unless you give --coalition.
+    """
+    from comity.node.signing.credentials import effective_within, revoked, standing_before
+
+    hand = at.hand().holding(credential)
+    before = standing_before(hand, credential)
+    record = revoked(hand, credential, reason, under=under, key=key, organization_key=at.organization_key)
+    done = hand.deliver(record, out, publish=out is None)
+    elsewhere = _revoke_counterparts(hand, credential, reason, at, signs=not (out or key or at.coalition))
+    value: dict[str, Any] = {
+        "revocation": record.id.hex(),
+        "revoked": record.header.subject[0].hex(),
+        "subject": before.subject,
+        "already": before.revoked,
+        "left": list(before.others),
+        "elsewhere": elsewhere,
+    } | done
+    reach = effective_within(hand, record.id.hex(), wait) if wait and out is None else None
+    if reach is not None:
+        found: Mapping[str, object] = reach
+        value |= {each: found[each] for each in ("acknowledged", "missing", "quorum", "effective")}
+
+    def say(console: Console) -> None:
+        again = " again: it was revoked before" if before.revoked else ""
+        whose = f" of {before.subject}" if before.subject else ""
+        console.print(f"Revoked the credential{whose} {value['revoked']}{again}")
+        told = ", ".join(value.get("told", ())) or "nobody else"
+        where = f"written to {out}" if out is not None else f"published, told {told}"
+        console.print(f"  the revocation is record {record.id.hex()}, {where}")
+        for each in elsewhere:
+            state = "revoked, too" if each["revocation"] else "still in force: revoke it, too"
+            console.print(f"  its counterpart {short(each['record'])} in {each['coalition']} is {state}")
+        if before.automation:
+            left = ", ".join(short(each) for each in before.others)
+            console.print(
+                f"  runs without a ticket now use the newest credential that is left: {left}"
+                if left
+                else "  this node has no other credential for runs without a ticket"
+            )
+        if reach is not None:
+            console.print(f"  {_reached(reach)}")
+
+    show(value, at.as_json, say)
+    if reach is not None and not reach["effective"]:
+        raise typer.Exit(1)
+
+
+def _revoke_counterparts(
+    hand: Hand, named: str, reason: str, at: Signer, *, signs: bool
+) -> list[dict[str, str]]:
+    """Revoke what vouches for the same holder and key in other coalitions, or only list it."""
+    from dataclasses import replace
+
+    from comity.node.signing.counterparts import counterparts
+    from comity.node.signing.credentials import revocation_of
+
+    others = counterparts(hand, hand.record(named)) if hand.home.has_several else []
+    author = hand.organization(at.organization_key, None) if others and signs else None
+    rows: list[dict[str, str]] = []
+    for each in others:
+        there = hand.within(each.header.coalition)
+        said = author and revocation_of(replace(author, coalition=each.header.coalition), each, reason)
+        revocation = there.deliver(said, None)["record"] if said else ""
+        rows.append({"coalition": there.coalition().name, "record": each.id.hex(), "revocation": revocation})
+    return rows
+
+
+def _reached(row: RevocationEntry) -> str:
+    """Return the progress of a revocation, in words."""
+    count = f"{len(row['acknowledged'])} of {len(row['acknowledged']) + len(row['missing'])} members acknowledged it"
+    if row["effective"]:
+        return f"effective: {count}, {row['quorum']} are needed"
+    return f"not effective yet: {count}, {row['quorum']} are needed; missing: {', '.join(row['missing'])}"
+
+
+@command(
+    app, "revocations", "comity credential revocations", "comity credential revocations --json", in_each=True
+)
+def list_revocations(at: Lister) -> None:
+    """List what was revoked or suspended, and whether a quorum has acknowledged it, which makes it effective.
+
+    A member acknowledges a revocation by itself, when each of its nodes has it on disk.
+    """
+    show_listed(
+        page_of(at, "revocations"),
+        at,
+        ("REVOKES", "REASON", "AT", "EFFECTIVE", "KIND", "RECORD"),
+        lambda each: (
+            " ".join(_named(target) for target in each["takes_back"]),
+            each["reason"],
+            minute(each["at"]),
+            _reached(each),
+            each["kind"],
+            short(each["record"]),
+        ),
+        "Nothing was revoked.",
+    )
+
+
+def _named(target: RevokedRecord) -> str:
+    """Return the holder of a revoked record, or its id."""
+    name = target["subject"] or short(target["record"])
+    return name if target["counts"] else f"{name} (without effect)"

@@ -1,0 +1,1 @@
+"""Commands about decisions: what waits, approvals, intents, and the reasons for an outcome."""

@@ -1,0 +1,383 @@
+"""`comity waiting`, `approve`, `ticket`: list what waits for people, and sign with a person's own key."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from comity.node.cli.decisions.intent_words import say_intent, say_waiting
+from comity.node.cli.output.listing import page_of, show_list
+from comity.node.cli.output.terminal import (
+    NEGATIVE,
+    ForceOption,
+    Here,
+    IntentArgument,
+    Lister,
+    OutOption,
+    PassphraseOption,
+    PersonCredentialOption,
+    PersonKeyOption,
+    StrictOption,
+    command,
+    flag,
+    new_app,
+    number,
+    option,
+    require_free,
+    show,
+    warn,
+)
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.attestation.authority.authoring import Author
+    from comity.node.client.answers import IntentDetails
+    from comity.node.signing.hand import Hand
+    from comity.protocol.envelope import SignedRecord
+
+app = new_app()
+
+HoursOption = Annotated[
+    int, number(1, 168, "Hours for which the approval is valid. An intent is open for a week.")
+]
+
+
+@command(app, "waiting", "comity waiting", "comity waiting --json", in_each=True)
+def waiting(at: Lister) -> None:
+    """List what waits, for what, and what you can do about it.
+
+    The list has this node's own intents. It also has partners' intents that this organization's own vote deferred for
+    an approval which its people may give, and steps whose results partners get as soon as somebody agrees. After the
+    list come the proposals of another epoch that this organization has not signed.
+    """
+    from comity.node.cli.membership.proposals import say_proposals
+
+    hand = at.hand()
+    page = page_of(at, "waiting")
+
+    def say(out: Console) -> None:
+        proposed = [each for each in hand.reader().proposals() if each["yours"]]
+        if page.rows or not proposed:
+            say_waiting(out, page.rows, hand.config().member)
+        say_proposals(out, hand, proposed)
+
+    show_list(page, at, say)
+
+
+@command(
+    app,
+    "approve",
+    "comity approve INTENT --key dpo.pem --credential CREDENTIAL --home HOME",
+    "comity approve INTENT --key dpo.pem --credential CREDENTIAL --decline 'no birth dates for this purpose'",
+    "comity approve INTENT --key dpo.pem --credential CREDENTIAL --withdraw",
+)
+def approve(
+    at: Here,
+    intent: IntentArgument,
+    key: PersonKeyOption,
+    credential: PersonCredentialOption,
+    hours: HoursOption = 168,
+    yes: Annotated[bool, flag("--yes", "Sign without asking. Needed if there is no terminal.")] = False,
+    decline: Annotated[
+        str | None,
+        option(
+            "REASON",
+            "Decline the approval for this reason, in one line. The requester is told the reason.",
+            "--decline",
+        ),
+    ] = None,
+    withdraw: Annotated[
+        bool, flag("--withdraw", "Withdraw your earlier answer: the approval, or that you declined it.")
+    ] = False,
+    out: OutOption = None,
+    passphrase_file: PassphraseOption = None,
+) -> None:
+    """Approve an intent with your own key, or decline it with a reason, or withdraw your answer.
+
+    The command fetches the intent from the local node and shows it. Your signature is bound to what is shown. The
+    node sends it to the author of the intent. An approval of your own intent, or of an intent of your delegates, does
+    not count.
+
+    If you decline, nothing is decided: the requester is told the reason, and somebody else may still approve. If you
+    withdraw an approval, past decisions stand, but a permit that needed the approval cannot be started any more.
+    """
+    from comity.node.signing.asking import approval_notes, shown_intent
+
+    hand = at.hand(passphrase_file)
+    intent_id = hand.id_of(intent, "intent")
+    if withdraw and decline is not None:
+        raise ConfigError("--decline and --withdraw exclude each other: choose one")
+    if withdraw:
+        _take_back(hand, intent_id, key, credential, out, as_json=at.as_json)
+        return
+    signed_intent = hand.record(intent_id)
+    shown = shown_intent(hand.reader().intent(intent_id), signed_intent)
+    if newer := shown.get("replaced_by"):
+        raise ConfigError(
+            f"nothing was signed: intent {intent_id[:16]} was replaced, because its run has asked anew. The request"
+            f" that counts now is {newer}. Run this command with that id"
+        )
+    held = _credential_for(hand, credential, signed_intent)
+    holder = hand.holder(key, held)
+    if decline is not None:
+        _require_declinable(shown, holder.signer.key_id.hex(), held.id.hex(), decline)
+    notes = approval_notes(shown, held)
+
+    def say(console: Console) -> None:
+        say_intent(console, shown)
+        for note in notes:
+            console.print(f"  Note: {note}")
+
+    if not at.as_json:
+        show(shown, at.as_json, say)
+    if not yes:
+        _require_yes("Approve this?" if decline is None else "Decline to approve this?", as_json=at.as_json)
+    done = hand.deliver(_word(holder, signed_intent, hours, decline), out, publish=out is None)
+    done |= {"intent": intent_id, "notes": notes}
+    _say_signed(hand, done, out, declined=decline is not None, as_json=at.as_json)
+
+
+def _credential_for(hand: Hand, named: str, intent: SignedRecord) -> SignedRecord:
+    """The credential that is named, or that of the same person in the coalition of an intent.
+
+    Raises:
+        ConfigError: the person has none there.
+    """
+    from comity.node.signing.counterparts import credentials_for_run
+
+    held = credentials_for_run(hand, named)
+    own = next((each for each in held if each.header.coalition == intent.header.coalition), None)
+    if own is None and hand.home.has_several:
+        name = hand.within(intent.header.coalition).coalition().name
+        raise ConfigError(
+            f"the intent is of the coalition {name}, and the holder of {named} has no credential there"
+        )
+    return own or held[0]
+
+
+def _word(holder: Author, intent: SignedRecord, hours: int, decline: str | None) -> SignedRecord:
+    """Return the approval, or, if there is a reason, the record that declines it."""
+    from comity.node.signing.asking import approval, declining
+
+    try:
+        if decline is not None:
+            return declining(holder, intent, decline)
+        return approval(holder, intent, hours=hours)
+    except ValueError as exc:
+        raise ConfigError(str(exc)) from exc
+
+
+def _say_signed(hand: Hand, done: Any, out: Path | None, *, declined: bool, as_json: bool) -> None:
+    """Print what was signed, which members were told, and whether it has an effect.
+
+    Raises:
+        typer.Exit: it changes nothing, or nobody is told of it.
+    """
+    what, record = "declined" if declined else "approval", done["record"]
+    why_in_vain = _why_unheard if declined else _why_in_vain
+    problem = why_in_vain(hand, done["intent"], record) if out is None else ""
+    value = done | {what: record, "problem": problem}
+
+    def say(console: Console) -> None:
+        told = f", told {', '.join(done['told'])}" if done.get("told") else ""
+        written = f", written to {out}" if out is not None else ""
+        begins = "Signed" if problem else "Declined:" if declined else "Approved:"
+        console.print(f"{begins} {record}{told}{written}")
+        if problem:
+            console.print(f"It changes nothing: {problem}.")
+
+    show(value, as_json, say)
+    if problem:
+        raise typer.Exit(NEGATIVE)
+
+
+def _require_declinable(shown: IntentDetails, key: str, credential: str, reason: str) -> None:
+    """Check that a key may decline under a credential. If its approval counts, that has to be withdrawn first.
+
+    Raises:
+        ConfigError: an approval with this key and credential counts, or the reason cannot be signed.
+    """
+    from comity.node.signing.asking import require_reason
+
+    require_reason(reason)
+    helps = (row for row in shown["approvals"] if row["state"] == "counts" and not row["why"])
+    counts = {(row["key"], row["credential"]) for row in helps}
+    if (key, credential) in counts:
+        raise ConfigError(
+            "this key has approved the intent, and the approval counts: withdraw it first, with --withdraw"
+        )
+
+
+def _require_yes(question: str, *, as_json: bool) -> None:
+    """Ask the user to agree before anything is signed."""
+    if as_json or not sys.stdin.isatty():
+        raise ConfigError(
+            "nothing was signed, because nobody can be asked here: read the intent (comity intent show ID), then "
+            "add --yes"
+        )
+    if not typer.confirm(question):
+        raise typer.Exit(NEGATIVE)
+
+
+def _why_in_vain(hand: Hand, intent_id: str, approval: str) -> str:
+    """Return why a new approval does not help, as the local node sees it; empty if it counts."""
+    shown = hand.reader().intent(intent_id)
+    # The run may have asked anew while the person was reading.
+    if newer := shown.get("replaced_by"):
+        return f"the request was replaced, and intent {newer} counts now"
+    if shown["standing"] == "withdrawn":
+        return "the request was withdrawn"
+    row = next((each for each in shown["approvals"] if each["approval"] == approval), None)
+    return str(row["why"]) if row is not None else ""
+
+
+def _why_unheard(hand: Hand, intent_id: str, declined: str) -> str:
+    """Return why the requester is not told that somebody declined; empty if the requester is told."""
+    shown = hand.reader().intent(intent_id)
+    if any(declined in row["records"] for row in shown["declined"]):
+        return ""
+    return "no intent here waits for an approval that this credential could give"
+
+
+def _take_back(
+    hand: Hand, intent_id: str, key: Path, credential: str, out: Path | None, *, as_json: bool
+) -> None:
+    """Withdraw every approval of an intent that this key has signed and that counts, and that it declined."""
+    from comity.node.signing.asking import withdrawal
+
+    shown = hand.reader().intent(intent_id)
+    holder = hand.holder(key, _credential_for(hand, credential, hand.record(intent_id)))
+    signer = holder.signer.key_id.hex()
+    mine = [
+        ("approval", row["approval"], [row["approval"]])
+        for row in shown["approvals"]
+        if row["key"] == signer and row["state"] == "counts"
+    ]
+    mine += [("declined", row["record"], row["records"]) for row in shown["declined"] if row["key"] == signer]
+    if not mine:
+        raise ConfigError(
+            f"this key has no approval of {intent_id[:16]} that counts now, and has not declined it: there is "
+            "nothing to withdraw"
+        )
+    if out is not None and len(mine) > 1:
+        raise ConfigError(
+            f"there are {len(mine)} records to withdraw, and --out writes only one: leave it out"
+        )
+    done = [
+        hand.deliver(withdrawal(holder, *ids), out, publish=out is None) | {what: named}
+        for what, named, ids in mine
+    ]
+
+    def say(console: Console) -> None:
+        for each in done:
+            where = (
+                f"written to {out}" if out is not None else f"told {', '.join(each['told']) or 'nobody else'}"
+            )
+            what = (
+                f"the approval {each['approval']}"
+                if "approval" in each
+                else f"the declined approval {each['declined']}"
+            )
+            console.print(f"Withdrew {what} by {each['record']}, {where}")
+
+    show({"intent": intent_id, "withdrawn": done}, as_json, say)
+
+
+@command(
+    app,
+    "ticket",
+    "comity ticket --key op.pem --credential CREDENTIAL --run RUN --job study --asset released",
+    "comity ticket --key agent.pem --credential credential.bin --run RUN --job study --asset 'drafts/**'"
+    " --out t.bin",
+)
+def ticket(
+    at: Here,
+    key: PersonKeyOption,
+    credential: PersonCredentialOption,
+    job: Annotated[str, option("NAME", "The job of the run.")],
+    asset: Annotated[
+        list[str],
+        option("PATTERN", "An asset that the run may make: `released`, `drafts/**`. May be repeated."),
+    ],
+    out: Annotated[
+        Path | None,
+        option("FILE", "The file to write the ticket to. Without it, the held run goes on with it.", "--out"),
+    ] = None,
+    run: Annotated[
+        str,
+        option(
+            "ID",
+            "The run that the ticket is for, by its id in the orchestrator. Without it, the ticket is for the "
+            "first run that uses it.",
+        ),
+    ] = "",
+    partition: Annotated[
+        list[str] | None,
+        option("KEY", "A partition that the run may make; without it, any. May be repeated."),
+    ] = None,
+    purpose: Annotated[str, option("NAME", "Its only purpose; without it, any.")] = "",
+    minutes: Annotated[int, number(1, 10_080, "Minutes that it is valid for, including any wait.")] = 10_080,
+    strict: StrictOption = False,
+    force: ForceOption = False,
+    passphrase_file: PassphraseOption = None,
+) -> None:
+    """Sign a launch ticket: a statement by a person or an agent, with its own key, that it wants this run.
+
+    If the run is held because nobody has asked for it, you need no file: the run goes on under your credential.
+
+    With --out, a code location submits the ticket with the steps of the run. If you also give the credential as a file,
+    the command needs no node.
+    """
+    from comity.node.signing.asking import TicketWords, beyond_credential, launch_ticket
+    from comity.node.signing.counterparts import credentials_for_run, holder_under
+    from comity.node.signing.hand import credential_body
+
+    hand = at.hand(passphrase_file)
+    held, *others = credentials_for_run(hand, credential)
+    holder = hand.holder(key, held)
+    words = TicketWords(
+        run=run,
+        job=job,
+        assets=tuple(asset),
+        partitions=tuple(partition or ()),
+        purpose=purpose,
+        minutes=minutes,
+        domains=hand.domains(),
+    )
+    warnings = beyond_credential(credential_body(held), words, holder.member)
+    warn(warnings, strict=strict)
+    require_free(out, force=force)
+    if out is None and not _is_held(hand, run):
+        raise ConfigError(
+            "no held run has this id; name one with --run, or write the ticket to a file with --out"
+        )
+    record = launch_ticket(holder, words)
+    further = [launch_ticket(holder_under(holder, each), words) for each in others]
+    _hand_in(hand, [record, *further], out, force=force)
+    told, where = f"run {run}" if run else "one run", f"in {out}" if out else "which goes on with it"
+    file = str(out) if out else ""
+    value = {"ticket": record.id.hex(), "file": file, "credential": held.id.hex(), "warnings": warnings}
+    show(value, at.as_json, lambda console: console.print(f"Ticket {record.id.hex()} for {told}, {where}"))
+
+
+def _hand_in(hand: Hand, tickets: list[SignedRecord], out: Path | None, *, force: bool) -> None:
+    """Give the tickets of a run, one for each coalition, to the node or to a file."""
+    from comity.node.home.owner_files import write_file
+
+    if out is not None:
+        write_file(out, b"".join(each.encoded() for each in tickets), replace=force)
+    for each in tickets if out is None else ():
+        hand.deliver(each, None)
+
+
+def _is_held(hand: Hand, run: str) -> bool:
+    """Whether a run waits. A run whose results wait to be copied for partners is over."""
+    from comity.node.signing.counterparts import hands_of
+
+    rows = [row for each in hands_of(hand) for row in each.reader().waiting()] if run else []
+    return any(each["run"] == run and (each["intent"] or each["standing"] == "unasked") for each in rows)

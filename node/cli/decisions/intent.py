@@ -1,0 +1,341 @@
+"""`comity intent` and `comity decision`: explain, list and withdraw intents, and show decisions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from comity.node.cli.decisions.intent_words import say_explained, say_intent, slots_of, standing_in_list
+from comity.node.cli.decisions.why import say_decision
+from comity.node.cli.decisions.working import say_workings
+from comity.node.cli.output.listing import assets_wanted, page_of, show_list, show_listed
+from comity.node.cli.output.progress import work
+from comity.node.cli.output.terminal import (
+    NEGATIVE,
+    DraftPoliciesOption,
+    DraftTaxonomyOption,
+    Here,
+    IntentArgument,
+    Lister,
+    RunCredentialOption,
+    TicketOption,
+    argument,
+    command,
+    flag,
+    minute,
+    new_app,
+    number,
+    option,
+    show,
+    table,
+    warn,
+)
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.signing.asking import StepWords
+    from comity.node.signing.hand import Hand
+
+RUN_DIGITS: Final = 8
+"""Digits of a run's id in a list, as many as Dagster shows. `show` and `--json` have the whole id."""
+ID_DIGITS: Final = 12
+"""Digits of a record's id in a list. Commands take 6 or more."""
+
+app = new_app("intent", "Explain, list and withdraw intents.")
+decision = new_app("decision", "List and show decisions: permits and refusals, with every vote.")
+
+
+ColumnsOption = Annotated[
+    list[str] | None, option("NAME", "A declared column of the outputs. May be repeated.")
+]
+InputsOption = Annotated[
+    list[str] | None,
+    option(
+        "ASSET[@PARTITION]",
+        "An input. Name a partner's asset with its member. If the asset has partitions and you name none, "
+        "the partition of the output is taken, or else all. May be repeated.",
+        "--input",
+    ),
+]
+TierOption = Annotated[
+    int | None,
+    number(
+        0, 3, "The tier to assume for the context of the step. Default: 1, which a governed step measures."
+    ),
+]
+ReversibleOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--reversible/--irreversible",
+        help="Assume that the store of the outputs can restore the version before, or that it cannot. Default: "
+        "it can.",
+        show_default=False,
+    ),
+]
+IsolatesOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--apart/--not-apart",
+        help="Assume that the store can keep a result apart, where no reader looks, or that it cannot. Default: "
+        "it can.",
+        show_default=False,
+    ),
+]
+
+
+# Intents
+
+
+@command(
+    app,
+    "explain",
+    "comity intent explain --asset released --input patients --purpose survival_study",
+    "comity intent explain --asset report --partition 2026-01 --input orders@2026-01-01 --input orders@2026-01-02",
+    "comity intent explain --step step.json --json",
+    "comity intent explain --asset released --input patients --policy site/policy.toml",
+)
+def explain(
+    at: Here,
+    step: Annotated[
+        Path | None,
+        option("FILE", "The step as JSON, as a code location submits it. Other options add to it."),
+    ] = None,
+    asset: Annotated[
+        list[str] | None, option("ASSET[@PARTITION]", "An output, e.g. released. May be repeated.")
+    ] = None,
+    partition: Annotated[str, option("KEY", "The partition of the outputs that name none.")] = "",
+    column: ColumnsOption = None,
+    input_asset: InputsOption = None,
+    purpose: Annotated[str, option("NAME", "The purpose of the step. Default: that of the node.")] = "",
+    credential: RunCredentialOption = "",
+    ticket_file: TicketOption = None,
+    run: Annotated[str, option("ID", "The run of the step. Default: that of the ticket.")] = "",
+    job: Annotated[str, option("NAME", "The job of the run. Default: that of the ticket.")] = "",
+    tier: TierOption = None,
+    reversible: ReversibleOption = None,
+    apart: IsolatesOption = None,
+    policy: DraftPoliciesOption = None,
+    taxonomy: DraftTaxonomyOption = None,
+) -> None:
+    """Tell how a step would be decided now, and which smallest sets of needs would lift a deferral.
+
+    This is a dry run: nothing is filed, stored or sent. Status 1 if the step would not run.
+
+    Nothing is measured. The command assumes that govern(defs) has measured the context of the step, and that an IO
+    manager which keeps versions stores its outputs. For a step from a file it assumes what the file says.
+
+    With --policy the node judges by these policies instead of those in force, before anybody has signed them. Inputs
+    that were not made yet are then assumed, with the classes that these policies give them.
+    """
+    from dataclasses import asdict
+
+    from comity.node.signing.asking import StepWords, step_form
+    from comity.node.signing.known_names import wanted_purpose_warnings
+
+    hand = at.hand()
+    words = StepWords(
+        assets=tuple(asset or ()),
+        partition=partition,
+        columns=tuple(column or ()),
+        inputs=tuple(input_asset or ()),
+        purpose=purpose,
+        credential=hand.id_of(credential, "credential") if credential else "",
+        ticket=ticket_file,
+        run=run,
+        job=job,
+        reversible=reversible,
+        isolates=apart,
+    )
+    form = step_form(step, words)
+    if policy:
+        from comity.node.coalition.governance_files import draft_form
+
+        answer = hand.reader().explain_under(draft_form(policy, taxonomy), form, tier)
+        warnings = answer.warnings
+    elif taxonomy is not None:
+        raise ConfigError("--taxonomy needs --policy: name the policy files of the draft, too")
+    else:
+        answer = hand.bridge().explain(form, tier)
+        warnings = [*wanted_purpose_warnings(hand, form.purpose), *answer.warnings]
+    warnings += _misnamed(hand, words, policy or (), near_only=answer.outcome != "ungoverned")
+    warn(warnings, strict=False)
+    value = asdict(answer) | {"warnings": warnings}
+    supposed = bool(asset) and reversible is None and apart is None
+    show(value, at.as_json, lambda out: say_explained(out, answer, store_supposed=supposed))
+    if answer.outcome not in ("execute", "restrict", "ungoverned"):
+        raise typer.Exit(NEGATIVE)
+
+
+def _misnamed(hand: Hand, words: StepWords, drafts: Iterable[Path], *, near_only: bool) -> list[str]:
+    """Name the nearest asset of the policies, because the name of an asset that none of them covers may be misspelled.
+
+    Such an input is left out of the judgement. Such an output may be governed by its inputs alone.
+    """
+    from comity.node.coalition.governance_files import read_policy
+    from comity.node.signing.known_names import known_names
+    from comity.protocol.spelling import whole_pattern
+
+    known = known_names(hand)
+    if known is None:
+        return []
+    patterns = tuple(rule.pattern for file in drafts for rule in read_policy(file).policy.assets)
+    member, domains = hand.config().member, hand.domains()
+    named = [each.partition("@")[0] for each in (*words.assets, *words.inputs)]
+    return replace(known, patterns=patterns or known.patterns).asset_warnings(
+        [whole_pattern(each, member=member, domains=domains) for each in named],
+        "the draft" if patterns else "any policy in force",
+        near_only=near_only,
+    )
+
+
+@command(
+    app, "list", "comity intent list", "comity intent list --outcome refused --since 2026-01-31", in_each=True
+)
+def list_intents(at: Lister) -> None:
+    """List the newest intents that the local node holds, its own and partners', with their standing.
+
+    A partner's intent is [bold]seen[/bold] until a decision on it reaches this node. Until then the list shows how
+    this organization voted. If all intents of the list are your own, it has no column for the member.
+    """
+    page, wanted, own = page_of(at, "intents"), assets_wanted(at), at.hand().config().member
+    partners = any(each["member"] != own for each in page.rows)
+    show_listed(
+        page,
+        at,
+        ("ASSETS", "STANDING", "AT", *(["MEMBER"] if partners else []), "STEP", "RUN", "INTENT"),
+        lambda each: (
+            slots_of(each["assets"], wanted, own),
+            standing_in_list(each),
+            minute(each["at"]),
+            *([each["member"]] if partners else []),
+            each["step"],
+            each["run"][:RUN_DIGITS],
+            each["intent"][:ID_DIGITS],
+        ),
+        "No intents.",
+    )
+
+
+@command(app, "show", "comity intent show INTENT")
+def show_intent(at: Here, intent: IntentArgument) -> None:
+    """Show one intent: what is asked for, where it stands, who voted how, and what is missing."""
+    hand = at.hand()
+    value = hand.reader().intent(hand.id_of(intent, "intent"))
+    show(value, at.as_json, lambda out: say_intent(out, value))
+
+
+@command(app, "withdraw", "comity intent withdraw INTENT")
+def withdraw(at: Here, intent: IntentArgument) -> None:
+    """Withdraw an undecided intent of the local node.
+
+    Nobody is asked for votes or approvals any more, here or at the partners, and existing approvals no longer have an
+    effect. A run that is held for the intent ends as canceled. If somebody wants the same again, it is asked for
+    anew.
+    """
+    from dataclasses import asdict
+
+    from comity.node.client import WithdrawalForm
+
+    hand = at.hand()
+    said = hand.operator().withdraw_intent(WithdrawalForm(hand.id_of(intent, "intent")))
+    show(
+        asdict(said),
+        at.as_json,
+        lambda out: out.print(f"Withdrawn by {said.revocation}; every member learns of it."),
+    )
+
+
+# Decisions
+
+
+@command(
+    decision,
+    "list",
+    "comity decision list",
+    "comity decision list --asset 'reports/**' --person operator/me",
+    in_each=True,
+)
+def list_decisions(at: Lister) -> None:
+    """List the newest permits and refusals that the local node holds: its own, and partners' that reached it.
+
+    A partner's decision reaches this node together with its output, if that output is read here. Other decisions of
+    partners do not.
+    """
+    page, wanted, own = page_of(at, "decisions"), assets_wanted(at), at.hand().config().member
+
+    def say(out: Console) -> None:
+        table(
+            out,
+            ("ASSETS", "OUTCOME", "AT", "STEP", "RUN", "DECISION", "INTENT"),
+            (
+                (
+                    slots_of(each["slots"], wanted, own),
+                    each["outcome"],
+                    minute(each["t"]),
+                    each["step"],
+                    each["run"][:RUN_DIGITS],
+                    each["decision"][:ID_DIGITS],
+                    each["intent"][:ID_DIGITS],
+                )
+                for each in page.rows
+            ),
+            "No decisions.",
+        )
+        out.print(
+            "Partners' decisions are listed once they have reached this node, together with data that is read "
+            "here."
+        )
+
+    show_list(page, at, say)
+
+
+@command(
+    decision,
+    "show",
+    "comity decision show DECISION",
+    "comity decision show INTENT --working",
+    "comity decision show VOTE --working --json",
+)
+def show_decision(
+    at: Here,
+    named: Annotated[
+        str, argument("DECISION", "The id of the decision or of its intent, or at least its first 6 digits.")
+    ],
+    working: Annotated[
+        bool,
+        flag(
+            "--working",
+            "Judge every vote again, and show how it came about: credentials, evidence, approvals, weights, "
+            "rules, inputs and adverse records. Also works for an intent without a decision, and for one "
+            "vote.",
+        ),
+    ] = False,
+) -> None:
+    """Show one decision, with every vote that carries it and the reasons of each.
+
+    With --working the status is 1 if a vote differs from what is judged here, or cannot be judged again.
+    """
+    hand = at.hand()
+    client = hand.reader()
+    wanted = hand.id_of(named, "permit", "refusal", "intent", *(("vote",) if working else ()))
+    if not working:
+        value = client.decision(wanted)
+        show(value, at.as_json, lambda out: say_decision(out, value))
+        return
+    with work("the node judges again, and fetches what other members hold", as_json=at.as_json):
+        found = client.workings(wanted)
+    decided = client.decision(found["decision"]) if found["decision"] else None
+
+    def say(out: Console) -> None:
+        say_decision(out, decided) if decided else out.print(f"Intent {found['intent']}: not decided")
+        say_workings(out, found)
+
+    show({**decided, **found} if decided else found, at.as_json, say)
+    if found["votes_missing"] or not all(v["equal"] for w in found["workings"] for v in w["votes"]):
+        raise typer.Exit(NEGATIVE)

@@ -1,0 +1,382 @@
+"""Intents and decisions in words: what `comity intent`, `decision`, `waiting` and `approve` print."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from comity.node.cli.decisions.working import term
+from comity.node.cli.output.terminal import own_name, short, slot_of, when
+from comity.node.messages.escaping import named
+from comity.protocol.identifiers import pattern_matches
+from comity.protocol.spelling import column_as_written
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from rich.console import Console
+
+    from comity.node.client import ExplainAnswer, PermittedOutput
+    from comity.node.client.answers import (
+        IntentDetails,
+        IntentSummary,
+        PermittedPart,
+        PursuedIntent,
+        RequestedAsset,
+        VoteCause,
+        VoteOnClass,
+        WaitingIntent,
+    )
+
+
+FORESEEN: Final = {
+    "execute": "would be permitted",
+    "restrict": "would be permitted in part",
+    "confirm": "would wait for a person's word",
+    "defer": "would be deferred",
+    "refuse": "would be refused",
+}
+"""The outcome that a dry run expects of a way, in words."""
+
+MODES: Final = ("refuse", "defer", "restrict", "execute")
+"""The modes that members vote for, from the lowest."""
+ASSETS_SHOWN: Final = 2
+"""Assets that one line of a list names. `show` names all of them."""
+VOTES: Final = frozenset({*MODES, "silent"})
+"""The votes in `votes`. Any other value is the code of the reason why a member gave no vote."""
+
+
+def slots_of(rows: Iterable[RequestedAsset], wanted: str = "", own: str = "") -> str:
+    """Return assets with their partitions, for one cell: `released`, `pooled@2026-01-01,2026-01-02`.
+
+    Of many assets, only the first are named. Those that match the pattern `wanted` come first. The assets of the member
+    `own` are named without its domain.
+    """
+    return _first_assets(rows, wanted, lambda row: _slots(row, own))
+
+
+def versions_of(rows: Iterable[RequestedAsset]) -> str:
+    """Return assets with their partitions and, if known, the generations to be made."""
+
+    def said(row: RequestedAsset) -> str:
+        numbers = sorted(set(row["generations"]))
+        listed = ",".join(map(str, numbers))
+        count = "generation" if len(numbers) == 1 else "generations"
+        return _slots(row) + (f" {count} {listed}" if numbers else "")
+
+    return _first_assets(rows, "", said)
+
+
+def _slots(row: RequestedAsset, own: str = "") -> str:
+    keys = [named(each) for each in row["partitions"] if each]
+    more = row["items"] - len(row["partitions"])
+    listed = ",".join(keys) + (f",... ({more} more)" if more > 0 else "")
+    return own_name(row["asset"], own) + (f"@{listed}" if listed else "")
+
+
+def _first_assets(rows: Iterable[RequestedAsset], wanted: str, said: Callable[[RequestedAsset], str]) -> str:
+    listed = sorted(rows, key=lambda row: not (wanted and pattern_matches(wanted, row["asset"])))
+    # "and 1 more" would be as long as most names.
+    shown = listed if len(listed) <= ASSETS_SHOWN + 1 else listed[:ASSETS_SHOWN]
+    more = len(listed) - len(shown)
+    return ", ".join(map(said, shown)) + (f" and {more} more" if more else "")
+
+
+def standing_in_list(row: IntentSummary) -> str:
+    """Return the standing of an intent. For an undecided one of a partner, this organization's vote is added."""
+    vote = row.get("own_vote", "")
+    return f"{row['standing']}, voted {vote}" if row["standing"] == "seen" and vote else str(row["standing"])
+
+
+def say_explained(out: Console, answer: ExplainAnswer, *, store_supposed: bool = False) -> None:
+    """Print the result of a dry run.
+
+    Args:
+        store_supposed: whether the dry run had to assume what the store of an output can do.
+    """
+    from comity.node.client.plain_values import plain_way
+    from comity.node.messages.sentences import spelled
+
+    out.print(f"It would be decided: {answer.outcome}")
+    if answer.outcome == "ungoverned":
+        out.print("  No policy covers it: it is written without a decision, and makes no lineage.")
+    if answer.tier:
+        out.print(
+            f"  assuming a context of tier {answer.tier}"
+            + (", which a governed step measures (--tier assumes another)" if answer.tier == 1 else "")
+        )
+    if store_supposed and answer.outcome != "ungoverned":
+        out.print("  assuming a store that keeps versions, and results apart (--irreversible, --not-apart)")
+    if answer.inputs_supposed:
+        out.print(f"  assuming that these inputs are made first: {', '.join(answer.inputs_supposed)}")
+    ways = [plain_way(way) for way in answer.ways]
+    say_ways(out, {"way": answer.way, "way_reason": answer.way_reason, "ways": ways})
+    _say_outputs(out, answer.outputs, "  ")
+    for weighed in answer.weights:
+        terms = ", ".join(f"{each.code} {each.source} {each.ppm}" for each in weighed.terms)
+        out.print(f"  {weighed.asset} weighs {weighed.ppm} ppm: {terms or 'nothing speaks for it'}")
+        if weighed.checks:
+            out.print(f"    checks that its inputs passed: {', '.join(weighed.checks)}")
+    # Terms that differ for programs alone, for example in the output that they are about, are said once.
+    for cause in dict.fromkeys(map(spelled, answer.causes)):
+        out.print(f"  because {cause}")
+    for need in dict.fromkeys(map(spelled, answer.needs)):
+        out.print(f"  needs {need}")
+    for number, lift in enumerate(answer.lifts):
+        is_whole = all(need in lift for need in answer.needs)
+        lifted = f"would be lifted by {' and '.join(map(spelled, lift))}"
+        out.print("  with that, the step would run" if is_whole else f"  {lifted}")
+        # An older node does not say what it would permit.
+        for permitted in answer.lifted[number : number + 1]:
+            _say_outputs(out, permitted, "    ")
+
+
+def _say_outputs(out: Console, outputs: Iterable[PermittedOutput], indent: str) -> None:
+    """Print what would be permitted of each output."""
+    from comity.node.client.plain_values import plain_output
+    from comity.node.messages.sentences import with_counting
+
+    for output in outputs:
+        columns = columns_of(plain_output(output))
+        out.print(f"{indent}{output.mode} {slot_of(output.asset, output.partition)}: {columns}")
+        for obligation in output.obligations:
+            out.print(f"{indent}  under the obligation: {with_counting(obligation)}")
+
+
+def say_ways(out: Console, said: PursuedIntent) -> None:
+    """Print the way in which the work is done, the reason for it, and what was expected of each way."""
+    ways = said.get("ways")
+    if not ways:
+        return
+    out.print(f"  in the way {said.get('way')}: {said.get('way_reason')}")
+    for each in ways:
+        why = "; ".join(term(cause) for cause in each["causes"])
+        out.print(f"    {each['way']}: {FORESEEN[each['outcome']]}" + (f": {why}" if why else ""))
+
+
+def columns_of(output: PermittedPart, asked: Any = None) -> str:
+    """Return the columns of an output that a decision permits. If the policy lists some, no other column is written.
+
+    Args:
+        asked: the intent. If it is given, the withheld columns are named, too.
+    """
+    if not output["columns"]:
+        return "all columns" if output["all_columns"] else "all columns but those of a withheld class"
+    withheld = ", ".join(_withheld_from(asked or {}, output))
+    return f"columns {', '.join(output['columns']) or 'none'}" + (
+        f"; withheld: {withheld}" if withheld else ""
+    )
+
+
+def _withheld_from(asked: Any, output: PermittedPart) -> list[str]:
+    """Return the declared columns of an output that a decision withholds. `asked` is the intent."""
+    groups = asked.get("body", {}).get("classes", ())
+    declared = [
+        column for group in groups if group["asset"] == output["asset"] for column in group["columns"]
+    ]
+    permitted = frozenset(output["columns"])
+    return [name for name in map(column_as_written, declared) if name not in permitted]
+
+
+def say_intent(out: Console, said: IntentDetails) -> None:
+    """Print one intent: who asks for what, its standing, and what is missing."""
+    from comity.node.messages.sentences import STANDINGS
+
+    meaning = STANDINGS.get("stopped" if said.get("stopped") else said["standing"], "")
+    out.print(
+        f"Intent {said['intent']} of {said['member']}: {said['standing']}"
+        + (f" ({meaning})" if meaning else "")
+    )
+    if newer := said.get("replaced_by"):
+        out.print(f"  replaced: its run has asked anew, and intent {newer} counts now")
+    elif said.get("outdated"):
+        out.print("  outdated: an input has a newer version, which this request does not cover")
+    out.print(
+        f"  asked at {when(said['at'])} by {said['requester']}, for {said['purpose']}, in {said['realm']}"
+    )
+    run = said["body"]["run"]
+    out.print(
+        f"  run {named(run['run'])}, job {named(run['job'])}, step {named(run['step'])}"
+        f" of {named(run['orchestrator'])}"
+    )
+    say_ways(out, said)
+    _say_code(out, said["body"])
+    _say_statement(out, said)
+    for group in said["body"]["classes"]:
+        _say_class(out, group, said)
+    for member, vote in said.get("votes", {}).items():
+        out.print(f"  {member}: {vote}")
+    for cause in said.get("causes", ()):
+        out.print(f"  {because_open(cause, is_open=said['open'])} {term(cause)}")
+    for need in said.get("needs", ()):
+        out.print(f"  needs {term(need)}")
+    for name in ("permit", "refusal"):
+        if said.get(name):
+            out.print(f"  {name}: {said[name]}")
+    out.print(f"  digest of what is asked: {said['digest']}")
+
+
+def _say_code(out: Console, body: Any) -> None:
+    code = body["code"]
+    where = f" at {named(code['location'])}" if code.get("location") else ""
+    revision = f", revision {named(code['revision'])}" if code.get("revision") else ""
+    out.print(f"  code {code['digest']}{where}{revision}")
+    out.print(
+        f"  under the credential {body['credential']}; open until {when(body['expires'])}, at most"
+        f" {body['attempts_max']} attempts"
+    )
+
+
+def _say_statement(out: Console, said: IntentDetails) -> None:
+    """Print the SQL of an agent, if it has the digest of the intent's code."""
+    from comity.protocol.extracts import ORCHESTRATOR, Statement, source_of
+
+    if said["body"]["run"]["orchestrator"] != ORCHESTRATOR:
+        return
+    given = said.get("statement")
+    if (
+        given is None
+        or Statement(bytes.fromhex(given["salt"]), given["text"]).digest().hex()
+        != said["body"]["code"]["digest"]
+    ):
+        out.print("  the code is SQL that the requester's node does not give")
+    else:
+        out.print(
+            "  the code is this SQL:",
+            *(f"    | {line}" for line in given["text"].expandtabs(4).split("\n")),
+            sep="\n",
+        )
+    if any(source_of(group["asset"]) for group in said["body"]["classes"]):
+        out.print("  a permit also serves the agent's further queries on these versions of the tables")
+
+
+def _say_class(out: Console, group: Any, said: IntentDetails) -> None:
+    """Print one output asset with everything that is asked for it. Nothing is left out."""
+    classed = ", ".join(said["data_classes"].get(group["asset"], ())) or "no data class"
+    back = "can be taken back" if group["reversible"] else "cannot be taken back"
+    if group["external_effect"]:
+        back = "has an effect outside that cannot be taken back"
+    media = f", as {named(group['media_type'])}" if group["media_type"] else ""
+    out.print(f"  makes {group['asset']} ({classed}){media}; {back}")
+    for item in group["items"]:
+        partition = f"partition {named(item['partition'])}, " if item["partition"] else ""
+        before = f" after {short(item['previous'])}" if item.get("previous") else ""
+        out.print(f"    {partition}generation {item['generation']}{before}")
+        for actuation in item.get("inputs", ()):
+            _say_input(out, "      ", actuation, said["inputs"])
+    columns = ", ".join(named(each) for each in group["columns"])
+    out.print(f"    columns {columns}" if columns else "    no columns are declared")
+    for note in group.get("column_notes", ()):
+        facts = [
+            *(f"classed {each}" for each in note["classes"]),
+            *(f"made from {named(each)}" for each in note["sources"]),
+        ]
+        out.print(f"    column {', '.join([named(note['name']), *facts])}")
+    for actuation in group["inputs"]:
+        _say_input(out, "    ", actuation, said["inputs"])
+    for each in group.get("crossings", ()):
+        source, state = each.get("asset") or "data of another coalition", each["state"]
+        classes = ", ".join(state.get("data_classes", ())) or "none"
+        out.print(
+            f"    from {source} ({short(each['origin'])}), by the member's own word:"
+            f" owners {', '.join(state['owners'])}; classes {classes}"
+        )
+    if (
+        not group["inputs"]
+        and not group.get("crossings")
+        and not any(item.get("inputs") for item in group["items"])
+    ):
+        out.print("    from no governed input")
+
+
+def _say_input(out: Console, indent: str, actuation: str, inputs: Any) -> None:
+    known = inputs.get(actuation, {"held": False})
+    if not known["held"]:
+        out.print(f"{indent}from {actuation}, which is not held here")
+        return
+    out.print(
+        f"{indent}from {slot_of(known['asset'], known['partition'])}, generation {known['generation']}"
+        f" ({short(actuation)}): owners {', '.join(known['owners']) or 'unknown'};"
+        f" classes {', '.join(known['data_classes']) or 'none'}; tier {known['tier']}"
+    )
+
+
+def because(judged: VoteOnClass, cause: VoteCause) -> str:
+    """Return the words before a cause of a vote.
+
+    A rule that restricts is not the reason for a refusal: without the refusal, it would still restrict. But if no
+    column is left, the rules that take columns away are the reason.
+    """
+    is_empty = any(each["code"] == "extent_empty" for each in judged["causes"])
+    if (
+        judged["mode"] in ("refuse", "defer")
+        and cause.get("mode") == "restrict"
+        and not (is_empty and "columns" in cause["parameters"])
+    ):
+        return "moreover restricted:"
+    return "because"
+
+
+def because_open(cause: VoteCause, *, is_open: bool = True) -> str:
+    """Return the words before a cause of an intent. A rule that restricts is no reason why an open intent waits."""
+    return "moreover restricted:" if is_open and cause["mode"] == "restrict" else "because"
+
+
+def _say_whose(out: Console, each: WaitingIntent) -> None:
+    """Print what tells a waiting intent from others that would make the same."""
+    # Without an intent, nobody has been asked yet. Run and step are then printed in the line before.
+    names = ("requester", "purpose", "realm", "job", *(("run", "step") if each["intent"] else ()))
+    words = {"requester": "by", "purpose": "for", "realm": "in"}
+    values = dict(each)
+    said = [f"{words.get(name, name)} {named(str(values[name]))}" for name in names if values[name]]
+    if said:
+        out.print(f"  {', '.join(said)}")
+    read = [
+        f"{slot_of(known['asset'], known['partition'])}, generation {known['generation']}"
+        if known["asset"]
+        else f"{short(known['actuation'])}, which is not held here"
+        for known in each["inputs_differ"]
+    ]
+    if read:
+        more = f"; and {each['inputs_differ_more']} more" if each["inputs_differ_more"] else ""
+        out.print(f"  unlike others that wait, from {'; '.join(read)}{more}")
+
+
+def say_waiting(out: Console, rows: list[WaitingIntent], member: str) -> None:
+    """Print what waits: this organization's own intents, and partners' intents that its people may approve.
+
+    Args:
+        member: this organization.
+    """
+    if not rows:
+        out.print("Nothing waits.")
+    for each in rows:
+        whose = "" if each["member"] == member else f"  of {each['member']}, for your people's approval"
+        waits = f"{standing_in_list(each)} since {when(each['at'])}"
+        out.print(f"{versions_of(each['assets'])}: {waits}{whose}")
+        # A step that could not be asked for yet has no intent. People find it by its run.
+        what = (
+            f"intent {each['intent']}"
+            if each["intent"]
+            else f"run {named(each['run'])}, step {named(each['step'])}"
+        )
+        out.print(f"  {what}")
+        _say_whose(out, each)
+        for cause in each["causes"] if each["intent"] else ():
+            out.print(f"  {because_open(cause)} {term(cause)}")
+            if cause["code"] == "approval_declined" and each["member"] == member:
+                out.print(
+                    f"    change what is asked for, or withdraw it: comity intent withdraw {each['intent']}"
+                )
+        silent = [name for name, vote in each["votes"].items() if vote == "silent"]
+        if silent and each["member"] == member:
+            out.print(f"  silent: {', '.join(silent)}")
+        without = [f"{n} ({v})" for n, v in each["votes"].items() if v not in VOTES]
+        if without and each["member"] == member:
+            out.print(f"  gave no vote: {', '.join(without)}")
+        for need in each["needs"]:
+            # The sentence about a copy has its own verb, and the command.
+            out.print(f"  {'' if need['code'].startswith('copy_') else 'needs '}{term(need)}")
+            if need["deed"]:
+                out.print(f"    {need['deed']}")
+        if each["goes_on_by_itself"]:
+            out.print("  continues by itself")

@@ -1,0 +1,588 @@
+"""`comity why`: the reasons for a state, and who can fix it. `subjects` has the decisions about one person."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from comity.node.cli.decisions.cause import plain_page
+from comity.node.cli.decisions.intent_words import (
+    MODES,
+    VOTES,
+    because,
+    because_open,
+    columns_of,
+    say_ways,
+    slots_of,
+)
+from comity.node.cli.decisions.subjects import about_subject
+from comity.node.cli.decisions.why_column import say_column
+from comity.node.cli.output.terminal import (
+    Here,
+    argument,
+    command,
+    new_app,
+    option,
+    short,
+    show,
+    slot_of,
+    when,
+)
+from comity.node.messages.escaping import named, visible, word
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from rich.console import Console
+
+    from comity.node.client.answers import (
+        ApprovalSummary,
+        CastVote,
+        DecisionDetails,
+        IntentDetails,
+        Term,
+        WaitingSummary,
+    )
+    from comity.node.client.forms import ModeForm
+    from comity.node.client.reason_answers import BridgeRefusal, ReasonIntent, Reasons
+    from comity.node.client.version_answers import WrongVersionDetails
+    from comity.node.messages.catalogue import CausePage, Family
+
+app = new_app()
+
+_UNRECOGNISED: Final = {
+    (True, False): "The publishers recognise this code, but with other installed packages.",
+    (True, True): "The publishers recognise this code and these installed packages, but not together.",
+    (False, True): "No publisher recognises this code. Run its preview, and accept it.",
+    (False, False): "No publisher recognises this code. Run its preview, and accept it.",
+}
+"""By whether reference values name the code, and the packages."""
+STANDINGS_OPEN: Final = frozenset({"asking", "deferred", "held"})
+
+FOUND_WRONG: Final = {
+    "barred": "was found wrong",
+    "marked": "was made from something that was found wrong",
+    "quarantined": "was found wrong",
+    "rolled_back": "was found wrong",
+}
+
+_RESTRICTED: Final = "input_restricted"
+"""The code of a step whose own function failed. The bridge did not refuse it."""
+_OF_DISCARDS: Final[tuple[Family, ...]] = ("bridge", "cause", "node")
+"""Families of the codes that say why a staged output was discarded. The bridge or the node gives them."""
+
+
+# Why
+
+
+@command(
+    app,
+    "why",
+    "comity why released",
+    "comity why released.birth_date",
+    "comity why clinic-north.example/orders@2026-01-02",
+    "comity why 7d0ad2f4-3f6b-4b1e-9d5c-2f2f6d1f9a10",
+    "comity why INTENT --json",
+    "comity why --subject 4711",
+    in_each=True,
+)
+def why(
+    at: Here,
+    what: Annotated[
+        str,
+        argument(
+            "WHAT",
+            "A run; an asset, if needed with .COLUMN or @PARTITION; or the id of an intent, a decision, a vote, a "
+            "start or an actuation, or at least its first 6 digits.",
+        ),
+    ] = "",
+    subject: Annotated[
+        str | None,
+        option(
+            "ID",
+            "List the automated decisions about this person instead. WHAT is then an asset, or left out.",
+        ),
+    ] = None,
+) -> None:
+    """Explain a run, an asset or an intent: what was wanted, by whom, who voted what, and what is missing.
+
+    Each cause has its code, its meaning, who can fix it, and the command for that. For an asset the command explains
+    the decision behind its newest actuation, or why there is none. For a run it explains the intent of each step.
+
+    With [bold]--subject[/bold] it searches the assets whose metadata comity/subject names a column. The status is 1 if
+    an index is missing or was changed.
+    """
+    from comity.node.views.why import NAME_BYTES_MAX
+
+    if len(what) > NAME_BYTES_MAX:
+        raise ConfigError(f"a name has to have 1 to {NAME_BYTES_MAX} bytes")
+    if subject is not None:
+        about_subject(at, subject, what)
+        return
+    if not what:
+        raise ConfigError("name a run, an asset or an id; or a person, with --subject")
+    found = at.hand().reader().why(what)
+    value = found | {"codes": {code: list(map(plain_page, listed)) for code, listed in _explained(found)}}
+    show(value, at.as_json, lambda out: _say_why(out, found))
+
+
+def _explained(found: Reasons) -> Iterable[tuple[str, tuple[CausePage, ...]]]:
+    """Return the codes in an answer, each with its texts. The codes of a policy's own rules are left out."""
+    from comity.node.messages.catalogue import pages
+
+    codes: set[str] = {term["code"] for each in found["unasked"] for term in each["causes"]}
+    codes |= {code for each in found["refused"] for code in each["codes"]}
+    for each in found["intents"]:
+        asked = each["intent"]
+        codes |= {term["code"] for row in each["work"] for term in row["discarded"]}
+        votes = each["decision"]["votes"] if each["decision"] is not None else []
+        codes |= {term["code"] for term in (*asked.get("causes", ()), *asked.get("needs", ()))}
+        codes |= {cause["code"] for way in asked.get("ways", ()) for cause in way["causes"]}
+        codes |= {vote for vote in asked.get("votes", {}).values() if vote not in VOTES}
+        for vote in votes:
+            for group in vote["classes"]:
+                codes |= {term["code"] for term in (*group["causes"], *group["needs"], *group["obligations"])}
+    return [(code, pages()[code]) for code in sorted(codes) if code in pages()]
+
+
+def _say_why(out: Console, found: Reasons) -> None:
+    from comity.node.messages.catalogue import page_for
+
+    if "undecidable" in found:
+        out.print(f"No decision is possible: {found['undecidable']}.")
+    if found["what"] == "asset":
+        _say_asset(out, found)
+        if found.get("column"):
+            # The newest version comes from an older intent if newer ones made nothing.
+            intents = [_of_asset(each, found["name"]) for each in found["intents"]]
+            made = [e for e in intents if any(row["record"] == found["actuation"] for row in e["work"])]
+            for each in (made or intents)[:1]:
+                say_column(out, found, each)
+    elif found["what"] == "run":
+        held = ", and it is held" if found["unasked"] else ""
+        out.print(f"Run {named(found['name'])}: {_counted(found)} known here{held}.")
+    elif found["what"] != "intent":
+        out.print(f"{found['what'].replace('_', ' ').capitalize()} {found['name']}: the intent behind it.")
+    for refusal in found["refused"]:
+        out.print(f"{_said_by_bridge(refusal)} at {when(refusal['at'])}, in run {named(refusal['run'])}:")
+        out.print(f"  {visible(refusal['message'])}")
+        for code in refusal["codes"]:
+            page = page_for(code, *_OF_DISCARDS)
+            if page is not None:
+                out.print(f"    Who can fix it: {page.who}. {page.how}")
+            out.print(f"    comity cause {word(code)}")
+    for step in found["unasked"]:
+        _say_unasked(out, step)
+    for each in found["intents"]:
+        _say_told(out, each, found)
+    if found["intents_more"]:
+        out.print(f"{found['intents_more']} older intents of it are not shown.")
+
+
+def _said_by_bridge(refusal: BridgeRefusal) -> str:
+    """Return what happened without a decision of the members."""
+    if any(code.startswith("copy_") for code in refusal["codes"]):
+        return "A copy for partners was withheld"
+    if not refusal["step"]:
+        return "Refused before its first step"
+    return f"{'Failed' if _RESTRICTED in refusal['codes'] else 'Refused'} in your code location"
+
+
+def _counted(found: Reasons) -> str:
+    count = len(found["intents"]) + found["intents_more"]
+    return "one intent is" if count == 1 else f"{count or 'no'} intents are"
+
+
+def _say_unasked(out: Console, each: WaitingSummary) -> None:
+    """Print a step of a held run for which nobody could be asked yet."""
+    from comity.node.messages.sentences import STANDINGS
+
+    out.print(f"Step {named(each['step'])} of it: {each['standing']}, {STANDINGS[each['standing']]}")
+    out.print(f"  wanted: {slots_of(each['assets'])}, since {when(each['at'])}")
+    for term in each["causes"]:
+        say_term(out, "because", term, "", ("node", "cause"), each)
+
+
+def _say_asset(out: Console, found: Reasons) -> None:
+    slot = found["name"] + (f"@{found['partition']}" if found["partition"] else "")
+    if found["observed"]:
+        out.print(f"{slot} is under observation: its steps run as before, and what they make has no lineage.")
+        out.print(f"  comity observe report --asset {word(found['name'])}")
+    if found["actuation"]:
+        out.print(
+            f"{slot}: the newest promoted actuation known here is {short(found['actuation'])}, generation"
+            f" {found['generation']}."
+        )
+        for mark in found["marks"]:
+            out.print(f"  marked: {mark['message']}")
+        _say_wrong(out, found["wrong"], found["actuation"])
+        return
+    if found["wrong"] is not None:
+        out.print(f"{slot}: no valid version of it is known here.")
+        _say_wrong(out, found["wrong"], "")
+        return
+    if found["observed"]:
+        return
+    out.print(f"This node has no record of how {slot} was made.")
+    path = found["name"].partition("/")[2]
+    own = found["name"].startswith(f"{found['member']}/")
+    if not found["governed"] and found["intents"]:
+        out.print(f"  {_classed_by_inputs(found)}")
+    elif not found["governed"]:
+        out.print("  No policy in force covers it: it is written without a decision, and makes no lineage.")
+    elif not found["intents"] and own:
+        out.print("  No request to make it is known here. This dry run shows what would be decided:")
+        out.print(f"    comity intent explain --asset {word(path + slot.removeprefix(found['name']))}")
+    elif not found["intents"]:
+        out.print(
+            "  If it was made, its writer's node holds it. It reaches this node when a step here reads it."
+        )
+        out.print("    comity node status")
+
+
+def _classed_by_inputs(found: Reasons) -> str:
+    """Say why an asset is judged although no policy names it: it has the data classes of its inputs."""
+    for asked in found["intents"]:
+        for each in asked["intent"]["inputs"].values():
+            if classes := ", ".join(each.get("data_classes", ())):
+                return f"No policy names it. It is classed {classes} because its input {each.get('asset', '')} is."
+    return "No policy names it. It is judged because the step has an input that a policy covers."
+
+
+def _say_wrong(out: Console, wrong: WrongVersionDetails | None, stands: str) -> None:
+    """Print the state of a version that was found wrong, the reasons, and what to do."""
+    if wrong is None:
+        return
+    which = "It" if wrong["actuation"] == stands else f"Generation {wrong['generation']}, made last,"
+    out.print(f"  {which} {FOUND_WRONG[wrong['state']]}: {wrong['message']}")
+    _say_why_wrong(out, wrong, "    ")
+
+
+def _say_why_wrong(out: Console, wrong: WrongVersionDetails, indent: str) -> None:
+    for cause in wrong["causes"]:
+        out.print(f"{indent}because {cause['message']} [{cause['code']}]")
+    out.print(f"{indent}{wrong['deed']}")
+    for line in wrong["commands"]:
+        out.print(f"{indent}  {line}")
+
+
+def _say_told(out: Console, each: ReasonIntent, found: Reasons) -> None:
+    """Print one intent: what was wanted, its standing, the reasons, and the work under it."""
+    from comity.node.messages.sentences import STANDINGS
+
+    if found["what"] == "asset":
+        each = _of_asset(each, found["name"])
+    asked, decided = each["intent"], each["decision"]
+    standing = asked["standing"]
+    of_permit = standing == "permitted" and decided is not None and not asked["stopped"]
+    words = STANDINGS.get("stopped" if asked["stopped"] else standing, "")
+    meaning = came_of(each, found["now"]) if of_permit else words
+    out.print(
+        f"Intent {short(asked['intent'])} of {asked['member']}: {standing}"
+        + (f", {meaning}" if meaning else "")
+    )
+    wanted = slots_of(asked["assets"], found["name"] if found["what"] == "asset" else "")
+    step = f", step {named(asked['step'])}" if asked["step"] else ""
+    out.print(f"  wanted: {wanted}, for {asked['purpose']}, in {asked['realm']}")
+    out.print(f"  by {asked['requester']}, in run {named(asked['run'])}{step}, {when(asked['at'])}")
+    if newer := asked.get("replaced_by"):
+        out.print(f"  it was replaced: its run has asked anew, and intent {short(newer)} counts now")
+    _say_code(out, each)
+    say_ways(out, asked)
+    _say_approvals(out, asked["approvals"])
+    has_failed = _has_failed(each, found["refused"])
+    if decided is not None and standing in STANDINGS_OPEN and not asked["stopped"] and not each["work"]:
+        out.print(f"  an earlier decision, of {when(decided['t'])}, no longer counts: it was asked for again")
+    elif decided is not None:
+        _say_decided(out, decided, asked, decided["quorum"], has_failed=has_failed)
+    if decided is None or standing in STANDINGS_OPEN:
+        _say_open(out, asked)
+    _say_evidence(out, asked)
+    _say_work(out, each, found, has_failed=has_failed)
+
+
+def _has_failed(each: ReasonIntent, refused: Iterable[BridgeRefusal]) -> bool:
+    """Whether it is known why the newest work for an intent failed. The answer names the reason."""
+    if each["work"] and each["work"][-1]["discarded"]:
+        return True
+    runs = {each["intent"]["run"], *(row["run"] for row in each["work"])}
+    last = max((row["at"] for row in each["work"]), default=each["intent"]["at"])
+    # The step of a graph has the graph's name before its own.
+    step = f"{each['intent']['step']}."
+    return any(
+        said["run"] in runs
+        and said["at"] >= last
+        and f"{said['step']}.".startswith(step)
+        and not any(code.startswith("copy_") for code in said["codes"])
+        for said in refused
+    )
+
+
+def _of_asset(each: ReasonIntent, asset: str) -> ReasonIntent:
+    """An intent as if it had asked for one asset only: its part of the decision, and the work for it."""
+    asked, decided = each["intent"], each["decision"]
+    places = [i for i, group in enumerate(asked["body"]["classes"]) if group["asset"] == asset]
+    if decided is None or not places:
+        return each
+    outputs = [output for output in decided["outputs"] if output["asset"] == asset]
+    modes: list[ModeForm] = [output["mode"] for output in outputs]
+    part = decided.copy()
+    part["outcome"] = min(modes, key=MODES.index) if modes else "refuse"
+    part["outputs"] = outputs
+    part["kind"] = decided["kind"] if outputs else "refusal"
+    part["votes"] = [{**vote, "classes": [vote["classes"][i] for i in places]} for vote in decided["votes"]]
+    return {
+        **each,
+        "intent": asked if outputs else {**asked, "standing": "refused"},
+        "decision": part,
+        "work": [row for row in each["work"] if row["asset"] == asset],
+    }
+
+
+def _say_code(out: Console, each: ReasonIntent) -> None:
+    """Print the code of a step, if the step was also asked for with different code."""
+    if each["codes"] == 1:
+        return
+    code, before = each["intent"]["body"]["code"], each["code_before"]
+    revision = f", revision {named(code['revision'])}" if code.get("revision") else ""
+    changed = f"; the code was changed in between, before it was {short(before)}" if before else ""
+    out.print(f"  asked with the code {short(code['digest'])}{revision}{changed}")
+
+
+def _say_approvals(out: Console, approvals: Iterable[ApprovalSummary]) -> None:
+    """Print who approved an intent, until when, and why an approval does not count."""
+    for each in approvals:
+        classes = f", {', '.join(each['classes'])}" if each["classes"] else ""
+        until = f", until {when(each['not_after'])}" if each["not_after"] else ""
+        out.print(
+            f"  approved by {each['by'] or 'somebody'}{classes} of {each['member']}, {when(each['at'])}{until}"
+        )
+        if each["reason"]:
+            out.print(f"    which does not count now: {each['why']} [{each['reason']}]")
+        elif each["why"]:
+            out.print(f"    which changes nothing: {each['why']}")
+
+
+def came_of(each: ReasonIntent, now: int) -> str:
+    """Say whether a permit was used until `now`, in seconds since 1970: made, begun, over, or still to be used."""
+    for kind, done in (("actuation", "made"), ("start", "begun")):
+        # Outputs that were staged and not promoted do not count as made.
+        rows = [row for row in each["work"] if row["kind"] == kind and row["state"] != "staged"]
+        if rows:
+            part = " in part" if kind == "actuation" and _is_unfinished(each) else ""
+            run = f" by run {named(rows[-1]['run'])}" if rows[-1]["run"] else ""
+            gone = "; what was staged was discarded" if each["work"][-1]["discarded"] else ""
+            return f"and {done}{part} {when(rows[-1]['at'])}{run}{gone}"
+    expires = each["decision"]["expires"] if each["decision"] is not None else 0
+    return f"but over since {when(expires)}" if now >= expires else f"may be begun until {when(expires)}"
+
+
+def _is_unfinished(each: ReasonIntent) -> bool:
+    """Whether work on an output began, and no result is recorded."""
+    # The last partition of a start has its result last.
+    newest_kinds = {(row["asset"], row["last"] or row["partition"]): row["kind"] for row in each["work"]}
+    return "start" in newest_kinds.values()
+
+
+def say_decision(out: Console, said: DecisionDetails) -> None:
+    """Print a permit or refusal that was asked for by its id."""
+    out.print(f"{said['kind'].capitalize()} {said['decision']}: {said['outcome']}")
+    out.print(f"  of intent {said['intent']} by {said['requester']}")
+    if said["expires"]:
+        out.print(f"  to be started before {when(said['expires'])}")
+    _say_decided(out, said, {**said, "assets": said["slots"], "open": False})
+
+
+def _say_decided(
+    out: Console, decided: DecisionDetails, asked: Any, quorum: int = 0, *, has_failed: bool = False
+) -> None:
+    """Print a decision with its votes, and each cause once, with the members whose votes name it."""
+    voters = ", ".join(
+        f"{vote['member']} {_lowest(vote)}"
+        for vote in sorted(decided["votes"], key=lambda vote: vote["member"])
+    )
+    lost = len(decided["votes_missing"])
+    total = len(decided["votes"]) + lost
+    count = "one vote" if total == 1 else f"{total} votes"
+    needed = f" where {quorum} decide" if quorum else ""
+    elsewhere = f"{lost} not held here" if lost else ""
+    named_votes = ", ".join(filter(None, (voters, elsewhere)))
+    out.print(f"  decided: {decided['outcome']}, {when(decided['t'])}, by {count}{needed}: {named_votes}")
+    if decided["outputs"]:
+        out.print("  the permit says:")
+    for output in decided["outputs"]:
+        slot = slot_of(output["asset"], output["partition"])
+        out.print(f"    {output['mode']} {slot}: {columns_of(output, asked)}")
+    said: dict[str, tuple[str, Term, set[str]]] = {}
+    judged = [(group, vote["member"]) for vote in decided["votes"] for group in vote["classes"]]
+    # The causes of a refusal come before those of a mere restriction.
+    for group, member in sorted(judged, key=lambda each: MODES.index(each[0]["mode"])):
+        for cause in group["causes"]:
+            key = repr((cause["code"], cause["rule"], sorted(cause["parameters"].items())))
+            said.setdefault(key, (because(group, cause), cause, set()))[2].add(member)
+    for begins, term, members in said.values():
+        whose = "" if len(members) == len(decided["votes"]) else f" (said by {', '.join(sorted(members))})"
+        say_term(out, begins, term, whose, ("cause",), asked)
+    for obligation in _obligations(decided):
+        # An obligation usually asks nothing of anybody. After a failure that would be wrong advice.
+        say_term(
+            out, "under the obligation:", obligation, "", ("obligation",), asked, is_advised=not has_failed
+        )
+
+
+def _obligations(decided: DecisionDetails) -> list[Term]:
+    found: dict[str, Term] = {}
+    for output in decided["outputs"]:
+        for each in output["obligations"]:
+            found.setdefault(repr((each["code"], sorted(each["parameters"].items()))), each)
+    return list(found.values())
+
+
+def _lowest(vote: CastVote) -> str:
+    return min((str(group["mode"]) for group in vote["classes"]), key=MODES.index)
+
+
+def _say_open(out: Console, asked: IntentDetails) -> None:
+    """Print the state of an undecided intent: who said what, why, and what is missing."""
+    if asked["standing"] == "seen" and not asked["open"]:
+        out.print(f"  it could be decided until {when(asked['body']['expires'])}")
+    is_unasked = asked.get("asks") == 0 and asked["standing"] == "held"
+    if is_unasked:
+        out.print(
+            "  nobody was asked yet: the node starts, or waits at most 30 s for the device of COMITY_ATTESTER"
+        )
+    for member, vote in asked.get("votes", {}).items() if not is_unasked else ():
+        if vote in VOTES:
+            out.print(f"  {member}: {vote}")
+            continue
+        say_term(out, f"{member} gave no vote:", {"code": vote}, "", ("decline",), asked)
+    for term in asked.get("causes", ()):
+        say_term(out, because_open(term, is_open=asked["open"]), term, "", ("cause", "node"), asked)
+    for need in asked.get("needs", ()):
+        say_term(out, "missing:" if asked["open"] else "was missing:", need, "", ("need", "node"), asked)
+        if need["code"] == "tier":
+            _say_higher_tier(out, asked)
+
+
+def _say_evidence(out: Console, asked: IntentDetails) -> None:
+    """Print the tier of the evidence. Its checks follow if a device gave it, or if a tier or freshness is missing."""
+    from comity.node.cli.decisions.working import say_lines
+
+    terms = {term["code"] for term in (*asked.get("needs", ()), *asked.get("causes", ()))}
+    is_lacking = bool(terms & {"tier", "fresh", "trust_slope"})
+    if is_lacking and not asked["evidence"]:
+        out.print("  evidence: none, tier 0. `comity exec` measures only a command that is its own Python")
+    for each in (each for each in asked["evidence"] if "lines" in each):
+        out.print(
+            f"  evidence: {each['type']}, tier {each['tier']}{', fresh' * (each['freshness'] == 'fresh')}"
+        )
+        shows_all = is_lacking or each["type"] != "software"
+        say_lines(out, [line for line in each["lines"] if shows_all or line["check"] == "image"])
+
+
+def _say_higher_tier(out: Console, asked: IntentDetails) -> None:
+    """Print what helps a measured context to a higher tier, by the line that decides."""
+    for each in asked["evidence"]:
+        deciding = next((line["check"] for line in each.get("lines", ()) if line["deciding"]), "")
+        if deciding == "code" and "code_recognised" in each:
+            out.print(f"      {_UNRECOGNISED[each['code_recognised'], each['distributions_recognised']]}")
+        if not each.get("publishers"):
+            out.print("      Tiers 2 and 3 need a publisher: comity coalition upgrade --publisher MEMBER")
+        elif each["type"] == "software" and each["tier"]:
+            out.print("      Tiers 2 and 3 need a device: set COMITY_ATTESTER, as docs/attestation.md says.")
+        elif deciding in ("code", "lock", "platform"):
+            out.print(f"      {' or '.join(each['publishers'])} can recognise it, at its own node:")
+            out.print(f"        comity reference publish --from-intent {asked['intent']}")
+
+
+def say_term(
+    out: Console,
+    begins: str,
+    term: Any,
+    whose: str,
+    families: tuple[Family, ...],
+    asked: Any,
+    *,
+    is_advised: bool = True,
+) -> None:
+    """Print a cause or a need of an intent with its code, its meaning, and, if advised, who can fix it, and how."""
+    from comity.node.client.forms import TermForm
+    from comity.node.messages.catalogue import page_for
+    from comity.node.messages.remedies import completed
+    from comity.node.messages.sentences import deed_for, spelled, with_columns
+    from comity.node.messages.terms import ROWS_BY_MISSING
+
+    form = TermForm(term["code"], term.get("parameters", {}), term.get("rule", ""), term.get("message", ""))
+    words = spelled(form)
+    code = f" [{form.code}]" if form.message else ""
+    columns = with_columns(form).removeprefix(words)
+    out.print(f"  {begins} {words}{code}{columns}{whose}")
+    # The author of a policy may give a rule any reason, even one of Comity's own codes.
+    page = page_for(form.code, *families) if not form.rule or form.code == ROWS_BY_MISSING else None
+    if page is not None and _lifts_nothing(page, asked):
+        return
+    if page is None:
+        out.print("      a rule of the policy; its text: comity coalition show --full")
+        return
+    out.print(f"      {page.meaning}")
+    if not is_advised:
+        return
+    # If the context was measured, `govern(defs)` is no advice. The next lines say which part nobody recognises.
+    how = "" if page.code == "tier" and asked.get("evidence") else f" {page.how}"
+    out.print(f"      Who can fix it: {page.who}.{how}")
+    deed = deed_for(form, asked["intent"]) if "need" in families else ""
+    deeds = (deed,) if deed.startswith("comity ") else page.commands
+    if page.code == "tier":
+        # The evidence says which command helps.
+        return
+    for line in completed(deeds, form.parameters, asked):
+        out.print(f"        {line}")
+
+
+def _lifts_nothing(page: CausePage, asked: Any) -> bool:
+    """Return whether it is too late for a fix such as an approval, because the intent is decided or over."""
+    return not asked.get("open", True) and (page.family == "need" or page.effect == "explains")
+
+
+def _say_work(out: Console, each: ReasonIntent, found: Reasons, *, has_failed: bool) -> None:
+    """Print which work began under the permit, and which versions were made."""
+    for row in each["work"]:
+        last = f"...{row['last']}" if row["last"] else ""
+        at = f"@{row['partition']}{last}" if row["partition"] else ""
+        newest = ", the newest" if row["record"] == found["actuation"] else ""
+        if row["kind"] == "start":
+            out.print(f"  started: {row['asset']}{at}, attempt {row['attempt']}, {when(row['at'])}")
+        else:
+            out.print(
+                f"  {str(row['state']).replace('_', ' ')}: {row['asset']}{at}, {short(row['record'])},"
+                f" {when(row['at'])}{newest}"
+            )
+            for term in row["discarded"]:
+                say_term(out, "  discarded, because", term, "", _OF_DISCARDS, each["intent"])
+            # The marks of the version that the answer begins with are printed there.
+            for mark in row["marks"] if row["record"] != found["actuation"] else ():
+                out.print(f"    marked: {mark['message']}")
+            if row["wrong"] is not None and found["wrong"] != row["wrong"]:
+                out.print(f"    {row['wrong']['message']}")
+                _say_why_wrong(out, row["wrong"], "    ")
+    if _is_unfinished(each) and not each["intent"]["stopped"]:
+        out.print(
+            "  no result is recorded: the step failed, for the reason above"
+            if has_failed
+            else "  no result is recorded yet; if the run has ended, correct the error in its log, and run the"
+            " step again"
+        )
+    decided = each["decision"]
+    if decided is None or decided["kind"] != "permit" or each["work"] or each["intent"]["stopped"]:
+        return
+    if each["intent"]["standing"] in STANDINGS_OPEN:
+        return
+    over = found["now"] >= decided["expires"]
+    out.print(
+        "  nothing was begun under this permit that is known here"
+        + (
+            "; it has ended, and the step asks again when it runs"
+            if over
+            else f"; it holds until {when(decided['expires'])}"
+        )
+    )

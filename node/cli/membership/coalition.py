@@ -1,0 +1,549 @@
+"""`comity coalition`: found a coalition, sign its epochs, join it, admit others."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from comity.node.cli.membership.coalition_words import (
+    RULE_WARNINGS_MAX,
+    say_changes,
+    say_drafted,
+    say_governance,
+    say_slow_draft,
+    say_standing,
+    say_warnings,
+)
+from comity.node.cli.membership.memberships import say_further
+from comity.node.cli.membership.proposals import require_kept, require_open
+from comity.node.cli.membership.signing_again import renew_certificates, undo_signature
+from comity.node.cli.output.meant import running
+from comity.node.cli.output.terminal import (
+    NEGATIVE,
+    DraftFileOption,
+    ForceOption,
+    Here,
+    JsonOption,
+    NodeDaysOption,
+    Signer,
+    argument,
+    command,
+    flag,
+    naming,
+    new_app,
+    number,
+    option,
+    require_free,
+    show,
+)
+from comity.node.messages.escaping import word
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.coalition.coalition_file import CoalitionFile
+    from comity.node.signing.hand import Hand
+
+app = new_app("coalition", "Found a coalition, sign it, join it, and change it.")
+
+CardsOption = Annotated[
+    list[Path], option("FILE", "The public card of a member's node. Give one for each member.", "--card")
+]
+PolicyFiles = Annotated[
+    list[Path] | None,
+    option(
+        "FILE",
+        "A policy file (TOML): the classification, and the name of the Cedar file. Give at least one. May be "
+        "repeated.",
+        "--policy",
+    ),
+]
+
+
+@command(
+    app,
+    "new",
+    "comity policy template site/",
+    "comity coalition new --home HOME --name study --card north/card.toml --card south/card.toml"
+    " --taxonomy site/taxonomy.toml --policy site/policy.toml --out coalition.toml",
+    "comity coalition sign coalition.toml --home OTHER-HOME",
+)
+def new(
+    at: Signer,
+    name: Annotated[str, option("NAME", "A name for people. It does not identify the coalition.")],
+    card: CardsOption,
+    taxonomy: Annotated[
+        Path,
+        option(
+            "FILE",
+            "The taxonomy file (TOML), with the classes of authority. `comity policy template` writes one.",
+        ),
+    ],
+    policy: PolicyFiles = None,
+    publisher: Annotated[
+        list[str] | None,
+        option("DOMAIN", "A member whose reference values for contexts count. May be repeated."),
+    ] = None,
+    quorum: Annotated[
+        int,
+        number(
+            0, 13, "Votes that a decision needs, if you want more than the size requires: 3 of 4, 5 of 7."
+        ),
+    ] = 0,
+    out: DraftFileOption = Path("coalition.toml"),
+    force: ForceOption = False,
+) -> None:
+    """Draft a coalition from the cards of its members, and sign the draft with this organization's key.
+
+    Send the file to every member. Each member looks at it with `comity coalition show`, signs it with `comity
+    coalition sign` and passes it on. The members can also sign copies at the same time; `comity coalition merge`
+    combines them. When all have signed, everyone joins with the file.
+    """
+    from comity.node.cli.membership.consequences import newly_shared
+    from comity.node.coalition.cards import card_warnings, read_card, require_distinct
+    from comity.node.coalition.coalition_file import write_coalition
+    from comity.node.coalition.founding import NamedPolicy, draft_genesis, sign_draft
+    from comity.node.coalition.governance_files import read_policies, read_taxonomy, warnings_of
+    from comity.node.coalition.governance_names import name_warnings, require_members
+    from comity.node.coalition.view import standing_of
+    from comity.node.signing.hand import now
+
+    require_free(out, force=force)
+    hand = at.hand()
+    cards = [read_card(path) for path in card]
+    require_distinct(cards)
+    sources = read_policies(policy or ())
+    classes = read_taxonomy(taxonomy)
+    members = [each.member for each in cards]
+    require_members("--publisher", publisher or (), members)
+    author = hand.organization(at.organization_key, None)
+    policies = [NamedPolicy(source.name, source.policy) for source in sources]
+    file = draft_genesis(
+        name, cards, classes, policies, author, now(), publishers=publisher or (), quorum=quorum
+    )
+    warnings = [
+        *card_warnings(cards),
+        *newly_shared(hand, file),
+        *name_warnings(policy or (), taxonomy, [each.entry().member() for each in cards]),
+        *warnings_of(sources, classes, file.draft),
+    ]
+    file = sign_draft(file, author, read_card(hand.home.card), now())
+    value = standing_of(file) | {"file": str(out), "warnings": warnings}
+    write_coalition(out, file, replace=force)
+    show(value, at.as_json, lambda console: say_drafted(console, hand, value))
+
+
+@command(
+    app,
+    "sign",
+    "comity coalition show coalition.toml",
+    "comity coalition sign coalition.toml",
+    "comity coalition sign --organization-key /media/stick/organization.pem",
+    "comity coalition sign next.toml --undo",
+)
+def sign(
+    at: Signer,
+    file: Annotated[
+        Path | None,
+        argument("FILE", "The coalition file. It is changed in place. Without it, certificates are renewed."),
+    ] = None,
+    days: NodeDaysOption = 365,
+    out: Annotated[
+        Path | None, option("FILE", "Write the signed file here, and leave the given one as it is.", "--out")
+    ] = None,
+    yes: Annotated[bool, flag("--yes", "Sign without asking.")] = False,
+    force: ForceOption = False,
+    undo: Annotated[
+        bool,
+        flag("--undo", "Take back a signature that never left this machine, and delete the signed FILE."),
+    ] = False,
+) -> None:
+    """Sign the epoch in a coalition file with this organization's key, and certify this home's node in it.
+
+    The command first shows what you sign. If you are not a member yet, that is all rules; otherwise it is what the
+    next epoch changes in them. `comity coalition show --full` has the text of all rules. On a terminal the command
+    asks before it signs. To sign twice has no further effect.
+
+    Without a file, the command renews the node's certificate in each coalition in which it ends within 30 days.
+
+    With --undo, FILE can also be the id of the draft, if you have deleted the signed file.
+    """
+    if file is None and (undo or out is not None):
+        raise ConfigError("--undo and --out need a coalition file: name it")
+    if file is None:
+        renew_certificates(at, days)
+    elif undo:
+        undo_signature(at, file, yes=yes)
+    else:
+        require_free(out, file, force=force)
+        _sign_file(at, file, days, out, yes=yes)
+
+
+def _sign_file(at: Signer, file: Path, days: int, out: Path | None, *, yes: bool) -> None:
+    from comity.node.cli.membership.consequences import consequences
+    from comity.node.coalition.cards import read_card
+    from comity.node.coalition.coalition_file import read_coalition, write_coalition
+    from comity.node.coalition.founding import require_author, sign_draft, verified
+    from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
+    from comity.node.coalition.memberships import require_new_name
+    from comity.node.coalition.signed_successors import keep_to_successor
+    from comity.node.coalition.view import changes_of, standing_of
+    from comity.node.maintenance.kept_proposals import proposal_file
+    from comity.node.signing.hand import now
+
+    hand = at.hand()
+    require_kept(hand, file)
+    given = read_coalition(file)
+    hand = hand.within(given.coalition)
+    running().home = hand.home
+    with naming(file):
+        verified(given)
+        require_author(given)
+        require_new_name(hand.home, given)
+        require_open(hand, given, "sign")
+        changes = changes_of(given)
+        _require_visible(given)
+    effects = consequences(hand, given)
+    if not at.as_json:
+        show(changes, at.as_json, lambda console: _say_draft(console, given, changes, hand, effects))
+    asks = given.draft is not None and not yes and not at.as_json and sys.stdin.isatty()
+    if asks and not typer.confirm("Sign this?"):
+        raise typer.Exit(NEGATIVE)
+    author = hand.organization(at.organization_key, given.coalition)
+    with naming(file):
+        keep_to_successor(hand.home, author.member, given.draft, file=out or file)
+        signed = sign_draft(given, author, read_card(hand.home.card), now(), days=days)
+        # A file that would not verify is never written: the members would be left without one.
+        value = standing_of(signed) | {
+            "file": str(out or file),
+            "changes": changes,
+            "consequences": effects,
+            "changed": signed != given,
+            "warnings": epoch_warnings(given) + rule_warnings(given),
+        }
+    write_coalition(out or file, signed)
+    is_proposed = given.draft is not None and proposal_file(hand.home, given.draft.id).exists()
+    value["node_told"] = (value["ballot"] or is_proposed) and _hand_in(hand, signed)
+
+    show(value, at.as_json, lambda console: _say_signed(console, value, given, hand))
+
+
+def _say_signed(console: Console, value: Any, given: CoalitionFile, hand: Hand) -> None:
+    """Print the state of a signed file, and what the signature changed in the given file."""
+    say_standing(console, value)
+    if value["node_told"]:
+        console.print("The running node has the signature, and passes it on.")
+    if given.draft is not None:
+        if not value["changed"]:
+            signed = f"{hand.config().member} has signed epoch {given.draft.header.number} already"
+            console.print(f"Nothing changed: {signed}.")
+    elif value["changed"]:
+        console.print(
+            "The file has a new certificate for this home's node, which uses it from its next start."
+        )
+        console.print(f"Next: comity coalition join {value['file']} --home {hand.home.word}")
+        if hand.home.has_several:
+            console.print(
+                f"To renew it in the other coalitions, too: comity coalition sign --home {hand.home.word}"
+            )
+        console.print("Then restart the node.")
+    else:
+        done = f"epoch {value['epoch']} is signed by all, and the certificate of this home's node is in it"
+        console.print(f"Nothing changed: {done}.")
+
+
+def _hand_in(hand: Hand, file: CoalitionFile) -> bool:
+    """Give the signature to the running node. Return whether it has it."""
+    from comity.node.cli.membership.proposals import hand_in
+    from comity.node.client import NodeError
+    from comity.node.coalition.view import newest_epoch
+
+    if not hand.home.coalition.exists():
+        return False
+    newest = newest_epoch(file)
+    try:
+        hand_in(hand, file)
+    except NodeError:
+        # The node reads the folder `proposals`, too. With the last signature, the epoch may be in force already.
+        with suppress(NodeError):
+            return newest is not None and hand.reader().coalition()["epoch_id"] == newest.id.hex()
+        return False
+    return True
+
+
+def _require_visible(file: CoalitionFile) -> None:
+    """Check that the rules of a draft are in the file, so that nobody signs rules that cannot be seen.
+
+    Raises:
+        ConfigError: they are not.
+    """
+    from comity.node.coalition.view import bodies_missing
+
+    missing = bodies_missing(file, file.draft) if file.draft is not None else []
+    if missing:
+        raise ConfigError(
+            f"the file lacks {', '.join(missing)}, so you cannot see what you would sign: get the file again from "
+            "the member that drafted it"
+        )
+
+
+def _say_draft(
+    console: Console, file: CoalitionFile, changes: list[dict[str, Any]], hand: Hand, effects: list[str]
+) -> None:
+    """Print what is about to be signed: all rules for a new member, otherwise what changes in them."""
+    from comity.node.coalition.founding import epoch_of
+    from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
+    from comity.node.coalition.view import governance_of
+
+    if file.draft is None:
+        return
+    belongs = file.epochs and hand.config().member in {
+        member.id for member in epoch_of(file.epochs[-1]).members
+    }
+    if not belongs:
+        say_governance(console, governance_of(file, file.draft))
+    if file.epochs:
+        say_changes(console, changes, len(file.epochs) - 1)
+    for sentence in effects:
+        console.print(sentence)
+    say_warnings(console, epoch_warnings(file))
+    say_warnings(console, rule_warnings(file), RULE_WARNINGS_MAX)
+    say_slow_draft(console, file.draft)
+    console.print("")
+
+
+@command(
+    app,
+    "show",
+    "comity coalition show coalition.toml",
+    "comity coalition show coalition.toml --full",
+    "comity coalition show --json",
+    in_each=True,
+)
+def show_file(
+    at: Here,
+    file: Annotated[
+        Path | None, argument("FILE", "The coalition file. Default: the one in the home.")
+    ] = None,
+    full: Annotated[bool, flag("--full", "Print the text of the rules, too.")] = False,
+) -> None:
+    """Show what a coalition file says: who belongs, by which rules, and who has signed.
+
+    Every record in the file is verified first. If an epoch is being signed, its rules are shown, with what they
+    change. Otherwise the rules in force are shown.
+    """
+    from comity.node.coalition.coalition_file import read_coalition
+    from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
+    from comity.node.coalition.view import changes_of, governance_of, newest_epoch, standing_of
+
+    hand = at.hand()
+    if file is not None:
+        require_kept(hand, file)
+    given = read_coalition(file) if file is not None else hand.coalition()
+    with naming(file or hand.home.coalition):
+        standing = standing_of(given)
+        newest = newest_epoch(given)
+        governance = governance_of(given, newest) if newest is not None else None
+        changes = changes_of(given)
+        warnings, doubts = epoch_warnings(given), rule_warnings(given)
+    value = standing | {"governance": governance, "changes": changes, "warnings": warnings + doubts}
+
+    def say(console: Console) -> None:
+        say_standing(console, value)
+        say_slow_draft(console, given.draft)
+        if governance is not None:
+            console.print("")
+            say_governance(console, governance, full=full)
+            say_warnings(console, warnings)
+            say_warnings(console, doubts, RULE_WARNINGS_MAX)
+        if given.draft is not None and given.epochs:
+            console.print("")
+            say_changes(console, changes, len(given.epochs) - 1)
+
+    show(value, at.as_json, say)
+
+
+@command(
+    app,
+    "join",
+    "comity coalition join coalition.toml --home HOME",
+    "comity coalition join coalition.toml --fingerprint FINGERPRINT",
+)
+def join(
+    at: Here,
+    file: Annotated[Path, argument("FILE", "The coalition file, signed by all members.")],
+    fingerprint: Annotated[
+        str | None,
+        option(
+            "HEX",
+            "The fingerprint that the other members tell you, to compare: all 64 digits, or at least the first "
+            "32.",
+        ),
+    ] = None,
+) -> None:
+    """Join a coalition: check its file, and write coalition.toml, roots.toml and roots/ into this home.
+
+    If the home belongs to the coalition already, the command takes a newer epoch from the file. A running node uses
+    it at once. If the home belongs to other coalitions, this one is added, in a folder of its own.
+    """
+    from comity.node.coalition.view import standing_of
+    from comity.node.maintenance.joining import join_coalition
+
+    hand = at.hand()
+    with naming(file):
+        joined = join_coalition(hand, file, fingerprint)
+    hand = hand.within(joined.file.coalition)
+    running().home = hand.home
+    left = joined.left
+    value = standing_of(joined.file) | {
+        "home": str(hand.home.path),
+        "roots": str(hand.home.roots),
+        "changed": joined.changed,
+        "not_joined": {"epoch": left.epoch, "unsigned": list(left.members)} if left is not None else None,
+        "node_told": joined.told,
+        "node_problem": joined.problem,
+    }
+
+    def say(console: Console) -> None:
+        say_standing(console, value)
+        if joined.changed:
+            say_slow_draft(console, joined.file.epochs[-1])
+            console.print(
+                f"Wrote {hand.home.coalition} and {hand.home.roots}. The roots of earlier epochs are in the folder "
+                "roots/ beside them."
+            )
+        else:
+            console.print(f"Nothing changed: {hand.home.path} belongs to epoch {value['epoch']} already.")
+            if left is None:
+                console.print(
+                    f"{file} has no later epoch. If you have changed rules since, draft them first:"
+                )
+                console.print(f"  comity policy publish POLICY --out {word(file)} --force")
+        if joined.told:
+            console.print(f"The running node is in epoch {value['epoch']}.")
+        elif joined.problem:
+            console.print(f"The running node did not take it: {joined.problem}. Restart the node.")
+        else:
+            console.print(f"Next: comity node start --home {hand.home.word}")
+            console.print(
+                f"Then, in another terminal: comity node status --home {hand.home.word} --until all"
+            )
+        if joined.is_further:
+            say_further(console, hand, joined.file)
+        if left is not None:
+            console.print(f"Only epoch {value['epoch']} was joined: {left}.")
+            console.print(left.todo)
+
+    show(value, at.as_json, say)
+
+
+@command(
+    app,
+    "merge",
+    "comity coalition merge coalition.toml from-south.toml from-board.toml",
+    "comity coalition merge copies/north.toml copies/south.toml --out coalition.toml",
+)
+def merge(
+    files: Annotated[
+        list[Path], argument("FILE", "Copies of one coalition file. The first is changed in place.")
+    ],
+    out: Annotated[
+        Path | None, option("FILE", "Write the merged file here, and leave the first copy as it is.", "--out")
+    ] = None,
+    force: ForceOption = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Merge copies of one coalition file that members signed at the same time.
+
+    Send the same draft to all members. Each member signs its copy with `comity coalition sign` and sends it back. The
+    merged file has the signatures and certificates of all copies. This command signs nothing and needs no key.
+    """
+    from comity.node.coalition.coalition_file import read_coalition, write_coalition
+    from comity.node.coalition.merging import Copy, merge_copies
+    from comity.node.coalition.view import standing_of
+
+    if len({path.resolve() for path in files}) < 2:  # noqa: PLR2004  two are the fewest that can be merged
+        raise ConfigError(
+            "there is only one file, so there is nothing to merge: name the copies that the others signed, too"
+        )
+    require_free(out, *files, force=force)
+    copies = [Copy(str(path), read_coalition(path)) for path in files]
+    merged = merge_copies(copies)
+    target = out or files[0]
+    changed = replace(merged, made=copies[0].file.made) != copies[0].file
+    value = standing_of(merged) | {
+        "file": str(target),
+        "merged": [str(path) for path in files],
+        "changed": changed,
+    }
+    written = changed or target.resolve() != files[0].resolve()
+    if written:
+        write_coalition(target, merged)
+
+    def say(console: Console) -> None:
+        say_standing(console, value)
+        console.print(
+            f"Wrote {target}." if written else f"Nothing changed: the other files add nothing to {files[0]}."
+        )
+
+    show(value, as_json, say)
+
+
+@command(
+    app, "roots", "comity coalition roots --home HOME", "comity coalition roots --epoch 0 --out roots-0.toml"
+)
+def roots(
+    at: Here,
+    file: Annotated[
+        Path | None, argument("FILE", "The coalition file. Default: the one in the home.")
+    ] = None,
+    epoch: Annotated[
+        int | None,
+        typer.Option(min=0, metavar="N", help="The number of the epoch to pin. Default: the newest."),
+    ] = None,
+    out: Annotated[
+        Path | None, option("FILE", "Write the roots to this file instead of printing them.", "--out")
+    ] = None,
+    force: ForceOption = False,
+) -> None:
+    """Print the roots of a coalition, with which anybody can verify its decisions, and their fingerprint.
+
+    A bundle verifies only with roots of an epoch that it reaches. If somebody has a bundle from before an epoch, give
+    them the roots of an earlier epoch.
+    """
+    from comity.attestation.bundles.roots import fingerprint, format_roots
+    from comity.node.coalition.coalition_file import read_coalition
+    from comity.node.coalition.founding import verified
+    from comity.node.home.owner_files import PUBLIC, write_file
+
+    require_free(out, force=force)
+    hand = at.hand()
+    given = read_coalition(file) if file is not None else hand.coalition()
+    with naming(file or hand.home.coalition):
+        verified(given)
+        pinned = given.roots(epoch)
+    text = format_roots(pinned)
+    value = {
+        "name": pinned.name,
+        "coalition": pinned.coalition.hex(),
+        "epoch_number": pinned.epoch_number,
+        "epoch": pinned.epoch.hex(),
+        "made": pinned.made,
+        "fingerprint": fingerprint(pinned).hex(),
+        "file": str(out) if out is not None else "",
+    }
+    if out is not None:
+        write_file(out, text.encode(), mode=PUBLIC, replace=force)
+
+    def say(console: Console) -> None:
+        lines = text.splitlines() if out is None else (f"Wrote {out}, fingerprint {value['fingerprint']}",)
+        for line in lines:
+            console.print(line)
+
+    show(value, at.as_json, say)

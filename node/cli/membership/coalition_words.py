@@ -1,0 +1,321 @@
+"""The content of a coalition file in words: members, rules, classification, and the changes of a draft."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from comity.node.cli.output.terminal import counted, table, when
+from comity.node.messages.escaping import named
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from rich.console import Console
+
+    from comity.node.signing.hand import Hand
+    from comity.protocol.envelope import SignedRecord
+
+ENGINE_DIGITS: Final = 16
+RULE_WARNINGS_MAX: Final = 3
+"""Warnings about rules that a member reads before it signs a draft."""
+_NO_NODE: Final[Mapping[str, Any]] = {"node": "-", "certified": False, "addresses": ()}
+_MARKS: Final[Mapping[str, str]] = {"added": "+", "removed": "-", "changed": "~"}
+_WORDS: Final[Mapping[str, str]] = {
+    "observation_weight": "weight of another member's observation",
+    "weight_min": "minimum weight",
+    "ballots": "signatures that a change needs",
+    "class": "class of authority",
+    "releases": "copies for members",
+    "rules": "text of the rules",
+}
+
+
+def say_standing(out: Console, said: Any) -> None:
+    """Print the members of a coalition, and who has signed."""
+    number = said["draft"] if said["draft"] is not None else said["epoch"]
+    out.print(f"Coalition {said['name']}: epoch {number}, {said['state']}. {said['tolerance'].capitalize()}.")
+    table(
+        out,
+        ("MEMBER", "SIGNED", "NODE", "CERTIFIED", "ADDRESSES"),
+        (
+            (
+                member["member"],
+                "yes" if member["signed"] else "no",
+                node["node"].rsplit("/", 1)[-1],
+                "yes" if node["certified"] else "no",
+                " ".join(node["addresses"]) or "-",
+            )
+            for member in said["members"]
+            for node in member["nodes"] or (_NO_NODE,)
+        ),
+        "No members yet.",
+    )
+    out.print(f"Policies: {', '.join(said['policies']) or 'none'}. Drafted {when(said['started'])}.")
+    if said["unsigned"]:
+        out.print(f"Waits for the signature of {_signers_awaited(said)}: comity coalition sign FILE")
+    elif said["ballot"]:
+        out.print("Enough members have signed it. Once it is proposed, the nodes choose it by themselves.")
+    # A member that has not signed yet certifies its node when it signs.
+    alone = [
+        node["node"]
+        for member in said["members"]
+        for node in member["nodes"]
+        if member["signed"] and not node["certified"]
+    ]
+    if alone:
+        out.print(f"No certificate yet for {', '.join(alone)}: its organization signs the file again.")
+    if said["missing"]:
+        out.print(f"The file lacks {', '.join(said['missing'])}.")
+    if said["complete"]:
+        out.print("It is complete: everyone can join with it (comity coalition join FILE).")
+    if said["fingerprint"] and said["state"] == "founded":
+        out.print(f"Fingerprint of its roots, to compare through another channel: {said['fingerprint']}")
+
+
+def _signers_awaited(said: Any) -> str:
+    """Return the members that still have to sign a draft, in words. With ballots, a part of the others is enough."""
+    own = said["own_missing"]
+    others = [member for member in said["unsigned"] if member not in own]
+    if not said["ballot"] or not others:
+        return ", ".join(said["unsigned"])
+    wanted = f"enough of {', '.join(others)} ({said['needed']} members have to sign)"
+    return f"{', '.join(own)}, and of {wanted}" if own else wanted
+
+
+def say_warnings(out: Console, warnings: Sequence[Any], most: int | None = None) -> None:
+    """Print warnings about entries that are allowed and perhaps not intended: all, or the first ones."""
+    for each in warnings[:most]:
+        where = f"{each['file']}:{each['line']}:{each['column']}: " if each["line"] else f"{each['file']}: "
+        hint = f" ({each['hint']})" if each["hint"] else ""
+        out.print(f"{where}warning: {each['message']} [{each['code']}]{hint}")
+    if most is not None and len(warnings) > most:
+        out.print(f"{counted(len(warnings) - most, 'more warning')}: comity coalition show FILE --json")
+
+
+def replaced_draft(out: Path, number: int) -> dict[str, Any]:
+    """Return the warning about a draft that replaces another draft of the same epoch."""
+    return {
+        "file": str(out),
+        "line": 0,
+        "column": 0,
+        "code": "draft_replaced",
+        "message": f"another draft of epoch {number} was made here before, and no member signs both",
+        "hint": "if another member has signed the earlier draft, finish that one",
+    }
+
+
+def say_drafted(console: Console, hand: Hand, value: Any) -> None:
+    """Print the state of a new draft, and who has to sign it."""
+    say_warnings(console, value["warnings"])
+    say_standing(console, value)
+    say_next(console, hand, value)
+
+
+def say_next(console: Console, hand: Hand, value: Any) -> None:
+    """Print the next step after an epoch was drafted."""
+    if value["ballot"]:
+        if value["own_missing"]:
+            console.print(f"First send {value['file']} to {', '.join(value['own_missing'])}. Each signs it")
+            console.print("(`comity coalition sign`) and sends it back.")
+        console.print(f"Next: comity coalition propose {value['file']} --home {hand.home.word}")
+        console.print("The nodes pass it on. They choose the epoch when enough members have signed it.")
+        return
+    if not value["unsigned"]:
+        # In a coalition of one, nobody else has to see the draft.
+        console.print(f"Next: comity coalition join {value['file']} --home {hand.home.word}")
+        return
+    console.print(f"Next: send {value['file']} to {', '.join(value['unsigned'])}. Each member looks at it")
+    console.print("(`comity coalition show`), signs it (`comity coalition sign`) and sends it back.")
+    if value["epoch"] is not None:
+        console.print(f"Or let the nodes pass it on: comity coalition propose {value['file']}")
+
+
+# Rules and classification
+
+
+def say_governance(out: Console, said: Any, *, full: bool = False) -> None:
+    """Print the rules by which an epoch decides. `full` adds their text."""
+    out.print(f"Rules of epoch {said['epoch']}")
+    members, faults = counted(said["n"], "member"), counted(said["f"], "fault")
+    out.print(f"  {members}, {faults} tolerated, a quorum is {said['quorum']}")
+    signers = "a quorum of the members" if said["ballots"] else "all members"
+    out.print(f"  A change takes the signatures of {signers}")
+    out.print(f"  Publishers of reference values: {', '.join(said['publishers']) or 'none'}")
+    out.print(f"  Engines: {', '.join(engine[:ENGINE_DIGITS] for engine in said['engines'])}")
+    if not said["engine_accepted"]:
+        out.print("    This version of Comity judges by another engine: the votes of its node do not count.")
+    for missing in said["missing"]:
+        out.print(f"  The file lacks {missing}, so it cannot be shown.")
+    table(
+        out,
+        ("  CLASS OF AUTHORITY", "WEIGHT (ppm)", "WITHIN", "ISSUED BY"),
+        (
+            (f"  {c['name']}", c["weight"], c["within"] or "-", ", ".join(c["issuers"]) or "all members")
+            for c in said["classes"]
+        ),
+        "  No classes of authority.",
+    )
+    for policy in said["policies"]:
+        _say_policy(out, policy, full=full)
+
+
+def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
+    out.print("")
+    observers = f"; observers {', '.join(policy['observers'])}" if policy["observers"] else ""
+    out.print(
+        f"Policy {policy['name']}: an intent needs a weight of at least {policy['weight_min']} ppm; each other "
+        f"member that found it good adds {policy['observation_weight']} ppm{observers}"
+    )
+    table(
+        out,
+        ("  RULE", "MODE", "ON", "REASON", "ASKS FOR"),
+        (
+            (
+                f"  {rule['id']}",
+                rule["mode"],
+                ", ".join(rule["actions"]),
+                rule["reason"] or ("always" if rule["always"] else "-"),
+                "; ".join((*rule["needs"], *rule["obliges"])) or "-",
+            )
+            for rule in policy["rules"]
+        ),
+        "  No rules: everything is refused.",
+    )
+    for rule in policy["rules"]:
+        if rule["sentence"]:
+            out.print(f"  {rule['id']} says to people: {rule['sentence']}")
+    for problem in policy["problems"]:
+        out.print(f"  Does not compile: {problem}")
+    table(
+        out,
+        ("  ASSETS", "DATA CLASS", "ROWS BY", "COLUMNS"),
+        (
+            (f"  {a['pattern']}", a["data_class"], a["rows_by"] or "-", _columns(a["columns"]))
+            for a in policy["assets"]
+        ),
+        "  No assets: it governs nothing.",
+    )
+    table(
+        out,
+        ("  PURPOSE", "COLUMNS NEEDED", "WAYS"),
+        (
+            (
+                f"  {p['name']}",
+                ", ".join(map(named, p["columns"])) or "-",
+                ", ".join(map(named, p["ways"])) or "staged",
+            )
+            for p in policy["purposes"]
+        ),
+        "  No purposes.",
+    )
+    if policy["releases"]:
+        rows = [(f"  {r['data_class']}", _recipients(r), _approvals(r)) for r in policy["releases"]]
+        table(out, ("  COPIES OF", "TO", "APPROVED BY"), rows, "")
+    if full:
+        out.print(f"  Text of the rules of {policy['name']}:")
+        for line in policy["text"].splitlines():
+            out.print(f"    {line}")
+
+
+def _columns(columns: Sequence[Any]) -> str:
+    return ", ".join(f"{named(column['name'])}: {column['class']}" for column in columns) or "-"
+
+
+def _recipients(release: Any) -> str:
+    return "every member" if "*" in release["recipients"] else ", ".join(release["recipients"])
+
+
+def _approvals(release: Any) -> str:
+    return ", ".join(release["approvals"]) or "-"
+
+
+# What a draft changes
+
+
+def say_changes(out: Console, changes: Sequence[Any], before: int) -> None:
+    """Print the changes of a draft against the epoch before it: every changed rule with its old and its new text."""
+    if not changes:
+        out.print(f"Nothing changes against epoch {before} except the signatures.")
+        return
+    out.print(f"Changes against epoch {before}: + added, - removed, ~ changed")
+    for each in changes:
+        what = f"{_WORDS.get(each['what'], each['what'])} {each['name']}".rstrip()
+        note = f" ({each['note']})" if "note" in each else ""
+        out.print(f"  {_MARKS[each['change']]} {what}{note}")
+        for mark, value in (("-", each["before"]), ("+", each["after"])):
+            for line in _lines(each["what"], value):
+                out.print(f"      {mark} {line}")
+
+
+def _lines(what: str, value: Any) -> list[str]:
+    """Return a value before or after the change, as one line for each part."""
+    if value in ("", None):
+        return []
+    written = _WRITTEN.get(what)
+    if written is not None:
+        return [written(value)]
+    if isinstance(value, str):
+        return value.splitlines()
+    if isinstance(value, list):
+        listed: list[Any] = [*value]
+        return [", ".join(map(str, listed)) or "none"]
+    return [str(value)]
+
+
+_UNBOUND: Final = {
+    None: "",
+    True: "; everybody may read versions without a digest of their content",
+    False: "; nobody may read versions without a digest of their content",
+}
+
+_WRITTEN: Final[Mapping[str, Callable[[Any], str]]] = {
+    "asset": lambda a: (
+        f"data class {a['data_class']}; rows by {a['rows_by'] or '-'}; columns {_columns(a['columns'])}"
+        + _UNBOUND[a["unbound"]]
+    ),
+    "ballots": lambda value: "those of a quorum" if value else "those of all members",
+    "class": lambda c: (
+        f"weight {c['weight']} ppm; within {c['within'] or '-'}; issued by"
+        f" {', '.join(c['issuers']) or 'all members'}"
+    ),
+    "engines": lambda value: ", ".join(engine[:ENGINE_DIGITS] for engine in value),
+    "member": lambda m: f"writes {', '.join(m['namespaces'])}; keys {', '.join(m['keys'])}",
+    "purpose": lambda p: f"columns {', '.join(map(named, p['columns'])) or '-'}",
+    "releases": lambda value: (
+        "; ".join(f"{r['data_class']} to {_recipients(r)}, approved by {_approvals(r)}" for r in value)
+        or "any copy"
+    ),
+    "observation_weight": lambda value: f"{value} ppm",
+    "weight_min": lambda value: f"{value} ppm",
+}
+
+
+def say_slow_draft(out: Console, epoch: SignedRecord | None) -> None:
+    """Name the data that votes will refuse as an input, if the epoch was drafted longer ago than its engine allows.
+
+    Spec: docs/spec/lineage.md section 3, row 4a. A genesis follows no epoch, so nothing was made before it.
+    """
+    from comity.attestation.bundles.engine import ENGINES
+    from comity.node.coalition.founding import epoch_of
+    from comity.node.signing.hand import now
+    from comity.protocol.editions import BOUNDS, engine_for
+    from comity.protocol.limits import LEASE_S
+
+    if epoch is None or epoch.header.number == 0:
+        return
+    body, before = epoch_of(epoch), epoch.header.number - 1
+    started = body.started
+    # Finding the engine takes a third of a second, and most drafts are signed within ten minutes.
+    late_s = BOUNDS[engine_for(body.engines, ENGINES)[1]].late_s if now() > started + LEASE_S else LEASE_S
+    if now() <= started + late_s:
+        return
+    out.print(
+        f"Epoch {before + 1} was drafted at {when(started)}. Until all have signed it, work continues under epoch "
+        f"{before}."
+    )
+    out.print(
+        f"Outputs made under epoch {before} between {when(started + late_s)} and now: once epoch {before + 1} is in "
+        "force, partners' votes refuse them as inputs until their writers have made them again. If an output has "
+        "inputs from the same time, make the inputs again first."
+    )

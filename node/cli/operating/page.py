@@ -1,0 +1,39 @@
+"""`comity page`: a link that gives one browser access to the web page of the local node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+from comity.node.cli.output.terminal import Here, command, flag, new_app, show
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+app = new_app()
+
+
+@command(app, "page", "comity page", "comity page --look-only", "comity page --home HOME")
+def page(
+    at: Here,
+    look_only: Annotated[
+        bool, flag("--look-only", "Only look: this browser cannot submit what is signed in it.")
+    ] = False,
+) -> None:
+    """Print a link to the web page of the local node, which shows what waits, what was decided and who is connected.
+
+    The link gives access to one browser, once, within two minutes. The session lasts eight hours, or as many as
+    `session_hours` in the table `page` of node.toml says. The node serves the page if `listen` is set there. Other
+    machines reach it through a proxy, whose address `address` there names. The session signs nothing: a person signs
+    an approval in the browser with their own key.
+    """
+    hand = at.hand()
+    made = (hand.reader() if look_only else hand.operator()).page_link()
+
+    def say(out: Console) -> None:
+        out.print(made["link"])
+        does = (
+            "it can only look" if made["role"] == "reader" else "it can look, and submit what is signed there"
+        )
+        out.print(f"Open it within {made['seconds']} seconds. It works for one browser, once; {does}.")
+
+    show(made, at.as_json, say)

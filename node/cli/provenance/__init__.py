@@ -1,0 +1,1 @@
+"""Commands about what was made: lineage, uses, verification, and reports for auditors."""

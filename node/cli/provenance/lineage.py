@@ -1,0 +1,487 @@
+"""`comity lineage` and `comity verify`: the origin of data, and its proof."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from comity.node.cli.decisions.working import term
+from comity.node.cli.output.listing import say_left_out, selection_of
+from comity.node.cli.output.progress import work
+from comity.node.cli.output.terminal import (
+    ForceOption,
+    Here,
+    JsonOption,
+    Lister,
+    Signer,
+    VersionArgument,
+    VersionPartitionOption,
+    argument,
+    command,
+    counted,
+    minute,
+    new_app,
+    option,
+    require_free,
+    short,
+    show,
+    slot_of,
+    table,
+    warn,
+    when,
+)
+from comity.node.cli.provenance.lineage_formats import Format, export_as
+from comity.node.messages.escaping import named, word
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.attestation.bundles.offline import Report
+    from comity.attestation.bundles.roots import Roots
+    from comity.node.client.version_answers import Lineage, MadeVersion, PartitionList
+    from comity.protocol.bundle import Bundle
+
+_FETCHES: Final = "the node gathers the records, and fetches what other members hold"
+
+NEAR_MAX: Final = 200
+"""Versions that are shown one by one, nearest to the target first: about a thousand lines."""
+INDENTS_MAX: Final = 12
+"""Steps back that are indented. Beyond them the number of steps is printed."""
+WRONG_MAX: Final = 20
+"""Versions further back whose problems are printed."""
+
+
+app = new_app("lineage", "Show where data comes from, and export the bundle that proves it.")
+top = new_app()
+
+
+@command(app, "show", "comity lineage show released", "comity lineage show clinic-north.example/released")
+def show_lineage(at: Lister, name: VersionArgument, partition: VersionPartitionOption = None) -> None:
+    """Show the actuations behind an asset: who made what, by whose votes, and what governs it.
+
+    If the asset has several partitions and you name none, the command lists them. If you choose versions, such as with
+    --asset or --limit, it lists them in a table, the newest first.
+    """
+    from comity.node.client.selections import Listed, Selection
+
+    chosen = selection_of(at)
+    with work(_FETCHES, as_json=at.as_json):
+        said = at.hand().reader().lineage(name, partition, chosen)
+    if "target" not in said:
+        if chosen != Selection():
+            warn(
+                ["this lists all partitions: to choose versions, name one with --partition KEY"], strict=False
+            )
+        show(said, at.as_json, lambda out: _say_partitions(out, said))
+    elif chosen == Selection():
+        show(said, at.as_json, lambda out: say_lineage(out, said))
+    else:
+        show(said, at.as_json, lambda out: _say_chosen(out, said))
+        say_left_out(Listed(said["actuations"], said["next"], said["left_out"]), at)
+
+
+def _say_chosen(out: Console, said: Lineage) -> None:
+    table(
+        out,
+        ("MADE", "ASSET", "PARTITION", "DECIDED", "STATE", "BY", "ACTUATION"),
+        (
+            (
+                minute(each["made_at"]) + (" (adopted)" if each.get("adopted") else ""),
+                each["asset"],
+                named(each["partition"]) if each["partition"] else "-",
+                each.get("mode", "-"),
+                each["state"],
+                each.get("requester", each["member"]),
+                short(each["actuation"]),
+            )
+            for each in said["actuations"]
+        ),
+        "No such versions.",
+    )
+
+
+def _say_partitions(out: Console, said: PartitionList) -> None:
+    out.print(f"{said['asset']} has {len(said['partitions'])} partitions here: --partition KEY shows one.")
+    table(
+        out,
+        ("PARTITION", "GENERATION", "MADE", "ACTUATION"),
+        (
+            (named(each["partition"]), each["generation"], minute(each["made_at"]), short(each["actuation"]))
+            for each in said["partitions"]
+        ),
+        "",
+    )
+
+
+def say_lineage(out: Console, said: Lineage) -> None:
+    """Print the versions, each before those that it was made from. Distant versions are only counted."""
+    by_id = {each["actuation"]: each for each in said["actuations"]}
+    # The node lists the nearest first.
+    near, far = said["actuations"][:NEAR_MAX], said["actuations"][NEAR_MAX:]
+    waiting = [(said["target"], 0)]
+    shown: set[str] = set()
+    told = {each["actuation"] for each in near} | set(said["missing"])
+    while waiting:
+        actuation, depth = waiting.pop()
+        indent = "  " * min(depth, INDENTS_MAX) + (f"{depth} steps back: " if depth > INDENTS_MAX else "")
+        each = by_id.get(actuation)
+        if each is None:
+            out.print(f"{indent}{short(actuation)}  not held here")
+            continue
+        again = " (as above)" if actuation in shown else ""
+        slot = slot_of(each["asset"], each["partition"])
+        where = f"  in {each['coalition']}" if "coalition" in each else ""
+        out.print(f"{indent}{slot}  {short(actuation)}{where}{again}")
+        if again:
+            continue
+        shown.add(actuation)
+        indent = "  " * min(depth, INDENTS_MAX)
+        _say_version(out, each, indent)
+        inputs = [input_id for input_id in each["inputs"] if input_id in told]
+        if len(inputs) < len(each["inputs"]):
+            out.print(
+                f"{indent}  it was also made from {counted(len(each['inputs']) - len(inputs), 'version')} further back"
+            )
+        inputs += [i for crossing in each.get("crossings", ()) for i in crossing["actuations"] if i in told]
+        waiting.extend((input_id, depth + 1) for input_id in reversed(inputs))
+    if far:
+        _say_far(out, far, len(near))
+    if said["missing"]:
+        out.print(f"Not held here, nor by a member in reach: {counted(len(said['missing']), 'ancestor')}.")
+    if said["left_out"]:
+        out.print(f"Left out: {counted(said['left_out'], 'version')}, further back than these.")
+
+
+def _say_version(out: Console, each: MadeVersion, indent: str) -> None:
+    """Print how a version was made, and what governs it."""
+    from comity.node.client.earlier_values import OLDER_ROWS
+
+    state = each.get("governance", {})
+    sizes = [counted(count, noun) for count, noun in ((each["rows"], "row"), (each["size"], "byte")) if count]
+    content = ", ".join([*sizes, f"digest {short(each['digest'])}"]) if sizes else "without content"
+    verb = "adopted" if each.get("adopted") else "made"
+    out.print(
+        f"{indent}  {verb} {when(each['made_at'])} by {each.get('requester', each['member'])}: "
+        f"{content if each['bound'] else 'not bound, the record names no content'}"
+    )
+    if each.get("adopted") and "foreign" not in each:
+        out.print(f"{indent}  the data existed before, and their origin is not known")
+    voters = ", ".join(each.get("voters", [])) or "unknown"
+    out.print(f"{indent}  {each.get('mode', 'permitted')}: permit {short(each['permit'])} by {voters}")
+    if withheld := each.get("columns_withheld"):
+        # Only a record that names the columns of a version says what the table has.
+        said = "withheld columns" if each["columns"] else "the permit withholds the columns"
+        out.print(f"{indent}    {said}: {', '.join(withheld)}")
+    if each.get("mode") == "restrict" and not each["columns"]:
+        out.print(f"{indent}    Comity has not seen the columns of this version")
+    if each["media_type"].endswith(OLDER_ROWS):
+        out.print(f"{indent}    it may have rows of earlier runs, which were not made from these inputs")
+    for obligation in each.get("obligations", ()):
+        out.print(f"{indent}    under the obligation: {term(obligation)}")
+    out.print(
+        f"{indent}  owners {', '.join(state.get('owners', []))}; tier {state.get('tier')};"
+        f" purpose {state.get('purpose')}"
+    )
+    for crossing in (crossing for crossing in each.get("crossings", ()) if not crossing["actuations"]):
+        out.print(
+            f"{indent}  from internal data, by the word of {each['member']}: owners {', '.join(crossing['owners'])};"
+            f" classes {', '.join(crossing['data_classes']) or 'none'}"
+        )
+    if old := each.get("foreign"):
+        out.print(
+            f"{indent}  same content as {short(old['actuation'])} of coalition {short(old['coalition'])}"
+        )
+    _say_wrong(out, each, f"{indent}  ")
+
+
+def _say_wrong(out: Console, each: MadeVersion, indent: str) -> None:
+    if each.get("against"):
+        out.print(f"{indent}{each['state']}: may not be used, {', '.join(each['against'])}")
+    for mark in each.get("marks", ()):
+        out.print(f"{indent}marked: {mark['message']}")
+
+
+def _say_far(out: Console, far: list[MadeVersion], near: int) -> None:
+    """Print how many distant versions each asset has, and those with problems."""
+    out.print(
+        f"These are the nearest {near} versions. {len(far)} more are further back, and --limit lists them:"
+    )
+    by_asset: dict[str, list[int]] = {}
+    for each in far:
+        by_asset.setdefault(each["asset"], []).append(each["made_at"])
+    for asset, made in sorted(by_asset.items()):
+        out.print(f"  {asset}: {len(made)}, made {when(min(made))} to {when(max(made))}")
+    wrong = [each for each in far if each.get("against") or each.get("marks")]
+    for each in wrong[:WRONG_MAX]:
+        out.print(f"  {each['asset']}  {short(each['actuation'])}")
+        _say_wrong(out, each, "    ")
+    if len(wrong) > WRONG_MAX:
+        out.print(f"  {len(wrong) - WRONG_MAX} more were found wrong or are marked.")
+
+
+@command(
+    app,
+    "export",
+    "comity lineage export survival --out survival.bundle",
+    "comity lineage export orders_by_day --partition 2026-01-02 --out orders.bundle",
+    "comity lineage export DECISION --out d.bundle",
+    "comity lineage export survival --format in-toto --out survival.intoto.jsonl",
+)
+def export(
+    at: Here,
+    name: Annotated[
+        str,
+        argument(
+            "ASSET", "An asset; or the id of an actuation, a permit, a refusal or a proof of misbehaviour."
+        ),
+    ],
+    out: Annotated[Path, option("FILE", "The file to write.", "--out")],
+    partition: VersionPartitionOption = None,
+    force: ForceOption = False,
+    form: Annotated[
+        Format, option("FORMAT", "Write a bundle, or its records as dsse, in-toto or prov.", "--format")
+    ] = Format.BUNDLE,
+) -> None:
+    """Write a bundle with which anybody can verify an asset: all that it depends on, and nothing else.
+
+    The node fetches from partners' nodes what it does not hold. Send the bundle on its own, and send the roots file
+    through a different channel. If the asset has several partitions, name one.
+
+    Other tools read the other formats. dsse has the records as envelopes in JSON. in-toto has SLSA provenance of the
+    files that your organization made, signed with the node's key. prov has the lineage as W3C PROV in JSON-LD.
+    """
+    from comity.node.home.owner_files import PUBLIC, write_file
+    from comity.protocol.bundle import decode_bundle
+
+    require_free(out, force=force)
+    hand = at.hand()
+    with work(_FETCHES, as_json=at.as_json):
+        data = hand.reader().bundle(name, partition)
+    bundle = decode_bundle(data)
+    if form is not Format.BUNDLE:
+        export_as(form, bundle, hand, out, force=force, as_json=at.as_json)
+        return
+    write_file(out, data, mode=PUBLIC, replace=force)
+    value = {
+        "file": str(out),
+        "bytes": len(data),
+        "targets": [target.hex() for target in bundle.targets],
+        "target": _target_of(bundle),
+        "coalition": bundle.coalition.hex(),
+        "records": len(bundle.records),
+        "epochs": len(bundle.epochs),
+    }
+
+    def say(console: Console) -> None:
+        console.print(
+            f"Wrote {out} of {value['target']}: {counted(len(bundle.records), 'record')}, {len(data)} bytes."
+        )
+        console.print(
+            f"To verify it: comity verify {word(out)} --roots {word(hand.within(bundle.coalition).home.roots)}"
+        )
+        console.print("Anybody who has that roots file can do the same, without a node.")
+
+    show(value, at.as_json, say)
+
+
+@command(app, "carry", "comity lineage carry OLD-HOME --home NEW-HOME")
+def carry(
+    at: Signer,
+    old: Annotated[Path, argument("OLD-HOME", "The home of this organization in the old coalition.")],
+) -> None:
+    """Carry the lineage of an old coalition into its successor, as foreign.
+
+    First bring the data into the new coalition with `comity adopt`. This command then signs a note at each version
+    whose content the old coalition has recorded. `comity lineage show` names the old version. To prove its lineage,
+    export a bundle from the old home, and verify it with the old roots.
+    """
+    from comity.node.home.home import Home
+    from comity.node.maintenance.foreign_lineage import carried
+
+    hand = at.hand()
+    notes = carried(hand, Home(old), at.organization_key)
+    client = hand.operator()
+    for note in notes:
+        client.submit_record(note.encoded())
+    value = {"carried": len(notes), "notes": [note.id.hex() for note in notes]}
+
+    def say(out: Console) -> None:
+        out.print(f"{counted(len(notes), 'version')} named after the old coalition's.")
+
+    show(value, at.as_json, say)
+
+
+def _target_of(bundle: Bundle) -> str:
+    """Return the target of a bundle, for people."""
+    from comity.protocol.execution import Actuation
+    from comity.protocol.records import decode_body
+
+    (target,) = [record for record in bundle.records if record.id in bundle.targets][:1]
+    body: Any = decode_body(target)
+    if isinstance(body, Actuation):
+        partition = f" partition {named(body.partition)}" if body.partition else ""
+        return f"{body.asset}{partition}, generation {body.generation}"
+    return f"{target.header.kind} {short(target.id.hex())}"
+
+
+@command(
+    top,
+    "verify",
+    "comity verify survival.bundle --roots roots.toml",
+    "comity verify survival.bundle --roots roots.toml --fingerprint FINGERPRINT --json",
+    "comity verify november --fingerprint FINGERPRINT",
+)
+def verify(
+    bundle: Annotated[Path, argument("BUNDLE", "The bundle file, or a folder of `comity audit` or `usage`.")],
+    roots: Annotated[
+        Path | None,
+        option("FILE", "The roots file of the coalition. Get it through another channel than the bundle."),
+    ] = None,
+    fingerprint: Annotated[
+        str | None,
+        option(
+            "HEX",
+            "The fingerprint of the roots that you know, to compare: all 64 digits, or at least the first "
+            "32.",
+        ),
+    ] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Verify a bundle or a report with the roots alone. You need no node and no network, and need not trust us.
+
+    [bold]signed[/bold]: every signature, chain, certificate and content rule is right. [bold]re-judged[/bold]: in
+    addition every vote was judged again, and the result was equal to the byte. Status 1 if anything is wrong; the
+    error names the record and the reason.
+
+    The bundle may end before the epoch that the roots pin. Then you need the roots of an earlier epoch, which every
+    member has: `comity coalition roots --epoch N`.
+    """
+    from comity.attestation.bundles.roots import parse_roots, require_fingerprint
+    from comity.node.cli.provenance.audit import verify_folder
+    from comity.node.client.problems import Refused
+    from comity.node.home.owner_files import read_file
+    from comity.protocol.errors import VerificationError
+    from comity.protocol.limits import BUNDLE_BYTES_MAX
+
+    path = roots or bundle / "roots.toml"
+    if roots is None and not path.exists():
+        raise typer.BadParameter(
+            f"{bundle} is no folder of a report: name the roots of a bundle with --roots FILE"
+        )
+    # The limit is that of a bundle, so that the parser of roots can say that a longer file has none.
+    pinned = parse_roots(read_file(path, BUNDLE_BYTES_MAX)[0], str(path))
+    if fingerprint is not None:
+        require_fingerprint(fingerprint, pinned, str(path))
+    try:
+        if bundle.is_dir():
+            is_pinned = fingerprint is not None or bundle.resolve() not in path.resolve().parents
+            verify_folder(bundle, pinned, is_pinned=is_pinned, as_json=as_json)
+        else:
+            _verify_file(bundle, pinned, as_json=as_json)
+    except VerificationError as exc:
+        if exc.reason != "pin_not_reached":
+            raise
+        raise Refused(exc.reason, str(exc), hint=_EARLIER_ROOTS) from exc
+
+
+def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
+    from comity.attestation.bundles.engine import ENGINES
+    from comity.attestation.bundles.offline import verify_bundle
+    from comity.attestation.bundles.roots import fingerprint
+    from comity.node.home.owner_files import read_file
+    from comity.protocol.errors import DecodeError
+    from comity.protocol.limits import BUNDLE_BYTES_MAX
+
+    found = fingerprint(pinned).hex()
+    data, _ = read_file(bundle, BUNDLE_BYTES_MAX)
+    try:
+        with work("reading the bundle", as_json=as_json) as shown:
+            report = verify_bundle(data, pinned, ENGINES, shown.told)
+    except DecodeError as exc:
+        raise DecodeError(f"{bundle}: {_no_bundle(data, str(exc))}") from exc
+    value = {
+        "verified": True,
+        "level": report.level,
+        "cosigned": report.cosigned,
+        "fingerprint": found,
+        "coalition": report.coalition.hex(),
+        "coalition_name": pinned.name,
+        "epoch": report.epoch_number,
+        "records": report.records,
+        "kinds": report.kinds,
+        "votes_rejudged": report.votes_rejudged,
+        "why_not_rejudged": report.why_not_rejudged,
+        "targets": list(report.targets),
+        "notes": list(report.notes),
+        "crossed_into": list(report.crossed_into),
+        "members_changed": [asdict(each) for each in report.members_changed],
+    }
+    show(value, as_json, lambda out: _say_report(out, report, pinned, found))
+
+
+_EARLIER_ROOTS = (
+    "ask a member for the roots of an epoch that the bundle reaches (comity coalition roots --epoch N). Get them "
+    "through the same channel as these roots, never with the bundle. Or have the bundle exported again"
+)
+_RECORD_OF_BUNDLE = re.compile(r"(?:record|epoch) \d+(?=: )")
+
+
+def _no_bundle(data: bytes, problem: str) -> str:
+    """Return why bytes are not a bundle, without the words of the library that reads them."""
+    if not data:
+        return "not a bundle: the file is empty"
+    record = _RECORD_OF_BUNDLE.match(problem)
+    if record is not None:
+        return f"a damaged bundle, or one of another version: its {record.group()} cannot be read"
+    if problem.startswith("not a "):
+        return "not a bundle: the file has the right format, but other parts"
+    if not problem.startswith("malformed MessagePack"):
+        return f"a damaged bundle, or one of another version: {problem.partition(': ')[0]}"
+    try:
+        text = data.decode()
+    except UnicodeDecodeError:
+        return "not a bundle, or one that was cut short or damaged"
+    return "not a bundle: this is a text file" if text.isprintable() or "\n" in text else "not a bundle"
+
+
+def _say_report(out: Console, report: Report, pinned: Roots, found: str) -> None:
+    out.print(f"Roots: {pinned.name}, pinned at epoch {pinned.epoch_number}")
+    out.print(f"  fingerprint {found}")
+    out.print("  Compare it with the fingerprint that the coalition itself gives you.")
+    out.print(f"Level: {report.level}" + (f" ({report.why_not_rejudged})" if report.why_not_rejudged else ""))
+    if not report.cosigned:
+        out.print("Not cosigned: the bundle does not show that its authors signed no other records.")
+    out.print(
+        f"Verified: {counted(report.records, 'record')}, up to epoch {report.epoch_number}"
+        f", {counted(report.votes_rejudged, 'vote')} judged again"
+    )
+    for each in report.members_changed:
+        changes = {"joined": each.joined, "left": each.left, "changed keys": each.new_keys}
+        said = "; ".join(f"{', '.join(members)} {what}" for what, members in changes.items() if members)
+        out.print(f"Since the roots, epoch {each.epoch} ({when(each.drafted)}): {said}")
+    for kind, count in report.kinds.items():
+        out.print(f"  {count} {kind}")
+    for target in report.targets:
+        what = " ".join(target.get(name, "") for name in ("outcome", "kind", "asset", "partition"))
+        under = f", decided under epoch {target['epoch']}" if "epoch" in target else ""
+        out.print(f"Target: {' '.join(what.split())} by {target['member']} ({short(target['id'])}){under}")
+        if "tier" in target:
+            signed = ", and the attested context has signed it" * (
+                target["tier"] > "1" and target["outcome"] == "promoted"
+            )
+            out.print(f"  It was made at trust tier {target['tier']}{signed}.")
+        if target.get("accused"):
+            out.print(f"  It shows that {target['accused']} contradicted itself: {target['rule']}.")
+    for asset in report.crossed_into:
+        out.print(
+            f"{asset} is also made from data outside of this coalition. Only its writer vouches for those."
+        )
+    for note in report.notes:
+        out.print(f"Note: {note}.")
+        out.print(
+            "  Members may have signed that epoch days after its draft. If they did not, ask whose keys these were."
+        )

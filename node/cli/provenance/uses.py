@@ -1,0 +1,160 @@
+"""`comity uses`: who has used an asset and for what, and what was made from it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING, Annotated, Final
+
+from comity.node.cli.output.listing import seconds_of
+from comity.node.cli.output.progress import work
+from comity.node.cli.output.terminal import (
+    Here,
+    argument,
+    command,
+    counted,
+    flag,
+    minute,
+    new_app,
+    option,
+    own_name,
+    show,
+    slot_of,
+    table,
+    when,
+)
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.client.version_answers import AssetsMade, AssetUse, AssetUses, PartnerCopy
+
+EVERY: Final = {"*": "every member"}
+_READS: Final = "the node reads its records"
+
+app = new_app()
+
+
+@command(
+    app,
+    "uses",
+    "comity uses patients --since 2026-01-31",
+    "comity uses clinic-north.example/released --json",
+    "comity uses patients --made",
+    in_each=True,
+)
+def uses(
+    at: Here,
+    name: Annotated[
+        str,
+        argument(
+            "ASSET", "An asset, perhaps with its partition, as in orders@2026-12-01; or a version's id."
+        ),
+    ],
+    since: Annotated[str, option("TIME", "Only uses from this time on, in UTC: 2026-01-31.")] = "",
+    before: Annotated[str, option("TIME", "Only uses before this time, in UTC.")] = "",
+    made: Annotated[
+        bool,
+        flag("--made", "List the assets that were made from it instead, directly or through several steps."),
+    ] = False,
+) -> None:
+    """Show who has used an asset and for what, and which copies partners got.
+
+    Each line is one person, agent or automation that made one asset for one purpose. The answer comes from the records
+    of the local node, and ends with what they cannot tell. If somebody reads the data without Comity, there is no
+    record.
+    """
+    from comity.protocol.limits import INT_MAX
+
+    begin, end = seconds_of("--since", since), seconds_of("--before", before) or INT_MAX
+    hand = at.hand()
+    reader, own = hand.reader(), hand.config().member
+    if made:
+        with work(_READS, as_json=at.as_json):
+            descendants = reader.made_from(name, begin, end)
+        show(descendants, at.as_json, lambda out: _say_made(out, descendants, own))
+        return
+    with work(_READS, as_json=at.as_json):
+        found = reader.uses(name, begin, end)
+    show(found, at.as_json, lambda out: _say_uses(out, found, own))
+
+
+def _say_uses(out: Console, said: AssetUses, own: str) -> None:
+    slot = slot_of(said["asset"], said["partition"])
+    table(
+        out,
+        ("WHO", "PURPOSE", "MADE", "STEPS", "LAST"),
+        (
+            (
+                _who(each, own),
+                each["purpose"] or "-",
+                own_name(each["asset"], own),
+                _steps(each),
+                minute(each["last"]),
+            )
+            for each in said["uses"]
+        ),
+        f"No use of {slot} is known here.",
+    )
+    if said["uses_more"]:
+        out.print(f"{said['uses_more']} more are left out: choose a shorter time with --since and --before.")
+    if any(each["without_result"] for each in said["uses"]):
+        out.print(
+            "Without a result: an own step has made nothing, or a partner's result has not reached this node."
+        )
+    _say_copies(out, said)
+    _say_unknown(out, said["unknown"])
+
+
+def _who(use: AssetUse, own: str) -> str:
+    """The person, agent or automation, with its kind."""
+    who = own_name(use["who"].removeprefix("spiffe://"), own) or f"somebody of {use['member']}"
+    return f"{who} ({use['kind']})" if use["kind"] else who
+
+
+def _steps(use: AssetUse) -> str:
+    without = use["without_result"]
+    return f"{use['steps']}, {without} without a result" if without else str(use["steps"])
+
+
+def _say_copies(out: Console, said: AssetUses) -> None:
+    """Print for each partner how many versions it got, and the newest one."""
+    copies: defaultdict[str, list[PartnerCopy]] = defaultdict(list)
+    for each in said["copies"]:
+        copies[each["to"]].append(each)
+    for member, got in copies.items():
+        last, versions = got[0], counted(len(got), "version")
+        slot = slot_of(said["asset"], last["partition"])
+        out.print(
+            f"{EVERY.get(member, member)} got copies of {versions}, the last at {when(last['at'])}: {slot}, generation"
+            f" {last['generation']}."
+        )
+    if said["copies_more"]:
+        out.print(f"{said['copies_more']} older copies are left out.")
+
+
+def _say_made(out: Console, said: AssetsMade, own: str) -> None:
+    from comity.node.client.problems import first_of
+
+    table(
+        out,
+        ("ASSET", "FROM", "VERSIONS", "LAST", "COPIES FOR"),
+        (
+            (
+                own_name(each["asset"], own),
+                first_of([own_name(name, own) for name in each["inputs"]]),
+                each["versions"],
+                minute(each["last"]),
+                ", ".join(EVERY.get(member, member) for member in each["copied_to"]) or "-",
+            )
+            for each in said["made"]
+        ),
+        f"Nothing that was made from {slot_of(said['asset'], said['partition'])} is known here.",
+    )
+    _say_unknown(out, said["unknown"])
+
+
+def _say_unknown(out: Console, sentences: list[str]) -> None:
+    if sentences:
+        out.print("Not known here:")
+    for each in sentences:
+        out.print(f"  {each}")

@@ -1,0 +1,233 @@
+"""`comity verification`: report in the organization's name whether a version of an asset is right."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from comity.node.cli.output.terminal import (
+    NEGATIVE,
+    Here,
+    VersionArgument,
+    VersionPartitionOption,
+    argument,
+    command,
+    flag,
+    new_app,
+    option,
+    short,
+    show,
+    slot_of,
+    table,
+    when,
+)
+from comity.node.messages.escaping import named
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.client import NodeClient, TermForm
+    from comity.node.client.version_answers import VersionReport
+
+app = new_app("verification", "Report whether a version of an asset is right, and list such reports.")
+
+CHUNK_BYTES: Final = 1_048_576
+TABLES: Final = ("application/vnd.comity.table.v1", "application/vnd.comity.table.v2")
+"""The media types of outputs that are recorded by the digest of a table (docs/spec/table.md)."""
+
+
+@command(
+    app,
+    "publish",
+    "comity verification publish released --failed --check row_count_wrong",
+    "comity verification publish clinic-north.example/released --file released.parquet",
+    "comity verification publish ACTUATION --passed --check reviewed_by_hand",
+)
+def publish(
+    at: Here,
+    name: VersionArgument,
+    failed: Annotated[bool, flag("--failed", "Report that the version is wrong.")] = False,
+    passed: Annotated[bool, flag("--passed", "Report that the version is right.")] = False,
+    check: Annotated[
+        list[str] | None,
+        option(
+            "CODE",
+            "The check that was made, as a code: lower-case letters, digits and underscores. May be "
+            "repeated.",
+        ),
+    ] = None,
+    file: Annotated[
+        Path | None,
+        option("FILE", "The file of the version. Its digest and size are compared with the record."),
+    ] = None,
+    partition: VersionPartitionOption = None,
+) -> None:
+    """Report in the organization's name whether a version is right. The node signs, and every member learns of it.
+
+    With --file the bytes are compared with the record. If they are equal, that is reported. If they differ, that is
+    reported only with --failed, because the file may belong to another version.
+
+    A failed verification counts if it comes from the writer, an owner, or an observer that a policy names. Then
+    nobody may use the version any more, its writer's node withdraws it, and what was made from it is marked. A failed
+    verification by another member is kept, and has no effect.
+    """
+    from comity.node.client import VerificationForm
+
+    if failed and passed:
+        raise ConfigError("--failed and --passed exclude each other: give one of them, not both")
+    if not (failed or passed or file):
+        raise ConfigError("give --failed or --passed, or the file of the version with --file")
+    hand = at.hand()
+    checks = [_term(code) for code in check or ()]
+    if file is not None:
+        name, found = _compared(hand.reader(), name, partition, file)
+        partition = None
+        checks += found
+        if found and not failed:
+            _say_others(name, found[0], as_json=at.as_json)
+            raise typer.Exit(NEGATIVE)
+    form = VerificationForm(name, "failed" if failed else "passed", partition, checks)
+    said = hand.operator().verify_version(form)
+
+    def say(out: Console) -> None:
+        slot = slot_of(said.asset, said.partition)
+        out.print(f"{said.outcome}: {slot}, {short(said.actuation)}. Verification {said.verification}")
+        for each in checks:
+            out.print(f"  {each.code}" + (f": {each.message}" if each.message else ""))
+        if said.outcome == "failed":
+            out.print(
+                "  it counts: nobody may use the version, and its writer's node takes it back"
+                if said.counts
+                else (
+                    "  it does not count: only the writer, an owner or an observer of the policy may speak "
+                    "against it"
+                )
+            )
+
+    show(asdict(said), at.as_json, say)
+    if file is not None and failed:
+        raise typer.Exit(NEGATIVE)
+
+
+def _say_others(version: str, found: TermForm, *, as_json: bool) -> None:
+    """Print that a file differs from a version. This is about the file, so nobody else learns of it."""
+    value = {"actuation": version, "outcome": "differs", "published": False, "checks": [asdict(found)]}
+
+    def say(out: Console) -> None:
+        out.print(f"{found.message}. Nothing was published.")
+        out.print("If this is the file of that version and it was changed, report that with --failed.")
+
+    show(value, as_json, say)
+
+
+def _term(code: str) -> TermForm:
+    from comity.node.client import TermForm
+
+    return TermForm(code)
+
+
+def _compared(reader: NodeClient, name: str, partition: str | None, file: Path) -> tuple[str, list[TermForm]]:
+    """Return the id of the version that is meant, and how a file differs from its record."""
+    from comity.node.client import TermForm
+
+    digest, size = _digest_of(file)
+    found = reader.lineage(name, partition)
+    if "partitions" in found:
+        raise ConfigError(
+            f"{found['asset']} has {len(found['partitions'])} partitions: name one with --partition"
+        )
+    made = next(each for each in found["actuations"] if each["actuation"] == found["target"])
+    if made["media_type"].partition(";")[0] in TABLES:
+        raise ConfigError(
+            f"{made['asset']} is a table in a database: its record has a digest of the table, which cannot be "
+            "compared with a file"
+        )
+    if not made["bound"]:
+        raise ConfigError(
+            f"{made['asset']} is not bound: its record names no content, so no file can be compared"
+        )
+    if (made["digest"], made["size"]) == (digest, size):
+        return found["target"], []
+    message = (
+        f"{file} has {size} bytes with digest {digest[:16]}; generation {made['generation']} of {made['asset']} has"
+        f" {made['size']} with {made['digest'][:16]}"
+    )
+    return found["target"], [TermForm("content_changed", {"asset": made["asset"]}, message=message)]
+
+
+def _digest_of(file: Path) -> tuple[str, int]:
+    """Return the digest and the number of a file's bytes. The file may be larger than memory."""
+    digest, size = hashlib.sha256(), 0
+    try:
+        with file.open("rb") as opened:
+            while data := opened.read(CHUNK_BYTES):
+                digest.update(data)
+                size += len(data)
+    except OSError as exc:
+        raise ConfigError(f"{file}: {exc.strerror}") from exc
+    return digest.hexdigest(), size
+
+
+@command(app, "list", "comity verification list released", "comity verification list released --json")
+def list_said(at: Here, name: VersionArgument, partition: VersionPartitionOption = None) -> None:
+    """List the reports for and against a version: who made them, and whether they count."""
+    said = at.hand().reader().said_of_version(name, partition)
+
+    def say(out: Console) -> None:
+        slot = slot_of(said["asset"], said["partition"])
+        out.print(f"{slot}, generation {said['generation']}, {short(said['actuation'])}: {said['state']}")
+        table(
+            out,
+            ("WHAT", "OUTCOME", "MEMBER", "AT", "COUNTS", "KIND", "RECORD"),
+            (
+                (
+                    _looked_at(each),
+                    each["outcome"],
+                    each["member"],
+                    when(each["at"]),
+                    "withdrawn" if each["withdrawn"] else "yes" if each["counts"] else "no",
+                    each["kind"],
+                    short(each["record"]),
+                )
+                for each in said["said"]
+            ),
+            "There are no reports.",
+        )
+
+    show(said, at.as_json, say)
+
+
+def _looked_at(said: VersionReport) -> str:
+    """Return the subject of a report: its claim, with the name of the check if there is one, or its codes."""
+    if said["check"]:
+        return f"{said['claim']} {named(said['check'])}"
+    return said["claim"] or ", ".join(check["code"] for check in said["checks"]) or "-"
+
+
+@command(app, "withdraw", "comity verification withdraw RECORD")
+def withdraw(
+    at: Here,
+    record: Annotated[
+        str, argument("RECORD", "The verification or observation: its id, or at least the first 6 digits.")
+    ],
+) -> None:
+    """Withdraw a report of this node about a version.
+
+    If the writer's node has taken the version back because of the report, that stays so, and what was made from the
+    version stays marked. Otherwise the effects of the report end.
+    """
+    from comity.node.client import WithdrawalForm
+
+    hand = at.hand()
+    whole = hand.id_of(record, "verification", "observation")
+    said = hand.operator().withdraw_verification(WithdrawalForm(whole))
+    show(
+        asdict(said),
+        at.as_json,
+        lambda out: out.print(f"Withdrawn by {said.revocation}; every member learns of it."),
+    )

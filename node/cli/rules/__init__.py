@@ -1,0 +1,1 @@
+"""Commands about rules: write and try policies, observe assets, and publish what owners agree to and trust."""

@@ -1,0 +1,207 @@
+"""`comity evidence`: check the evidence of a TPM or a confidential machine. It needs no node and no home."""
+
+from __future__ import annotations
+
+import base64
+import re
+import time
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from comity.node.cli.output.listing import seconds_of
+from comity.node.cli.output.terminal import (
+    NEGATIVE,
+    Json,
+    JsonOption,
+    argument,
+    command,
+    new_app,
+    option,
+    show,
+    when,
+)
+from comity.protocol.errors import ConfigError, DecodeError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.protocol.evidence import Hardware, Quoted
+
+app = new_app("evidence", "Check the evidence of a TPM or a confidential machine.")
+
+FILE_BYTES_MAX: Final = 4 * 1_048_576
+STARTS: Final[dict[Hardware, bytes]] = {
+    "tpm2": rb"\xffTCG",
+    "snp": rb"[\1-\x1f]\0\0\0",
+    "snp_vtpm": rb"\s*\{",
+    "tdx": rb"(?s).\0..\x81\0\0\0",
+    "nitro": rb"\xd2?\x84\x44",
+}
+_ABOUT_TIME: Final = re.compile(r"valid only|expire|ahead|current")
+
+
+def content_of(file: Path) -> bytes:
+    """Read a file that is binary, or text in UTF-8 or UTF-16. Text in hex or base64 is decoded."""
+    with file.open("rb") as opened:
+        if len(data := opened.read(FILE_BYTES_MAX + 1)) > FILE_BYTES_MAX:
+            raise ConfigError(
+                f"{file} has more than {FILE_BYTES_MAX} bytes, so it is no evidence or endorsement"
+            )
+    with suppress(ValueError):
+        text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
+        joined = "".join(text.split()).strip("\"'")
+        if digits := re.fullmatch(r"(?:0x)?([0-9A-Fa-f:]+)", joined):
+            return bytes.fromhex(digits[1].replace(":", ""))
+        if re.fullmatch(r"(?!-----)[\w+/-]+=*", joined):
+            return base64.urlsafe_b64decode(joined + "==")
+        return text.encode()
+    return data
+
+
+def _evidence(file: Path, others: list[bytes]) -> tuple[Hardware, Quoted]:
+    from comity.protocol.encoding import decode
+    from comity.protocol.evidence import QUOTED_BYTES_MAX, Quoted
+
+    quoted = Quoted(report=content_of(file))
+    with suppress(DecodeError):
+        quoted = decode(quoted.report, Quoted, QUOTED_BYTES_MAX)
+    for kind, start in STARTS.items():
+        if re.match(start, quoted.report):
+            return kind, _from_tools(quoted.report, others) if kind == "tpm2" and not quoted.key else quoted
+    raise ConfigError(
+        f"{file} is no evidence of a TPM 2.0, AMD SEV-SNP, Azure, Intel TDX or AWS Nitro, in binary, hex or base64. "
+        "Name the evidence first, and certificates after it"
+    )
+
+
+def _from_tools(message: bytes, files: list[bytes]) -> Quoted:
+    """Join the files of `tpm2_quote`, in any order. Its registers are plain values, or its own structures."""
+    from comity.attestation.evidence.certificates import certificates_in, read_file
+    from comity.protocol.evidence import Quoted
+
+    leaves = [one.der for file in files for one in certificates_in(file) if not one.may_issue()]
+    parts: dict[str, bytes] = {}
+    for file in (each for each in files if not read_file(each) and b"-----BEGIN" not in each):
+        if re.match(rb"\0[\x14\x16\x18]\0[\4\x0b-\x0d]", file):
+            parts["signature"] = file
+        elif key := re.fullmatch(rb"(?s)(?:..)??(\0[\1\x23]\0[\4\x0b-\x0d].*)", file):
+            parts["key"] = key[1]
+        elif file[1:4] == bytes(3) and file[132:] and len(file) == 136 + 532 * file[132]:
+            slots = (at + 4 + 66 * n for at in range(136, len(file), 532) for n in range(min(8, file[at])))
+            parts["values"] = b"".join(file[slot + 2 : slot + 2 + file[slot]] for slot in slots)
+        else:
+            parts.setdefault("values", file)
+    if missing := sorted({"signature", "key", "values"} - set(parts)):
+        raise ConfigError(
+            f"the quote lacks its {', '.join(missing)}. Add the files of `tpm2_quote -s SIGNATURE -o VALUES` "
+            "and `tpm2_readpublic -o KEY`, in their default formats: PEM lacks the attributes of the key"
+        )
+    return Quoted(message, tuple(leaves[:1]), b"", parts["signature"], parts["key"], parts["values"])
+
+
+def _roots(file: Path) -> dict[bytes, bytes]:
+    from comity.attestation.evidence.verifying import roots_in
+
+    if not (found := roots_in(content_of(file))):
+        raise ConfigError(f"--root {file} has no certificate of a root, in PEM or DER")
+    return found
+
+
+@command(
+    app,
+    "check",
+    "comity evidence check report.bin vcek.der cert_chain.pem --firmware milan:3.0.8.115",
+    "comity evidence check quote.dat collateral.json --at 2025-06-20",
+    "comity evidence check quote.msg quote.sig quote.pcrs ak.pub ek.der --root maker.pem",
+    statuses="[bold]Exit status:[/bold] 0 no line has tier 0; 1 a line has tier 0; 2 an option or a file is wrong.",
+)
+def check(
+    file: Annotated[Path, argument("FILE", "The report, quote or document: binary, hex or base64.")],
+    endorsements: Annotated[
+        list[Path] | None,
+        argument("[ENDORSEMENT]...", "Certificates, revocation lists, collateral, or files of tpm2_quote."),
+    ] = None,
+    nonce: Annotated[str | None, option("HEX", "The nonce that the evidence has to contain.")] = None,
+    moment: Annotated[str, option("TIME", "Judge at this time in UTC. Default: now.", "--at")] = "",
+    root: Annotated[list[Path] | None, option("FILE", "Also trust this root. May be repeated.")] = None,
+    firmware: Annotated[list[str] | None, option("NAME:N.N", "The lowest firmware. May be repeated.")] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Check the evidence of a TPM, AMD SEV-SNP, Azure, Intel TDX or AWS Nitro, and say which tier it can give.
+
+    Each check prints a line with the highest tier that it allows. The lowest line decides. Nothing is fetched.
+    """
+    from comity.attestation.evidence import nitro
+    from comity.attestation.evidence.verdict import (
+        TIER_MAX,
+        Given,
+        firmware_lines,
+        platform_of,
+        require_firmware,
+    )
+    from comity.attestation.evidence.verifying import is_endorsement, verify
+
+    if nonce is not None and not re.fullmatch(r"(0x)?([0-9A-Fa-f]{2})+", nonce):
+        raise ConfigError(f"--nonce {nonce!r:.80} is not hex: write two digits for each byte")
+    t = seconds_of("--at", moment) if moment else int(time.time())
+    others = [content_of(each) for each in endorsements or ()]
+    roots = {digest: der for each in root or () for digest, der in _roots(each).items()}
+    kind, quoted = _evidence(file, others)
+    require_firmware(kind, firmware or ())
+    for named, data in zip(endorsements or (), others, strict=True):
+        if kind != "tpm2" and not is_endorsement(kind, data):
+            raise ConfigError(
+                f"{named} is damaged, or has no certificate, revocation list or collateral for {kind}"
+            )
+    expected = bytes.fromhex(nonce.removeprefix("0x")) if nonce else None
+    verdict = verify(kind, quoted, Given(t, expected, (*others, *roots.values()), frozenset(roots)))
+    if verdict.tier:
+        verdict.lines += firmware_lines(verdict, firmware or ())
+    deciding = verdict.deciding if verdict.tier < TIER_MAX else None
+    sound, late = verdict.tier > 0, deciding and _ABOUT_TIME.search(deciding.text)
+    made = nitro.timestamp(quoted.report) if late and kind == "nitro" else None
+    result = {
+        "kind": kind,
+        "at": t,
+        "tier": verdict.tier,
+        "lines": [asdict(line) | {"deciding": line is deciding} for line in verdict.lines],
+        "platform": platform_of(kind, verdict).hex() if sound else "",
+        "firmware": verdict.firmware if sound else "",
+        "boot": {name: value.hex() for name, value in verdict.boot.items() if sound},
+        "hint": f"To judge it at another time, add --at {when(min(made, 2**37)) if made else 'TIME'}."
+        if late
+        else "",
+    }
+    show(result, as_json, lambda out: _say(out, result))
+    if not sound:
+        raise typer.Exit(NEGATIVE)
+
+
+def _say(out: Console, result: Json) -> None:
+    from comity.attestation.evidence.verifying import platform_caveats
+    from comity.protocol.editions import Edition
+
+    out.print(f"Evidence of the kind {result['kind']}, judged at {when(result['at'])}:")
+    for line in result["lines"]:
+        mark = "decides" if line["deciding"] else ""
+        out.print(f"{mark:7} tier {line['tier']}  {line['check']:13}  {line['text']}")
+    out.print(f"This evidence can give at most tier {result['tier']}. {result['hint']}".strip())
+    if result["tier"]:
+        facts = {"platform": result["platform"], "firmware": result["firmware"], **result["boot"]}
+        for name in filter(facts.get, facts):
+            out.print(f"  {name:11}  {facts[name]}")
+        least = f" --firmware {result['firmware']}" if result["firmware"] else ""
+        if any(line["check"] == "nonce" and line["text"].startswith("No ") for line in result["lines"]):
+            out.print("Without --nonce, nothing shows that the evidence was made for you, or when.")
+        if result["kind"] == "tpm2":
+            out.print("Only other members' challenges can show that the key is in the certified TPM.")
+        for caveat in platform_caveats(result["kind"], Edition.FOURTH):
+            out.print(f"Mind that {caveat}.")
+        out.print(
+            "A coalition also needs reference values for it. Add these options to `comity reference publish`:"
+        )
+        out.print(f"  --type {result['kind']} --platform {result['platform']}{least}")

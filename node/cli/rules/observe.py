@@ -1,0 +1,221 @@
+"""`comity observe`: let assets run as before while the node notes how it would have decided, and enforce them later."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from itertools import groupby
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from comity.node.cli.output.terminal import (
+    Here,
+    argument,
+    command,
+    counted,
+    new_app,
+    number,
+    option,
+    show,
+    warn,
+    when,
+)
+from comity.node.client.problems import first_of
+from comity.node.messages.escaping import visible_word
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from rich.console import Console
+
+    from comity.node.client.governance_answers import LeftOpen, ObservationEntry, ObservationReport
+    from comity.node.client.observed import Observed
+    from comity.node.home.home import Home
+
+app = new_app("observe", "Let assets run as before, and see what policy would change.")
+
+DAY_S: Final = 86_400
+_ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", "ungoverned")
+"""The outcomes in the order of the report: first come the assets for which policy would change something."""
+_END: Final = "comity observe end "
+
+PatternsArgument = Annotated[
+    list[str],
+    argument(
+        "PATTERN...",
+        "Assets: released, 'reports/*' for one level, 'reports/**' for all below, '*/**' for all.",
+    ),
+]
+
+
+@command(app, "start", "comity observe start '*/**'", "comity observe start released 'reports/**'")
+def start(at: Here, patterns: PatternsArgument) -> None:
+    """Put assets under observation: their steps run as before, and the node notes how it would have decided.
+
+    This is in force at once, without a restart. Partners see nothing of these steps, and what they make has no
+    lineage.
+    """
+    _change(at, patterns, lambda observed, pattern: observed.start(pattern))
+
+
+@command(app, "end", "comity observe end released", "comity observe end '*/**'")
+def end(at: Here, patterns: PatternsArgument) -> None:
+    """End the observation of assets: from their next step on, policy is enforced.
+
+    Enforce the inputs of an asset first, and make them: an enforced step reads no governed input without lineage.
+    """
+    _change(at, patterns, lambda observed, pattern: observed.end(pattern))
+
+
+def _change(at: Here, patterns: list[str], change: Callable[[Observed, str], Observed]) -> None:
+    from comity.node.client.observed import read_observed
+    from comity.node.home.config import read_config
+    from comity.node.home.home import write_observed
+    from comity.protocol.spelling import whole_pattern
+
+    hand = at.hand()
+    home, domains = hand.home, hand.domains()
+    member = read_config(home.config).member
+    observed = read_observed(home.path)
+    wholes = [whole_pattern(each, member=member, domains=domains, of_everybody=True) for each in patterns]
+    for pattern in wholes:
+        observed = change(observed, pattern)
+    write_observed(home, observed)
+    warnings = [
+        f"no policy covers {each}: is the name right?" for each in wholes if not _may_be_governed(home, each)
+    ]
+    warn(warnings, strict=False)
+    value = {"patterns": list(observed.patterns), "warnings": warnings}
+    show(value, at.as_json, lambda out: out.print(_in_words(value["patterns"])))
+
+
+def _may_be_governed(home: Home, pattern: str) -> bool:
+    """Whether policy covers an asset, as the node has written down. Patterns with wildcards are not looked at."""
+    import msgspec
+
+    from comity.protocol.identifiers import pattern_matches
+
+    if "*" in pattern or not home.governed.exists():
+        return True
+    try:
+        governed = msgspec.json.decode(home.governed.read_bytes(), type=dict[str, Any])
+    except msgspec.DecodeError:
+        return True
+    return any(pattern_matches(each, pattern) for each in governed.get("patterns", ()))
+
+
+def _in_words(patterns: list[str]) -> str:
+    from comity.node.client.observed import Observed
+
+    if not patterns:
+        return "Nothing is under observation: policy is enforced for all assets that it covers."
+    return f"Under observation: {Observed(tuple(patterns)).words()}."
+
+
+@command(
+    app,
+    "report",
+    "comity observe report",
+    "comity observe report --asset 'reports/**' --days 7",
+    "comity observe report --json",
+    in_each=True,
+)
+def report(
+    at: Here,
+    asset: Annotated[str, option("PATTERN", "Only assets that match.")] = "",
+    days: Annotated[
+        int, number(1, 90, "Only what was seen within so many days. The node forgets after 90.")
+    ] = 90,
+) -> None:
+    """Show how the steps under observation would have been decided, by asset and reason, and what to do next."""
+    found = at.hand().reader().observations(asset, int(time.time()) - days * DAY_S)
+    show(found, at.as_json, lambda out: say_report(out, found))
+
+
+def say_report(out: Console, found: ObservationReport) -> None:
+    """Print a report. Assets of which it says the same share one entry."""
+    out.print(_in_words(found["patterns"]))
+    for gap in sorted(found["gaps"], key=lambda each: each["first"]):
+        out.print(
+            f"Nothing was noted from {when(gap['first'])} to {when(gap['last'])}: the node was down, or nothing was"
+            " under observation."
+        )
+    if not found["assets"]:
+        out.print("No step under observation has run in this time.")
+    elif found["ungoverned"]:
+        named = first_of(found["ungoverned"])
+        without = f"{len(found['ungoverned'])} of them without any policy: {named}"
+        out.print(f"{counted(found['assets'], 'asset')}, {without}.")
+    else:
+        out.print(f"{counted(found['assets'], 'asset')}, each covered by a policy.")
+    alike: defaultdict[str, list[list[ObservationEntry]]] = defaultdict(list)
+    for _, entries in groupby(found["observations"], key=lambda each: each["asset"]):
+        listed = list(entries)
+        alike[repr([_told(each) for each in listed])].append(listed)
+    for group in sorted(alike.values(), key=lambda group: _place(group[0])):
+        _say_assets(out, group)
+    if left_open := found.get("left_open"):
+        out.print()
+        say_left_open(out, left_open)
+
+
+def say_left_open(out: Console, found: Sequence[LeftOpen]) -> None:
+    """Print the columns and assets that no class reaches."""
+    if found:
+        out.print(
+            "Left open. To close it, add an entry to the policy, or list the columns with their classes:"
+        )
+    for each in found:
+        out.print(f"  {each['asset']}: {each['message']}")
+
+
+def _place(listed: Sequence[ObservationEntry]) -> int:
+    """The place of an asset in the report, by the worst outcome of its newest run."""
+    return min((_ORDER.index(each["outcome"]) for each in listed if each["in_newest"]), default=len(_ORDER))
+
+
+def _told(each: ObservationEntry) -> Sequence[object]:
+    """An entry of the report: one reason, and the assets that share it with the same advice."""
+    said: dict[str, object] = dict(each)
+    return [said[name] for name in ("outcome", "message", "in_newest", "outdated", "readers", "advice")]
+
+
+def _say_assets(out: Console, group: list[list[ObservationEntry]]) -> None:
+    """Print how the steps of some assets would have been decided, and what to do next. All have the same reasons."""
+    out.print()
+    out.print(", ".join(listed[0]["asset"] for listed in group))
+    told = ""
+    for same in zip(*group, strict=True):
+        each = same[0]
+        _say_reason(out, same)
+        if each["readers"]:
+            out.print(f"    these read it, and would not get that part either: {', '.join(each['readers'])}")
+        if not each["in_newest"]:
+            out.print("    this has gone: the newest run does not have it")
+        elif each["outdated"]:
+            out.print(
+                "    the policy has changed since: run the step again to see how it would be decided now"
+            )
+        elif each["advice"] != told:
+            told = each["advice"]
+            out.print(f"    next: {visible_word(told)}")
+            for line in _together([one["command"] for one in same if one["command"]]):
+                out.print(f"      {line}")
+
+
+def _together(commands: Sequence[str]) -> list[str]:
+    """The commands, each once. `comity observe end` takes many assets, so one command is enough for it."""
+    each = list(dict.fromkeys(commands))
+    names = [command.removeprefix(_END) for command in each if command.startswith(_END)]
+    return [_END + " ".join(names)] if names and len(names) == len(each) else each
+
+
+def _say_reason(out: Console, same: Sequence[ObservationEntry]) -> None:
+    each, most = same[0], max(entry["runs"] for entry in same)
+    least = min(entry["runs"] for entry in same)
+    runs = counted(most, "run") if least == most else f"{least} to {most} runs"
+    if len(same) == 1 and each["partitions"] > each["runs"]:
+        runs += f" of {each['partitions']} partitions"
+    first, last = min(entry["first"] for entry in same), max(entry["last"] for entry in same)
+    times = when(first) + (f" to {when(last)}" if last != first else "")
+    because = f": {visible_word(each['message'])}" if each["message"] else ""
+    out.print(f"  {each['outcome']}, {runs}, {times}{because}")

@@ -1,0 +1,484 @@
+"""`comity policy` and `comity taxonomy`: write rules, check them, and bring them into force."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from comity.node.cli.membership.coalition_words import replaced_draft, say_changes, say_next, say_warnings
+from comity.node.cli.membership.consequences import newly_shared
+from comity.node.cli.operating.init import DagsterOption, propose_rules, say_proposals
+from comity.node.cli.output.progress import work
+from comity.node.cli.output.terminal import (
+    NEGATIVE,
+    DraftFileOption,
+    DraftTaxonomyOption,
+    ForceOption,
+    Here,
+    JsonOption,
+    Signer,
+    argument,
+    command,
+    counted,
+    flag,
+    new_app,
+    number,
+    option,
+    require_free,
+    show,
+    table,
+)
+from comity.node.cli.rules.observe import say_left_open
+from comity.node.client.problems import first_of
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rich.console import Console
+
+    from comity.attestation.policy.guard import LintProblem
+    from comity.attestation.policy.obligations import Obliged
+    from comity.attestation.policy.vocabulary import PolicyNames
+    from comity.node.client.governance_answers import LeftOpen
+    from comity.node.client.governance_forms import DraftForm
+    from comity.node.coalition.governance_names import NameWarning
+    from comity.node.signing.hand import Hand
+    from comity.protocol.governance import Policy
+
+MembersOption = Annotated[
+    list[Path] | None,
+    option(
+        "FILE",
+        "The card of a member, so that its assets are known. Also for a member that joins later. May be "
+        "repeated.",
+        "--card",
+    ),
+]
+
+app = new_app("policy", "Start policies from templates, check them, and publish them.")
+taxonomy = new_app("taxonomy", "Check the taxonomy, which publishes the classes of authority.")
+
+
+@command(
+    app, "template", "comity policy template site/", "comity policy template comity --dagster my_project"
+)
+def template(
+    folder: Annotated[Path, argument("DIR", "The folder to write to. No file is overwritten.")],
+    dagster: DagsterOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Write a taxonomy, a policy and its rules to start from, with comments. docs/rules.md has more rules.
+
+    With --dagster the rules are proposed from the definitions of a project, as by `comity init`. If the folder has
+    rules already, the command prints the entries that they lack, such as those of new assets.
+    """
+    if dagster is not None:
+        made = propose_rules(folder, dagster, as_json=as_json)
+        show({"files": made["written"]} | made, as_json, lambda out: _say_proposed(out, folder, made))
+        return
+    from comity.node.coalition.governance_files import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
+    from comity.node.home.owner_files import PUBLIC, write_file
+
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as exc:
+        raise ConfigError(f"{folder}: cannot be made: {exc.strerror}") from exc
+    texts = {
+        "taxonomy.toml": TAXONOMY_TEMPLATE,
+        "policy.toml": POLICY_TEMPLATE,
+        "policy.cedar": RULES_TEMPLATE,
+    }
+    for name, text in texts.items():
+        write_file(folder / name, text.encode(), mode=PUBLIC, replace=False)
+    files = [str(folder / name) for name in texts]
+
+    def say(out: Console) -> None:
+        out.print("Wrote " + ", ".join(files))
+        out.print("Next: change them to say what you share and for what purpose, and check them:")
+        out.print(f"  comity policy lint {files[1]} --taxonomy {files[0]}")
+        out.print("Then draft a coalition with them: `comity coalition new`, with the cards of its members.")
+
+    show({"files": files}, as_json, say)
+
+
+def _say_proposed(out: Console, folder: Path, made: dict[str, Any]) -> None:
+    listed = ", ".join(made["written"])
+    out.print(f"Wrote {listed}" if listed else f"Wrote nothing, because {folder} has rules already.")
+    if made["ruled"] and made["assets"] and not made["additions"]:
+        out.print(f"They cover the {counted(made['assets'], 'asset')} that the project makes.")
+    say_proposals(out, made)
+
+
+@command(
+    app,
+    "lint",
+    "comity policy lint site/policy.toml --taxonomy site/taxonomy.toml",
+    "comity policy lint site/policy.toml --card north/card.toml --card south/card.toml",
+    "comity policy lint site/policy.toml --dbt shop",
+    "comity policy lint policy.cedar",
+)
+def lint_policy(
+    at: Here,
+    file: Annotated[Path, argument("FILE", "A policy file (TOML), or a file with rules alone (.cedar).")],
+    taxonomy_file: Annotated[
+        Path | None, option("FILE", "The taxonomy, to find classes that it lacks.", "--taxonomy")
+    ] = None,
+    card: MembersOption = None,
+    dbt: Annotated[
+        Path | None,
+        option(
+            "PATH", "A dbt project to compare the policy with: its folder, or its manifest.json.", "--dbt"
+        ),
+    ] = None,
+    strict: Annotated[bool, flag("--strict", "End with status 1 if there are warnings, too.")] = False,
+) -> None:
+    """Find errors and doubtful rules in a policy: where they are, and what was probably meant.
+
+    An error keeps the policy from being accepted (status 1). A warning is about a rule that probably does not say
+    what its author wants, or an entry that never applies (status 1 with --strict). The patterns of assets are
+    compared with the members of the home's coalition, with the cards that you name, and with the assets that the node
+    knows, if it runs. With --dbt, data classes and columns are compared with those of a dbt project. It belongs to the
+    home's organization, or else to that of the first card.
+    """
+    from dataclasses import asdict
+
+    from comity.attestation.policy.lint import PolicyNames, lint
+    from comity.node.coalition.governance_files import read_policy, read_rules, read_taxonomy
+    from comity.node.coalition.governance_names import misspelt_assets, name_warnings
+    from comity.node.coalition.left_open import in_policy
+    from comity.node.signing.known_names import known_members
+
+    names: list[NameWarning]
+    members = known_members(at.home, card or (), at.coalition) if file.suffix != ".cedar" else None
+    published = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
+    compared, left_open = None, list["LeftOpen"]()
+    if file.suffix == ".cedar":
+        if dbt is not None:
+            raise ConfigError(f"{file} has only rules: name the policy file (TOML) to compare with dbt")
+        rules_path, rules, known, names = file, read_rules(file), PolicyNames(), []
+    else:
+        source = read_policy(file)
+        rules_path, rules = source.rules_path, source.policy.rules
+        known = PolicyNames.of(source.policy, published)
+        names = name_warnings([file], taxonomy_file, members)
+        names += misspelt_assets([file], _known_assets(at))
+        left_open += in_policy(source.policy)
+        if dbt is not None:
+            differences, compared, more = _compared_with_dbt(at, file, source.policy, dbt, card or ())
+            names, left_open = names + differences, left_open + more
+    problems, obligations = lint(rules, known), _obligations(rules, known)
+    errors = [problem for problem in problems if problem.severity == "error"]
+    value: dict[str, Any] = {
+        "file": str(rules_path),
+        "errors": len(errors),
+        "warnings": len(problems) - len(errors) + len(names),
+        "names": names,
+        "members": None if members is None else [member.id for member in members],
+        "dbt": compared,
+        "left_open": left_open,
+        "obligations": obligations,
+        "problems": [asdict(problem) for problem in problems],
+    }
+
+    show(
+        value, at.as_json, lambda out: _say_linted(out, value, problems, has_entries=file.suffix != ".cedar")
+    )
+    if errors or (strict and (problems or names)):
+        raise typer.Exit(NEGATIVE)
+
+
+def _say_linted(
+    out: Console, value: dict[str, Any], problems: Sequence[LintProblem], *, has_entries: bool
+) -> None:
+    say_warnings(out, value["names"])
+    _say_found(out, Path(value["file"]), problems, value["obligations"])
+    say_left_open(out, value["left_open"])
+    out.print(f"{counted(value['errors'], 'error')}, {counted(value['warnings'], 'warning')}.")
+    if has_entries:
+        _say_compared(out, value["members"], value["dbt"])
+
+
+def _known_assets(at: Here) -> set[str]:
+    """The assets that the node has been asked for lately or has observed; none if no node answers."""
+    from comity.node.client import NodeError
+    from comity.node.client.selections import LIMIT_MAX, Selection
+
+    try:
+        client = at.hand().reader()
+        asked = client.listed("intents", Selection(limit=LIMIT_MAX)).rows
+        seen = client.observations()
+    except (NodeError, ConfigError):
+        return set()
+    return {
+        *(each["asset"] for row in asked for each in row["assets"]),
+        *(each["asset"] for each in seen["observations"]),
+        *seen["ungoverned"],
+    }
+
+
+def _obligations(rules: str, names: PolicyNames) -> list[dict[str, Any]]:
+    """The obligations of rules, by the entries that they apply to, and what they count, in words."""
+    from comity.attestation.policy.obligations import obligations_of
+
+    return [
+        {
+            "rule": each.written.rule.id,
+            "pattern": each.entry[1].pattern if each.entry is not None else "",
+            "code": each.obligation.code,
+            "parameters": each.obligation.parameters,
+            "message": _counting(each),
+        }
+        for each in obligations_of(rules, names)
+    ]
+
+
+def _counting(obliged: Obliged) -> str:
+    """Return what an obligation counts. Rules alone do not name the column that groups the rows: the policy does."""
+    from comity.node.messages.sentences import cause_sentence, with_counting
+    from comity.node.messages.terms import ROWS_BY_MISSING, obligation_form
+    from comity.protocol.outcome import Obligation
+
+    obligation = obliged.obligation
+    if obligation.parameters.keys() == {"rows"}:
+        if obliged.entry is not None:
+            return f"refuses everything there, because {cause_sentence(ROWS_BY_MISSING, {})}"
+        obligation = Obligation(obligation.code, {**obligation.parameters, "column": "`rows_by`"})
+    return with_counting(obligation_form(obligation))
+
+
+def _compared_with_dbt(
+    at: Here, file: Path, policy: Policy, project: Path, cards: Sequence[Path]
+) -> tuple[list[NameWarning], dict[str, Any], list[LeftOpen]]:
+    """The differences between a policy and a dbt project, what was compared, and what the policy leaves open."""
+    from comity.node.coalition.cards import read_card
+    from comity.node.coalition.governance_dbt import compare_with_dbt, read_dbt_project
+    from comity.node.coalition.left_open import in_dbt
+
+    hand = at.hand()
+    member = hand.config().member if hand.home.config.exists() else None
+    if member is None and cards:
+        member = read_card(cards[0]).member
+    tables = read_dbt_project(project)
+    differences, others = compare_with_dbt(file, policy, tables, member)
+    compared = {"tables": len(tables), "member": member or "", "other_patterns": others}
+    return differences, compared, list(in_dbt(policy, tables, member))
+
+
+@command(
+    app,
+    "test",
+    "comity policy test site/policy.toml",
+    "comity policy test site/policy.toml --taxonomy site/taxonomy.toml --days 30 --json",
+)
+def try_policy(
+    at: Here,
+    files: Annotated[list[Path], argument("POLICY...", "The policy files (TOML) of the draft: all of them.")],
+    taxonomy_file: DraftTaxonomyOption = None,
+    days: Annotated[int | None, number(1, 36_500, "Only decisions of so many days. Default: all.")] = None,
+) -> None:
+    """Tell which past decisions would have been others under a draft of policies, and why.
+
+    The local node judges the decisions that it holds again, as it judges when it votes. Each is judged on the records
+    that its votes rested on. Nothing is stored or sent, and nobody has to sign the draft.
+
+    Status 1 if a decision would have been another, or if no decision can be judged again.
+    """
+    from comity.node.cli.rules.trial_words import grouped, say_tried
+    from comity.node.client.governance_forms import DecisionTrialForm, OtherDecision, UnjudgedDecision
+    from comity.node.coalition.governance_files import draft_form
+    from comity.node.signing.hand import DAY_S, now
+
+    hand = at.hand()
+    client, draft = hand.reader(), draft_form(files, taxonomy_file)
+    since = 0 if days is None else now() - days * DAY_S
+    judged, before = 0, ""
+    others: list[OtherDecision] = []
+    unjudged: list[UnjudgedDecision] = []
+    with work("the node judges past decisions again", as_json=at.as_json) as progress:
+        while True:
+            page = client.try_decisions(DecisionTrialForm(draft, since, before))
+            judged, before = judged + page.judged, page.next
+            others += page.others
+            unjudged += page.unjudged
+            progress.told(f"the node judges past decisions again: {judged + len(unjudged)}")
+            if not before:
+                break
+    value = grouped(judged, others, unjudged)
+    show(value, at.as_json, lambda out: say_tried(out, value, hand.config().member))
+    if others or (unjudged and not judged):
+        raise typer.Exit(NEGATIVE)
+
+
+def _say_found(
+    out: Console, rules: Path, problems: Sequence[LintProblem], obligations: Sequence[dict[str, Any]]
+) -> None:
+    """Print the problems of rules, and what their obligations count."""
+    for problem in problems:
+        hint = f" ({problem.hint})" if problem.hint else ""
+        place = f"{rules}:{problem.line}:{problem.column}"
+        out.print(f"{place}: {problem.severity}: {problem.message} [{problem.code}]{hint}")
+    for each in obligations:
+        out.print(f"{each['rule']}, for {each['pattern'] or 'its assets'}: {each['message']}")
+
+
+def _say_compared(out: Console, members: Sequence[str] | None, compared: dict[str, Any] | None) -> None:
+    """Print with which members and with which dbt project a policy was compared."""
+    if members is not None:
+        listed = ", ".join(members)
+        out.print(f"Its patterns were compared with the assets of these members: {listed}.")
+    else:
+        out.print("No members are known here, so the patterns were not compared with their assets.")
+        out.print("Name their cards (--card FILE), or a home that belongs to the coalition (--home DIR).")
+    if compared is None:
+        return
+    whose = f"assets of {compared['member']}" if compared["member"] else "assets of any member"
+    out.print(f"{counted(compared['tables'], 'table')} of the dbt project were compared, as {whose}.")
+    if others := compared["other_patterns"]:
+        listed = first_of(others)
+        out.print(f"These patterns match nothing in it: {listed}. They are for other assets, or out of date.")
+
+
+@command(
+    app,
+    "publish",
+    "comity policy publish site/policy.toml --home HOME --out next.toml",
+    "comity coalition sign next.toml --home EVERY-MEMBERS-HOME",
+    "comity coalition join next.toml --home EVERY-MEMBERS-HOME",
+)
+def publish(
+    at: Signer,
+    files: Annotated[
+        list[Path], argument("POLICY...", "The policy files (TOML) of the next epoch: all of them.")
+    ],
+    taxonomy_file: Annotated[
+        Path | None, option("FILE", "A new taxonomy file for the next epoch.", "--taxonomy")
+    ] = None,
+    card: MembersOption = None,
+    out: DraftFileOption = Path("next.toml"),
+    force: ForceOption = False,
+) -> None:
+    """Draft the next epoch, with these policies instead of those in force.
+
+    All members sign the draft, or a quorum if there are ballots: `comity coalition propose` asks them. The command
+    prints what changes, and the warnings of `comity policy lint`. If the node runs, the command also names this
+    organization's assets that hold columns which the new policies withhold.
+    """
+    from comity.node.coalition.cards import read_card
+    from comity.node.coalition.coalition_file import write_coalition
+    from comity.node.coalition.founding import NamedPolicy, sign_draft
+    from comity.node.coalition.governance_files import draft_form, read_policies, read_taxonomy, warnings_of
+    from comity.node.coalition.governance_names import misspelt_assets, name_warnings
+    from comity.node.coalition.signed_successors import keep_to_successor
+    from comity.node.coalition.successors import draft_successor
+    from comity.node.coalition.view import changes_of, standing_of, taxonomy_of
+    from comity.node.signing.hand import now
+    from comity.node.signing.known_names import known_members
+
+    require_free(out, force=force)
+    hand = at.hand()
+    sources, held = read_policies(files), hand.coalition()
+    classes = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
+    author = hand.organization(at.organization_key, held.coalition)
+    policies = [NamedPolicy(source.name, source.policy) for source in sources]
+    file = draft_successor(held, author, now(), taxonomy=classes, policies=policies)
+    changes = changes_of(file)
+    before, number = held.epochs[-1], len(held.epochs)
+    if not changes:
+        same = f"these are the policies of epoch {number - 1}, which is in force"
+        raise ConfigError(f"nothing was drafted, because nothing would change: {same}")
+    warnings = [
+        *name_warnings(files, taxonomy_file, known_members(hand.home.path, card or ())),
+        *misspelt_assets(files, _known_assets(at)),
+        *newly_shared(hand, file),
+        *warnings_of(sources, classes or taxonomy_of(held, before), file.draft),
+    ]
+    if keep_to_successor(hand.home, author.member, file.draft, drafted_now=True):
+        warnings.append(replaced_draft(out, number))
+    file = sign_draft(file, author, read_card(hand.home.card), now())
+    standing = standing_of(file)
+    value: dict[str, Any] = {
+        "file": str(out),
+        "epoch": number,
+        "policies": [source.name for source in sources],
+        "complete": standing["complete"],
+        "changes": changes,
+        "warnings": warnings,
+        "outdated": _outdated(hand, draft_form(files, taxonomy_file)),
+    }
+    write_coalition(out, file, replace=force)
+
+    def say(console: Console) -> None:
+        say_warnings(console, warnings)
+        say_changes(console, changes, number - 1)
+        _say_outdated(console, value["outdated"], number)
+        console.print(f"Drafted epoch {number} with {', '.join(value['policies'])} in {out}.")
+        say_next(console, hand, standing | {"file": str(out)})
+
+    show(value, at.as_json, say)
+
+
+def _outdated(hand: Hand, draft: DraftForm) -> list[dict[str, Any]] | None:
+    """Return this organization's assets that a draft does not allow as they are; None if no node tells it."""
+    from dataclasses import asdict
+
+    from comity.node.client import NodeError
+    from comity.node.client.governance_forms import DecisionTrialForm
+    from comity.protocol.limits import INT_MAX
+
+    # No decision is that new, so none is judged again.
+    form = DecisionTrialForm(draft, since=INT_MAX)
+    try:
+        return [asdict(each) for each in hand.reader().try_decisions(form).outdated]
+    except (NodeError, ConfigError):
+        return None
+
+
+def _say_outdated(out: Console, outdated: Sequence[dict[str, Any]] | None, epoch: int) -> None:
+    """Print what to do about assets that exist when the next epoch is in force."""
+    if outdated is None:
+        out.print(
+            "The node does not answer, so nobody looked for assets that hold what this draft withholds."
+        )
+        return
+    for each in outdated:
+        if each["columns"]:
+            out.print(
+                f"{each['asset']} holds columns that this draft withholds: {', '.join(each['columns'])}"
+            )
+            out.print(
+                f"  Make it again when epoch {epoch} is in force. Until then, copies at partners have them, too."
+            )
+        if each["members"]:
+            out.print(
+                f"{each['asset']} was copied for {', '.join(each['members'])}, and this draft does not allow that."
+            )
+            out.print(f"  Remove the copy when epoch {epoch} is in force.")
+    if outdated:
+        out.print("`comity node doctor` names what is left to do then.")
+
+
+@command(taxonomy, "check", "comity taxonomy check site/taxonomy.toml")
+def check(
+    file: Annotated[Path, argument("FILE", "The taxonomy file (TOML).")], as_json: JsonOption = False
+) -> None:
+    """Check a taxonomy file, and list the classes that it publishes. An error names file, line and key."""
+    from comity.node.coalition.governance_files import read_taxonomy
+
+    classes = read_taxonomy(file).classes
+    value = [
+        {"name": c.name, "weight": c.weight, "issuers": list(c.issuers), "within": c.within or ""}
+        for c in classes
+    ]
+
+    def say(out: Console) -> None:
+        table(
+            out,
+            ("CLASS", "WEIGHT (ppm)", "WITHIN", "ISSUED BY"),
+            ((c.name, c.weight, c.within or "-", ", ".join(c.issuers) or "all members") for c in classes),
+            "",
+        )
+
+    show(value, as_json, say)

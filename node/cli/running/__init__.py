@@ -1,0 +1,1 @@
+"""Commands that run or adopt work: `exec`, `adopt`, `launch`, `preview` and `dev`."""

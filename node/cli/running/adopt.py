@@ -1,0 +1,127 @@
+"""`comity adopt`: bring the data that a Dagster project has already into lineage."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from comity.node.cli.output.terminal import (
+    DEFERRED,
+    NEGATIVE,
+    Here,
+    RunCredentialOption,
+    argument,
+    command,
+    counted,
+    new_app,
+    number,
+    option,
+    show,
+    table,
+)
+from comity.node.messages.escaping import visible, visible_word
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.client.version_answers import AdoptionReport
+
+app = new_app()
+
+ENTRY_POINTS: Final = "comity.adoption"
+
+
+@command(
+    app,
+    "adopt",
+    "comity adopt '*' --file definitions.py",
+    "comity adopt patients --module study.definitions --purpose survival_study",
+)
+def adopt(
+    at: Here,
+    select: Annotated[
+        str, argument("SELECTION", "Assets, as Dagster selects them: '*', patients, group:raw.")
+    ],
+    file: Annotated[
+        Path | None, option("FILE", "The file with the Dagster definitions.", "--file", "-f")
+    ] = None,
+    module: Annotated[
+        str, option("MODULE", "The module with the Dagster definitions.", "--module", "-m")
+    ] = "",
+    purpose: Annotated[str, option("NAME", "The purpose, if the definitions and the node name none.")] = "",
+    credential: RunCredentialOption = "",
+    wait: Annotated[
+        int, number(0, 3_600, "Wait at most this long for the decision.", metavar="SECONDS")
+    ] = 60,
+) -> None:
+    """Bring data that exist already into lineage, so that governed steps can read them.
+
+    Run it once in a project that has data from before it was governed: its tables, their partitions, and the external
+    assets that it reads. One signed statement lists their present content, and the coalition decides on it like on any
+    work. Nothing is changed or made again. Versions that are in lineage already stay as they are.
+
+    Set DAGSTER_HOME as for your runs, so that the partitions that exist are known.
+    """
+    if (file is None) == (not module):
+        raise ConfigError("name the project: --file definitions.py, or --module package.definitions")
+    hand = at.hand()
+    hand.require_made()
+    wish: dict[str, Any] = {
+        "home": str(hand.home.path),
+        "select": select,
+        "file": str(file.resolve()) if file is not None else "",
+        "module": module,
+        "search": [str(Path.cwd())],
+        "purpose": purpose,
+        "credential": hand.id_of(credential, "credential") if credential else "",
+        "wait_s": float(wait),
+    }
+    report = _program()(wish, _say)
+    show(report, at.as_json, lambda out: _print(out, report))
+    if report["outcome"] in ("defer", "held"):
+        raise typer.Exit(DEFERRED)
+    if report["outcome"] == "refuse":
+        raise typer.Exit(NEGATIVE)
+
+
+def _program() -> Callable[[dict[str, Any], Callable[[str], None]], AdoptionReport]:
+    """The program that reads projects, from the installed package.
+
+    Raises:
+        ConfigError: Dagster is not installed.
+    """
+    from importlib.metadata import entry_points
+    from importlib.util import find_spec
+
+    found = list(entry_points(group=ENTRY_POINTS))
+    if not found or find_spec("dagster") is None:
+        raise ConfigError(
+            "this command reads a Dagster project, and Dagster is missing. Install it from where Comity was installed:"
+            " pip install '/path/to/comity[dagster]'"
+        )
+    program: Callable[[dict[str, Any], Callable[[str], None]], AdoptionReport] = found[0].load()
+    return program
+
+
+def _say(text: str) -> None:
+    sys.stderr.write(f"comity: {visible(text)}\n")
+    sys.stderr.flush()
+
+
+def _print(out: Console, report: AdoptionReport) -> None:
+    rows = [
+        (visible_word(each["asset"]), each["partitions"], "adopted", f"content {each['content']}")
+        for each in report["adopted"]
+    ]
+    rows += [
+        (visible_word(each["asset"]), each["partitions"], "left out", each["why"])
+        for each in report["left_out"]
+    ]
+    table(out, ("asset", "versions", "result", ""), rows, "Nothing was adopted.")
+    if report["known"]:
+        out.print(f"In lineage already: {counted(report['known'], 'version')}.")

@@ -1,0 +1,305 @@
+"""`comity dev`: a coalition of three throw-away members on one laptop, and a Dagster project under it."""
+
+from __future__ import annotations
+
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+
+import typer
+
+from comity.node.cli.output.terminal import (
+    NEGATIVE,
+    JsonOption,
+    command,
+    console,
+    new_app,
+    number,
+    option,
+    print_json,
+    show,
+)
+from comity.node.cli.running.dev_words import say_end, say_ready, say_real_stores
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from comity.node.dev.dagster_processes import ProjectWork
+    from comity.node.dev.folder import DevFolder
+    from comity.node.dev.processes import Child, DevProcesses
+
+app = new_app()
+
+INTERRUPTED: Final = 130
+LOOK_EVERY_S: Final = 0.2
+"""Seconds between two checks whether a process has ended."""
+
+KeepOption = Annotated[
+    Path | None,
+    option(
+        "DIR",
+        "Make everything in this folder, and keep it. The folder is missing or empty, or it is from an "
+        "earlier `comity dev --keep`, which then continues. Without it, a temporary folder is used and "
+        "removed.",
+        "--keep",
+    ),
+]
+DagsterOption = Annotated[
+    str | None,
+    option(
+        "PATH",
+        "Govern a Dagster project: the file with its definitions, its folder, or the name of a module.",
+        "--dagster",
+    ),
+]
+OnceOption = Annotated[str, option("JOB", "Run this job of the project once, then end.", "--once")]
+MaterializeOption = Annotated[
+    str,
+    option(
+        "SELECTION",
+        "Materialize these assets of the project once, then end: * for all, NAME,NAME for some, +NAME for an asset "
+        "and what it is made from, or any selection of Dagster. Assets that need a configuration are left out.",
+        "--materialize",
+    ),
+]
+PartitionOption = Annotated[str, option("KEY", "The partition for --once or --materialize.", "--partition")]
+PortOption = Annotated[int, number(1, 65_535, "The port of Dagster's webserver, on 127.0.0.1 only.")]
+UnboundOption = Annotated[
+    Literal["refuse", "allow"],
+    typer.Option(
+        help="`allow` lets steps read data that differ from their record, and store data without a record."
+    ),
+]
+
+
+@command(
+    app,
+    "dev",
+    "comity dev",
+    "comity dev --keep ./coalition",
+    "comity dev --dagster .",
+    "comity dev --dagster my_project/definitions.py --materialize '*'",
+    "comity dev --dagster my_project.definitions --once nightly --json",
+)
+def dev(
+    keep: KeepOption = None,
+    dagster: DagsterOption = None,
+    once: OnceOption = "",
+    materialize: MaterializeOption = "",
+    partition: PartitionOption = "",
+    port: PortOption = 3000,
+    unbound: UnboundOption = "refuse",
+    as_json: JsonOption = False,
+) -> None:
+    """Try Comity on one laptop: run a coalition of three throw-away members, until Ctrl-C.
+
+    The command makes homes for three organizations (first.dev.test, second.dev.test, third.dev.test). It founds their
+    coalition, with a taxonomy and a policy that governs every asset. It starts a node for each, and gives each node a
+    credential. Then it says what to try: every other command works on these homes, e.g. with COMITY_HOME=DIR/first.
+
+    With --dagster the first member governs an existing project. Its code is not changed: a generated code location
+    imports its definitions. Each step asks the three nodes for a permit. Data are kept in this folder, also those that
+    the project's default io_manager would write elsewhere. Resources under other keys write where they always do.
+    Without --once and --materialize, Dagster's webserver and daemon run on 127.0.0.1.
+
+    Do not rely on this coalition. All three keys lie in one folder of one user: anybody who can read it can act as
+    all three members, and none is protected from another. Everything is in the realm preview/dev. The credentials,
+    the policy and the owners' rules refuse any other realm, and nobody admits the output of a preview in production.
+
+    For a real coalition, each organization makes its own home (comity node init) on its own machine. One drafts the
+    coalition (comity policy template, comity coalition new), and all sign and join. In the project, definitions.py
+    gets one line: govern(defs). docs/dev.md explains the way from here to there.
+
+    With --json the command prints one line when it is ready, and one at its end.
+    """
+    began = time.time()
+    from comity.node.dev.folder import dev_folder
+
+    work = _work(dagster, once, materialize, partition, port, unbound)
+    folder = dev_folder(keep)
+    _Session(folder, work, as_json, began).run()
+
+
+def _work(
+    dagster: str | None,
+    once: str,
+    materialize: str,
+    partition: str,
+    port: int,
+    unbound: Literal["refuse", "allow"],
+) -> ProjectWork | None:
+    """Return the work for a project; None if no project is named.
+
+    Raises:
+        ConfigError: options do not go together, there is no such project, or something is not installed.
+    """
+    from comity.node.dev.dagster_processes import ProjectWork
+    from comity.node.dev.founding import require_free_port
+    from comity.node.dev.project import find_project, require_packages
+
+    if dagster is None:
+        if once or materialize or partition:
+            raise ConfigError("--once, --materialize and --partition need a project: name it with --dagster")
+        return None
+    if once and materialize:
+        raise ConfigError("give --once JOB or --materialize SELECTION, not both")
+    runs = bool(once or materialize)
+    if partition and not runs:
+        raise ConfigError("--partition goes with --once or --materialize")
+    project = find_project(dagster)
+    if not runs:
+        require_free_port(port, "choose another one with --port")
+    require_packages(webserver=not runs)
+    run = {"job": once, "select": materialize or "*", "partition": partition}
+    return ProjectWork(project, run if runs else None, port, unbound)
+
+
+@dataclass
+class _Session:
+    """One `comity dev`, from the founding of the coalition to the removal of its folder."""
+
+    folder: DevFolder
+    work: ProjectWork | None
+    as_json: bool
+    began: float
+    program: Child | None = None
+    """The program that loads the project, and runs it once if that is asked for."""
+
+    @property
+    def runs(self) -> bool:
+        return self.work is not None and self.work.run is not None
+
+    def run(self) -> None:
+        from comity.node.dev.interrupts import heed_interrupts, ignore_interrupts
+        from comity.node.dev.processes import DevProcesses
+
+        heed_interrupts()
+        household = DevProcesses(self.folder)
+        resumed, ready = self.folder.mark.exists(), False
+        end: dict[str, Any] = {"reason": "failed"}
+        try:
+            made = self._set_up(household, resumed=resumed)
+            ready = True
+            if self.as_json:
+                print_json(made)
+            else:
+                say_ready(console(), made, runs=self.runs)
+            end = self._last(household)
+        except KeyboardInterrupt:
+            end = {"reason": "interrupted"}
+        finally:
+            ignore_interrupts()
+            if household.nodes:
+                self._say("Ending the nodes.")
+            household.end()
+            if not (self.folder.kept and (ready or resumed)):
+                self.folder.clear()
+        end |= {
+            "ended": True,
+            "folder": str(self.folder.path),
+            "kept": self.folder.kept and (ready or resumed),
+        }
+        show(end, self.as_json, lambda out: say_end(out, end, runs=self.runs))
+        if end["reason"] == "interrupted":
+            if self.runs or not ready:
+                raise typer.Exit(INTERRUPTED)
+        elif not end.get("run", {}).get("success"):
+            raise typer.Exit(NEGATIVE)
+
+    def _set_up(self, household: DevProcesses, *, resumed: bool) -> dict[str, Any]:
+        """Load the project, and start three nodes. Without a project, they make a first decision."""
+        from comity.node.coalition.coalition_file import read_coalition
+        from comity.node.dev.dagster_processes import answer_of, load, serve
+        from comity.node.dev.folder import COALITION, REALM
+        from comity.node.dev.founding import (
+            FIRST_ASSET,
+            found,
+            make_first_asset,
+            require_resumable,
+        )
+        from comity.node.home.owner_files import write_file
+        from comity.node.messages.escaping import json_line
+
+        folder = self.folder
+        if resumed:
+            require_resumable(folder)
+        folder.make()
+        if self.work is not None:
+            self.program = load(household, self.work)
+            self._say("Loading the project")
+        if resumed:
+            file = read_coalition(folder.coalition)
+        else:
+            self._say(f"Founding a coalition of three throw-away members in {folder.path}")
+            file = found(folder)
+        # A mistake in the project, or in what is to be made of it, is told before any node starts.
+        project = answer_of(self.program) if self.program is not None else None
+        if project is not None and not self.as_json:
+            in_danger = say_real_stores(console(), project)
+            if in_danger and self.runs and sys.stdin.isatty():
+                typer.confirm("Go on?", abort=True)
+        self._say("Starting three nodes")
+        household.start_nodes()
+        household.wait_until_voting()
+        coalition = file.coalition.hex() if file.coalition is not None else ""
+        made: dict[str, Any] = {
+            "ready": True,
+            "realm": REALM,
+            "coalition": coalition,
+            "coalition_name": COALITION,
+            "folder": str(folder.path),
+            "kept": folder.kept,
+            "members": [
+                {
+                    "member": each.member,
+                    "home": str(each.home.path),
+                    "socket": str(each.home.socket),
+                    "log": str(each.log),
+                    "pid": household.nodes[each.member].pid,
+                }
+                for each in folder.members
+            ],
+        }
+        if self.work is None:
+            answer = make_first_asset(folder)
+            made["first"] = {"asset": FIRST_ASSET, "intent": answer.intent, "outcome": answer.outcome}
+        else:
+            made["project"] = project
+            made["unbound"] = self.work.unbound
+            if not self.runs:
+                made["webserver"] = serve(household, self.work.port)
+        write_file(folder.mark, (json_line({"realm": REALM, "coalition": coalition}) + "\n").encode())
+        made["seconds"] = round(time.time() - self.began, 1)
+        return made
+
+    def _last(self, household: DevProcesses) -> dict[str, Any]:
+        """Run the project once, or wait until something ends the command."""
+        from comity.node.dev.dagster_processes import RUN_S_MAX, answer_of
+        from comity.node.dev.lifeline import END_S
+
+        if self.runs and self.program is not None:
+            self.program.tell("go")
+            said = answer_of(self.program, RUN_S_MAX)
+            # The project may have something to do at its exit.
+            self.program.end(time.monotonic() + END_S)
+            made = [each for each in said["outcomes"] if each["outcome"] in ("execute", "restrict")]
+            at = min((float(each["at"]) for each in made if each["at"]), default=0.0)
+            said["first_made_s"] = round(at - self.began, 1) if at else None
+            return {"reason": "done", "run": said}
+        gone: set[str] = set()
+        while True:
+            time.sleep(LOOK_EVERY_S)
+            for child in household.others:
+                # The program that loaded the project has done its work.
+                if child.process.poll() is not None and child.name.endswith("webserver"):
+                    return {"reason": f"{child.name} has ended", "log": str(child.log)}
+            for member, child in household.nodes.items():
+                if member not in gone and child.process.poll() is not None:
+                    gone.add(member)
+                    home = next(e.home.path for e in self.folder.members if e.member == member)
+                    self._say(f"{child.name} has ended. To start it again: comity node start --home {home}")
+
+    def _say(self, line: str) -> None:
+        if not self.as_json:
+            console().print(line)

@@ -1,0 +1,239 @@
+"""`comity exec`: govern a process without an orchestrator, with the same decisions and the same lineage."""
+
+from __future__ import annotations
+
+import base64
+import sys
+import uuid
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
+
+import typer
+
+from comity.node.cli.output.terminal import (
+    DEFERRED,
+    NEGATIVE,
+    STATUSES,
+    Here,
+    RunCredentialOption,
+    TicketOption,
+    argument,
+    command,
+    hand_of,
+    new_app,
+    number,
+    option,
+    print_json,
+    short,
+    warn,
+)
+from comity.node.messages.escaping import visible
+from comity.protocol.errors import ConfigError
+
+app = new_app()
+
+if TYPE_CHECKING:
+    from comity.node.client.version_answers import ExecReport
+    from comity.protocol.toml_document import TomlDocument
+
+INTENT_BYTES_MAX: Final = 262_144
+"""An intent file: some hundred lines."""
+ENTRY_POINTS: Final = "comity.process"
+PACKAGES: Final = frozenset({"pandas", "pyarrow"})
+"""Packages that read tables back. The extra `dagster` installs them."""
+
+Process: TypeAlias = Callable[["TomlDocument", Callable[[str], None]], "ExecReport"]
+"""Runs a process, and returns its report. It takes an intent file, and a function that shows what it waits for."""
+
+_STATUSES: Final = (
+    "[bold]Exit status:[/bold] once the command has started, its own, or 128 and the number of the signal that "
+    f"ended it; 1 also if an output is not promoted; {DEFERRED} not decided yet. "
+    f"{STATUSES.replace('[bold]Exit status:[/bold] ', 'Before the command starts: ')}"
+)
+
+
+@command(
+    app,
+    "exec",
+    "comity exec --intent release.toml -- Rscript release.R",
+    "comity exec --intent release.toml --wait 600 --json -- ./release.sh all",
+    statuses=_STATUSES,
+)
+def exec_process(
+    at: Here,
+    command: Annotated[list[str], argument("COMMAND", "The command, and its arguments.")],
+    intent: Annotated[
+        Path,
+        option(
+            "FILE",
+            "The intent file: what is made, from which inputs, and for which purpose (docs/exec.md).",
+            "--intent",
+        ),
+    ],
+    wait: Annotated[
+        int,
+        number(
+            0,
+            7 * 24 * 3_600,
+            "Wait at most this long for a deferred decision, or for a quorum.",
+            metavar="SECONDS",
+        ),
+    ] = 0,
+    run: Annotated[
+        str,
+        option(
+            "ID", "The id of a run that was deferred, to continue it under its intent. Default: a new run."
+        ),
+    ] = "",
+    credential: RunCredentialOption = "",
+    ticket: TicketOption = None,
+) -> None:
+    """Run a command under a permit, and record its outputs as lineage.
+
+    The intent file says what is made, from which inputs, and for which purpose. The command starts when this is
+    permitted, its inputs are verified and its start is recorded. It finds its inputs and outputs in the environment
+    variables COMITY_INPUT_NAME and COMITY_OUTPUT_NAME. COMITY_PERMITTED says what the permit allows.
+
+    If the command ends with 0, its outputs are read back and compared with the permit. An output that passes replaces
+    the version before, with its records beside it. An output that fails is discarded, and a record says why. If the
+    command ends with another status, nothing is replaced.
+
+    Signals are passed on to the command. Messages of comity go to the error output. With --json the report goes to
+    the output, and the output of the command goes to the error output.
+    """
+    document = _document(intent, command, wait, run, credential, ticket, at)
+    process = _process()
+    _warn_of_purpose(document.values)
+    report = process(document, _say)
+    status = _status(report)
+    if at.as_json:
+        print_json(report)
+    else:
+        _say_report(report)
+    if status:
+        raise typer.Exit(status)
+
+
+def _document(
+    intent: Path, command: list[str], wait: int, run: str, credential: str, ticket: Path | None, at: Here
+) -> TomlDocument:
+    """Read the intent file, and add the values of the command line. The file must not have these values itself."""
+    from comity.node.client import worker_access
+    from comity.node.home.owner_files import read_file, read_toml
+    from comity.protocol.limits import RECORD_BYTES_MAX
+
+    document = read_toml(intent, INTENT_BYTES_MAX)
+    # A worker has no home: the variables that it has instead are read when the node is asked.
+    hand = at.hand() if at.home is not None or worker_access() is None else None
+    if hand is not None:
+        hand.require_made()
+    ours = {
+        "home": str(hand.home.path) if hand is not None else "",
+        "folder": str(intent.resolve().parent),
+        "run": run or uuid.uuid4().hex,
+        "command": command,
+        "wait_s": wait,
+        "quiet_output": at.as_json,
+    }
+    if ticket is not None:
+        ours["ticket"] = base64.b64encode(read_file(ticket, RECORD_BYTES_MAX)[0]).decode("ascii")
+    if credential:
+        ours["credential"] = hand.id_of(credential, "credential") if hand is not None else credential
+    mine = sorted(ours.keys() & document.values.keys() - {"credential"})
+    if mine:
+        raise document.error((mine[0],), "the command line sets this; remove it from the intent file")
+    return replace(document, values=document.values | ours)
+
+
+def _warn_of_purpose(values: Mapping[str, Any]) -> None:
+    """Warn before the wait for a decision that no rule names the purpose."""
+    from comity.node.signing.known_names import wanted_purpose_warnings
+
+    purpose = values.get("purpose")
+    if isinstance(purpose, str) and values["home"]:
+        warn(wanted_purpose_warnings(hand_of(Path(values["home"])), purpose), strict=False)
+
+
+def _process() -> Process:
+    """Return the program that runs processes, from the installed package.
+
+    Raises:
+        ConfigError: the package, or one that it needs, is not installed.
+    """
+    from importlib.metadata import entry_points
+    from importlib.util import find_spec
+
+    found = list(entry_points(group=ENTRY_POINTS))
+    missing = sorted(name for name in PACKAGES if find_spec(name) is None)
+    if not found or missing:
+        what = missing[0] if missing else "what keeps files"
+        raise ConfigError(
+            f"this command needs the packages that read tables, and {what} is missing. Install them from"
+            " where Comity was installed: pip install '/path/to/comity[tables]'"
+        )
+    process: Process = found[0].load()
+    return process
+
+
+_AS_WANTED: Final = frozenset({"promoted", "kept_apart", "taken_away", "ungoverned"})
+"""The results of outputs if nothing is wrong."""
+
+
+def _status(report: ExecReport) -> int:
+    """Return the exit status for a report."""
+    if report["status"] is None:
+        return DEFERRED if report["outcome"] in ("defer", "held") else NEGATIVE
+    if report["status"]:
+        return int(report["status"])
+    made = [each["became"] for each in report["outputs"].values()]
+    return 0 if _AS_WANTED.issuperset(made) else NEGATIVE
+
+
+def _say(text: str) -> None:
+    sys.stderr.write(f"comity: {visible(text)}\n")
+    sys.stderr.flush()
+
+
+def _say_report(report: ExecReport) -> None:
+    """Print the result to the error output, because the standard output belongs to the command."""
+    from comity.node.cli.decisions.working import term
+
+    intent = f" (intent {short(report['intent'])})" if report["intent"] else ""
+    if report["status"] is None:
+        if report["outcome"] == "refuse" and report["permit"]:
+            _say(f"not started: refuse, by this machine{intent}; the members permit it, and that is not used")
+        else:
+            _say(f"not started: {report['outcome']}{intent}")
+        for cause in report["causes"]:
+            _say(f"  because {term(cause)}")
+        for need in report["needs"]:
+            _say(f"  needs {term(need)}")
+        for member, vote in report["votes"].items():
+            _say(f"  vote of {member}: {vote}")
+        if any(need["code"] in ("tier", "fresh") for need in report["needs"]):
+            _say(f"  the checks of the evidence: comity why {report['intent'][:16]}")
+        if report["outcome"] in ("defer", "held"):
+            _say(f"  to continue under the same intent: --run {report['run']}")
+        return
+    if report["status"]:
+        _say(f"nothing is promoted: the command ended with {report['status']}{intent}")
+        return
+    _say_outputs(report, intent)
+
+
+def _say_outputs(report: ExecReport, intent: str) -> None:
+    from comity.node.cli.decisions.working import term
+
+    for name, made in report["outputs"].items():
+        became = made["became"].replace("_", " ")
+        record = f" by {short(made['actuation'])}" if made["actuation"] else ""
+        if made["became"] == "taken_away":
+            _say(f"{name}: a dry run, verified and taken away{record}; {made['file']} is as it was{intent}")
+        else:
+            _say(f"{name}: {became}{record}, {made['file']}{intent}")
+        for change in made["changes"]:
+            _say(f"  {change}")
+        for cause in made["causes"]:
+            _say(f"  because {term(cause)}")

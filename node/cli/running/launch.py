@@ -1,0 +1,227 @@
+"""`comity launch`: launch a run in Dagster, signed with a person's or an agent's own key."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final, cast
+
+import typer
+
+from comity.node.cli.output.terminal import (
+    DEFERRED,
+    NEGATIVE,
+    Here,
+    PassphraseOption,
+    PersonCredentialOption,
+    PersonKeyOption,
+    StrictOption,
+    argument,
+    command,
+    new_app,
+    number,
+    option,
+    show,
+    warn,
+)
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.client.dagster_webserver import RunState, Webserver
+
+app = new_app()
+
+POLL_S: Final = 1.0
+CONFIG_BYTES_MAX: Final = 1_048_576
+HEADERS_VARIABLE: Final = "COMITY_DAGSTER_HEADERS"
+_PARTITION_TAGS: Final = frozenset({"dagster/partition", "dagster/asset_partition_range_start"})
+"""Dagster's own tags. If `--tag` sets one of them, it says which partitions are made."""
+_SHOWN: Final = ("comity/outcome", "comity/hold", "comity/needs", "comity/reason", "comity/narrowed_to")
+
+
+JobArgument = Annotated[
+    str, argument("JOB", "The job. With --select, __ASSET_JOB stands for assets that are in no job.")
+]
+UrlOption = Annotated[str, option("URL", "The address of Dagster's webserver.", "--url")]
+HeaderOption = Annotated[
+    list[str] | None,
+    option(
+        "NAME: VALUE",
+        "A header for the webserver, such as a token. May be repeated. Keep secrets out of the command line: put them"
+        f" into the variable {HEADERS_VARIABLE}, one header in each line.",
+        "--header",
+    ),
+]
+SelectOption = Annotated[
+    list[str] | None,
+    option(
+        "ASSET",
+        "An asset of the job to make, e.g. `released`; without it, all of the job. May be repeated.",
+        "--select",
+    ),
+]
+AssetOption = Annotated[
+    list[str] | None,
+    option(
+        "PATTERN",
+        "An asset that the ticket allows the run to make, if you do not use --select: `drafts/**`. May be "
+        "repeated.",
+        "--asset",
+    ),
+]
+PartitionOption = Annotated[str, option("KEY", "The partition to make.", "--partition")]
+PurposeOption = Annotated[
+    str, option("NAME", "The purpose that the ticket is for; without it, any.", "--purpose")
+]
+ConfigOption = Annotated[
+    Path | None, option("FILE", "A JSON file with the configuration of the run.", "--config")
+]
+TagOption = Annotated[list[str] | None, option("KEY=VALUE", "A tag of the run. May be repeated.", "--tag")]
+LocationOption = Annotated[
+    str, option("NAME", "The job's code location, if several locations have such a job.", "--location")
+]
+RepositoryOption = Annotated[
+    str, option("NAME", "The job's repository in that code location.", "--repository")
+]
+MinutesOption = Annotated[
+    int,
+    number(
+        1,
+        10_080,
+        "Minutes for which the ticket is valid. A run that waits longer for an approval is then refused.",
+        "--minutes",
+    ),
+]
+WaitOption = Annotated[
+    int, number(0, 86_400, "Wait at most this long for the end of the run.", "--wait", metavar="SECONDS")
+]
+
+
+@command(
+    app,
+    "launch",
+    "comity launch study --key op.pem --credential CREDENTIAL --url http://127.0.0.1:3000",
+    "comity launch __ASSET_JOB --select released --key agent.pem --credential credential.bin"
+    " --url http://127.0.0.1:3000 --wait 600",
+)
+def launch(  # options of a command
+    at: Here,
+    job: JobArgument,
+    key: PersonKeyOption,
+    credential: PersonCredentialOption,
+    url: UrlOption = "http://127.0.0.1:3000",
+    header: HeaderOption = None,
+    select: SelectOption = None,
+    asset: AssetOption = None,
+    partition: PartitionOption = "",
+    purpose: PurposeOption = "",
+    config: ConfigOption = None,
+    tag: TagOption = None,
+    location: LocationOption = "",
+    repository: RepositoryOption = "",
+    minutes: MinutesOption = 10_080,
+    wait: WaitOption = 0,
+    strict: StrictOption = False,
+    passphrase_file: PassphraseOption = None,
+) -> None:
+    """Launch a run in Dagster with a launch ticket, which your own key signs for this run alone.
+
+    The ticket is stored in the tags of the run. Somebody who copies it cannot launch another run with it: it is for
+    the first run that uses it. If you give the credential as a file, the command needs no node.
+
+    With --wait the status is 1 if the run did not succeed. It is 75 if the run has not ended in time, for instance
+    because it is held.
+    """
+    from comity.node.client.dagster_webserver import Launch, Webserver, ticket_tags
+    from comity.node.signing.asking import TicketWords, beyond_credential, launch_ticket
+    from comity.node.signing.counterparts import credentials_for_run, holder_under
+    from comity.node.signing.hand import credential_body
+
+    patterns = tuple(select or asset or ())
+    if not patterns:
+        raise ConfigError("the ticket has to name what may be made: give --select ASSET, or --asset PATTERN")
+    tags = _tags(tag or [])
+    hand = at.hand(passphrase_file)
+    held, *others = credentials_for_run(hand, credential)
+    holder = hand.holder(key, held)
+    partitions = (partition,) if partition else ()
+    words = TicketWords("", job, patterns, partitions, purpose, minutes, hand.domains())
+    warnings = beyond_credential(credential_body(held), words, holder.member)
+    warn(warnings, strict=strict)
+    webserver = Webserver(url, _headers(header or []))
+    place = webserver.find(job, location, repository)
+    if not _PARTITION_TAGS & tags.keys():
+        webserver.require_partition(place, partition, select or ())
+    ticket = launch_ticket(holder, words)
+    further = (launch_ticket(holder_under(holder, each), words) for each in others)
+    tags |= ticket_tags(b"".join(each.encoded() for each in (ticket, *further)))
+    run = webserver.launch(Launch(place, tuple(select or ()), partition, _config(config), tags))
+    state = _waited(webserver, run, wait)
+    _show(state, url, {"ticket": ticket.id.hex(), "warnings": warnings}, as_json=at.as_json)
+    if wait and state.status != "SUCCESS":
+        raise typer.Exit(NEGATIVE if state.ended else DEFERRED)
+
+
+def _show(state: RunState, url: str, more: dict[str, Any], *, as_json: bool) -> None:
+    tags = {name: state.tags[name] for name in _SHOWN if name in state.tags}
+    where = f"{url.rstrip('/')}/runs/{state.run}"
+    value = {"run": state.run, "url": where, "status": state.status, "tags": tags, **more}
+
+    def say(console: Console) -> None:
+        console.print(f"Run {state.run} is {state.status}: {where}", highlight=False)
+        for name, text in tags.items():
+            console.print(f"  {name.removeprefix('comity/')}: {text}", highlight=False, markup=False)
+
+    show(value, as_json, say)
+
+
+def _waited(webserver: Webserver, run: str, wait_s: int) -> RunState:
+    deadline = time.monotonic() + wait_s
+    state = webserver.state(run)
+    while not state.ended and time.monotonic() < deadline:
+        time.sleep(min(POLL_S, max(0.0, deadline - time.monotonic())))
+        state = webserver.state(run)
+    return state
+
+
+def _config(path: Path | None) -> dict[str, Any]:
+    from comity.node.home.owner_files import read_file
+
+    if path is None:
+        return {}
+    try:
+        value: Any = json.loads(read_file(path, CONFIG_BYTES_MAX)[0])
+    except (ValueError, RecursionError) as exc:
+        raise ConfigError(f"{path}: this is not JSON: {exc}") from exc
+    if not isinstance(value, dict):
+        raise ConfigError(f"{path}: the configuration of a run has to be a JSON object")
+    return cast("dict[str, Any]", value)
+
+
+def _headers(given: list[str]) -> dict[str, str]:
+    """The headers of the environment and of the command line. The latter replace the former, in any case of letters."""
+    headers: dict[str, str] = {}
+    for text in (*os.environ.get(HEADERS_VARIABLE, "").splitlines(), *given):
+        name, separator, value = text.partition(":")
+        if not separator and text.strip():
+            # The text may be a secret, so it is not shown.
+            raise ConfigError(
+                f"a header for the webserver has no colon: write NAME: VALUE in {HEADERS_VARIABLE}"
+            )
+        if separator:
+            headers[name.strip().title()] = value.strip()
+    return headers
+
+
+def _tags(given: list[str]) -> dict[str, str]:
+    tags: dict[str, str] = {}
+    for text in given:
+        name, separator, value = text.partition("=")
+        if not separator or not name or name.startswith("comity/"):
+            raise ConfigError(f"--tag {text!r}: write KEY=VALUE; KEY must not begin with comity/")
+        tags[name] = value
+    return tags

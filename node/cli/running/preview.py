@@ -1,0 +1,181 @@
+"""`comity preview`: the preview of a pull request, from its credential to its end."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from comity.node.cli.authority.credential import (
+    AssetsOption,
+    ClassesOption,
+    PurposesOption,
+    credential_warnings,
+)
+from comity.node.cli.output.terminal import (
+    NEGATIVE,
+    Signer,
+    argument,
+    command,
+    counted,
+    flag,
+    new_app,
+    number,
+    option,
+    short,
+    show,
+    warn,
+    when,
+)
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.signing.previews import Remains
+
+app = new_app("preview", "Try a pull request beside production, and remove everything afterwards.")
+
+HOURS_MAX: Final = 72
+"""Hours for which a preview can work at most: a weekend, and the day after it. Then it has to be started again."""
+NameArgument = Annotated[str, argument("NAME", "The name of the preview, such as pr-12.")]
+
+
+@command(app, "start", "comity preview start pr-12 --class data-steward")
+def start(
+    at: Signer,
+    name: NameArgument,
+    authority_class: ClassesOption,
+    asset: AssetsOption = None,
+    purpose: PurposesOption = None,
+    hours: Annotated[int, number(1, HOURS_MAX, "Hours for which the preview can work.")] = HOURS_MAX,
+) -> None:
+    """Issue a credential with which runs make their own versions of your assets, beside production.
+
+    It gives no rights in production, ends by itself, and is held by the key of the node. Runs with the variable
+    COMITY_PREVIEW=NAME use it, and so do branch deployments of Dagster+.
+    """
+    from comity.node.signing.counterparts import hands_of
+    from comity.node.signing.credentials import Wish, issued
+    from comity.node.signing.previews import realm_named
+
+    hand, realm = at.hand(), realm_named(name)
+    wish = Wish(
+        subject=realm,
+        kind="automation",
+        classes=tuple(authority_class),
+        node_key=True,
+        assets=tuple(asset or ()),
+        purposes=tuple(purpose or ()),
+        realms=(realm,),
+        hours=hours,
+    )
+    hands = [hand] if at.coalition else hands_of(hand)
+    (record, body), *others = signed = [issued(h, wish, organization_key=at.organization_key) for h in hands]
+    warnings = [said for each in hands for said in credential_warnings(each, body, named=bool(asset))]
+    warn(warnings, strict=False)
+    done, *_ = [each.deliver(one, None) for each, (one, _) in zip(hands, signed, strict=True)]
+    value = {"credential": record.id.hex(), "realm": realm, "not_after": body.not_after, **done}
+    value["warnings"] = warnings
+
+    def say(out: Console) -> None:
+        out.print(
+            f"{realm} can work until {when(body.not_after)}, under credential {short(record.id.hex())}."
+        )
+        if others:
+            out.print(f"  It has a credential in each of {len(hands)} coalitions.")
+        out.print(f"  Runs with COMITY_PREVIEW={name} work in it.")
+
+    show(value, at.as_json, say)
+
+
+@command(app, "accept", "comity preview accept pr-12")
+def accept(
+    at: Signer,
+    name: NameArgument,
+    days: Annotated[int, number(1, 3_650, "Days for which production may run this code.", "--days")] = 90,
+) -> None:
+    """Say that a preview has passed: publish the measurement of its code, with the versions that the code has made.
+
+    A policy can then permit production only code that has passed. Production's permits name this statement as evidence.
+    The command refuses if something of the preview is undecided, was not made, or was found wrong.
+    """
+    from comity.node.signing.previews import passed, realm_named
+    from comity.node.signing.publications import publisher_warnings, reference_record
+
+    hand, realm = at.hand(), realm_named(name)
+    found = passed(hand, realm)
+    author = hand.organization(at.organization_key, hand.coalition_id())
+    record = reference_record(author, found.distributions, [found.code], days=days, seen=found.versions)
+    done = hand.deliver(record, None)
+    warnings = publisher_warnings(hand, author.member)
+    warn(warnings, strict=False)
+    value = {"code": found.code, "assets": list(found.assets), "warnings": warnings} | done
+
+    def say(out: Console) -> None:
+        out.print(f"{realm} has passed with the code {short(found.code)}: it made {', '.join(found.assets)}.")
+        if not warnings:
+            out.print(f"  Production's permits for this code name the record {short(record.id.hex())}.")
+
+    show(value, at.as_json, say)
+
+
+@command(app, "end", "comity preview end pr-12 --folder own", "comity preview end pr-12 --folder own --yes")
+def end(
+    at: Signer,
+    name: NameArgument,
+    folder: Annotated[
+        list[Path] | None,
+        option(
+            "DIR",
+            "A folder of production: `base` of GovernedFilesIOManager, the folder of a DuckDB database, or that of the "
+            "outputs of `comity exec`. May be repeated.",
+        ),
+    ] = None,
+    yes: Annotated[bool, flag("--yes", "End it without asking.")] = False,
+) -> None:
+    """End a preview: revoke its credential, withdraw its undecided intents, and delete its data.
+
+    The command first says what it deletes, and asks on a terminal. It never touches data or rights of production.
+    Records that the preview has signed stay in the log of the node.
+    """
+    from comity.node.signing import previews
+
+    hand, realm = at.hand(), previews.realm_named(name)
+    left = previews.remains(hand, realm, folder or ())
+    files, size = left.size()
+    value: dict[str, Any] = {
+        "realm": realm,
+        "credentials": list(left.credentials),
+        "workers": list(left.workers),
+        "intents": list(left.intents),
+        "folders": [str(each) for each in left.folders],
+        "files": files,
+        "bytes": size,
+    }
+    if not at.as_json:
+        show(value, at.as_json, lambda out: _say(out, realm, left, files, size, named=bool(folder)))
+    asks = not yes and not at.as_json and sys.stdin.isatty()
+    if asks and not typer.confirm("End it?"):
+        raise typer.Exit(NEGATIVE)
+    previews.end(hand, left, at.organization_key)
+    show(value, at.as_json, lambda out: out.print(f"{realm} has ended."))
+
+
+def _say(out: Console, realm: str, left: Remains, files: int, size: int, *, named: bool) -> None:
+    out.print(f"The end of {realm}:")
+    for credential in left.credentials:
+        out.print(f"  credential {short(credential)} is revoked")
+    for worker in left.workers:
+        out.print(f"  the token of the worker {worker} is revoked")
+    for intent in left.intents:
+        out.print(f"  intent {short(intent)} is withdrawn")
+    for folder in left.folders:
+        out.print(f"  {folder} is deleted")
+    if left.folders:
+        out.print(f"  in all {counted(files, 'file')}, {counted(size, 'byte')}")
+    if not (left.credentials or left.workers or left.intents or left.folders):
+        out.print("  nothing is left, or no preview of this name was ever started")
+    if not named:
+        out.print("  no data are deleted: name the folder of your IO manager with --folder")

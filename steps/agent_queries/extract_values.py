@@ -1,0 +1,250 @@
+"""Obligations about values for an agent, who writes SQL and must learn neither a key's pseudonyms nor a list.
+
+`extracts.py` reads and writes the tables. The node refuses tables whose pseudonyms come from an agent's values.
+
+Spec: docs/spec/execution.md section 12.2.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from itertools import combinations
+from typing import Any
+
+from comity.node.client import PermittedOutput, TermForm
+from comity.node.client.earlier_values import (
+    KEYS_DIFFER,
+    Earlier,
+    Replaced,
+    after,
+    keys_compared,
+    list_term,
+    lists_met,
+    pseudonyms_in,
+)
+from comity.node.client.value_forms import ListedValues, PermitValues, key_id
+from comity.protocol.values import (
+    CONDITIONS,
+    LISTS,
+    PSEUDONYM,
+    WITHOUT_LISTED,
+    Change,
+    columns_of,
+    for_columns,
+)
+from comity.steps.tables.arrow import Table, pa, pq, unwritable
+from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.replacing import (
+    changes_in,
+    chosen_by_agent,
+    has_pseudonyms,
+    is_pseudonym,
+    require_replaced,
+    stays,
+    texts_in,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Served:
+    """One table of an extract, as it was written.
+
+    Attributes:
+        pseudonyms: those of the columns in which some were seen.
+        keys: the keys that the extract has used, as the record of a version names them.
+        lists: the lists that it has met, each with its column.
+        by_agent: whether an agent has chosen its values.
+    """
+
+    files: Sequence[str]
+    columns: Sequence[str]
+    pseudonyms: frozenset[Replaced]
+    keys: frozenset[str]
+    lists: frozenset[tuple[str, str]]
+    by_agent: bool
+
+    def batches(self, column: str) -> Iterator[Table]:
+        for name in self.files:
+            with pq.ParquetFile(name) as file:
+                if column in file.schema_arrow.names:
+                    yield from (pa.table(each) for each in file.iter_batches(columns=[column]))
+
+
+def _values(permitted: PermittedOutput) -> PermitValues:
+    return (permitted.values or PermitValues()).of(permitted.asset)
+
+
+def _list_of(term: TermForm, values: PermitValues) -> str:
+    """A list in one version. Each version has its own key."""
+    name = str(term.parameters.get("list"))
+    return f"{list_term(term.code, name)} {key_id(values.lists[name].key).hex()}"
+
+
+def still_to_meet(permitted: PermittedOutput) -> list[TermForm]:
+    """The obligations of an extract, without the conditions that its table has met and that cannot be tested again."""
+    met, left = _values(permitted).earlier.get(permitted.asset, Earlier()).met, list[TermForm]()
+    for term in permitted.obligations:
+        name = list_term(term.code, term.parameters.get("list")) if term.code in LISTS else term.code
+        done, columns = met.get(name, []), columns_of(term.parameters)
+        if not done:
+            left.append(term)
+        elif f"class={term.parameters.get('class')}" not in done:
+            others = (each for each in columns if each.casefold() not in done)
+            parameters = for_columns(term.parameters, others) if columns else [term.parameters]
+            left += (replace(term, parameters=each) for each in parameters)
+    return left
+
+
+def served(files: Sequence[str], permitted: PermittedOutput, step: Replaced) -> Served:
+    """Look at the files of one table. `step` has the table's name, and the writer and purpose of the extract."""
+    values = _values(permitted)
+    columns = list(dict.fromkeys(name for file in files for name in pq.read_schema(file).names))
+    lists = {
+        (_list_of(term, values), name.casefold())
+        for term in permitted.obligations
+        if term.code in LISTS
+        for name in columns_of(term.parameters)
+    }
+    table = Served(files, columns, frozenset(), frozenset(), frozenset(lists), bool(values.by_agent()))
+    changes = changes_in(term for term in permitted.obligations if term.code not in CONDITIONS)
+    kinds = {each.column.casefold(): str(each.amount) for each in changes if each.code == PSEUDONYM}
+    earlier = [replace(each, lists=()) for each in values.replaced() if each.code == PSEUDONYM]
+    found, keys = set[Replaced](), set[str]()
+    for column in _with_pseudonyms(files) if kinds or earlier else ():
+        before, kind = pseudonyms_in(earlier, column), kinds.get(column, "")
+        named = [each for each in before if each.column == column]
+        is_kept = bool(named) and all(each.stays and each.kind == kind for each in named)
+        if kind in values.keys and not is_kept and not table.by_agent:
+            key = key_id(values.keys[kind]).hex()
+            found |= after(named, replace(step, column=column, kind=kind, keys=(key,)))
+            keys.add(f"{kind}:{key}")
+        else:
+            is_one = all(one.joins(other) for one, other in combinations(before, 2))
+            found.update(replace(each, column=column if named or is_one else "") for each in before)
+    return replace(table, pseudonyms=frozenset(found), keys=frozenset(keys))
+
+
+def _with_pseudonyms(files: Iterable[str]) -> set[str]:
+    """The columns of some files that have pseudonyms, in lower case."""
+    found: set[str] = set()
+    for name in files:
+        with pq.ParquetFile(name) as file:
+            for batch in file.iter_batches():
+                new = (each for each in batch.schema.names if each.casefold() not in found)
+                found.update([each.casefold() for each in new if has_pseudonyms(batch.column(each))])
+    return found
+
+
+def compared(tables: Iterable[Served]) -> str:
+    """A warning if the tables of a statement have pseudonyms of several owners' own keys; otherwise empty.
+
+    Raises:
+        UnwritableError: `pseudonyms_differ`: they should have one key.
+    """
+    refusal, warning = keys_compared([each for table in tables for each in table.pseudonyms])
+    if refusal:
+        raise unwritable(KEYS_DIFFER, refusal)
+    return warning and f"{warning}."
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The result of a statement that is to become a version.
+
+    Attributes:
+        tables: those that the statement names.
+        sources: for each column, the columns of the tables that it may be made from.
+    """
+
+    tables: Sequence[Served]
+    sources: Mapping[str, Sequence[str]]
+
+    def require_no_copies(self, permitted: PermittedOutput) -> None:
+        """Check that no column keeps values that the permit replaces in another.
+
+        Raises:
+            UnwritableError: `obligation_column_invalid`.
+        """
+        changes = changes_in(term for term in permitted.obligations if term.code not in CONDITIONS)
+        replaced = {each.column.casefold() for each in changes}
+        others = [name for name in permitted.allowed(self.sources) if name.casefold() not in replaced]
+        for change in changes:
+            name = change.column.casefold()
+            read = {each.casefold() for each in self._sources_of(name)}
+            hidden = {name} if name in read else {name, *read}
+            for other in others:
+                for source in self.sources[other]:
+                    if source.casefold() in hidden and not self._is_replaced(replace(change, column=source)):
+                        said = (
+                            f"the permit asks for {change.code} of the column {change.column!r}, and the column"
+                            f" {other!r} is made from {source!r} and would keep its values: leave {other!r} out"
+                        )
+                        raise unwritable("obligation_column_invalid", said, column=other)
+
+    def _sources_of(self, column: str) -> list[str]:
+        return [each for name, some in self.sources.items() if name.casefold() == column for each in some]
+
+    def _is_replaced(self, change: Change) -> bool:
+        try:
+            for batch in (each for table in self.tables for each in table.batches(change.column)):
+                require_replaced(batch, [change])
+        except UnwritableError:
+            return False
+        return True
+
+    def held(self, file: str, permitted: PermittedOutput) -> tuple[PermittedOutput, list[str], bool]:
+        """The permit for the result in a file, the keys for its record, and whether a list is applied to it.
+
+        Raises:
+            UnwritableError: a pseudonym or a list would be applied to values that are not those of a table.
+        """
+        earlier = Earlier(sorted(each for table in self.tables for each in table.pseudonyms))
+        values = replace(permitted.values or PermitValues(), earlier={permitted.asset: earlier})
+        met = lists_met([({name.casefold() for name in each.columns}, each.lists) for each in self.tables])
+        result = Served([file], list(self.sources), frozenset(), frozenset(), frozenset(), by_agent=True)
+        terms, lists, computed = list[TermForm](), dict(values.lists), set[str]()
+        for term in permitted.obligations:
+            is_met = term.code in LISTS and _list_of(term, values) in met
+            for change in changes_in([term]) if term.code in LISTS else ():
+                self._require_read(change, _texts(result, change), of_agents=is_met)
+            if is_met:
+                # Rows without a value are still left out.
+                lists[""] = ListedValues(b"", b"")
+            terms.append(TermForm(WITHOUT_LISTED, {**term.parameters, "list": ""}) if is_met else term)
+        allowed = {name.casefold() for name in permitted.allowed(self.sources)}
+        for change in changes_in(permitted.obligations):
+            if change.code == PSEUDONYM and change.column.casefold() in allowed:
+                texts = _texts(result, change)
+                if any(map(is_pseudonym, texts)) and stays(change, values):
+                    texts = {each for each in texts if not is_pseudonym(each)}
+                computed.update([key_id(values.keys[str(change.amount)]).hex()] if texts else ())
+                self._require_read(change, texts, of_agents=False)
+        carried = (
+            {key for table in self.tables for key in table.keys} if _with_pseudonyms([file]) else set[str]()
+        )
+        is_tested = any(term.code in LISTS and term.parameters["list"] for term in terms)
+        permitted = replace(permitted, obligations=terms, values=replace(values, lists=lists))
+        return permitted, sorted(computed or carried), is_tested
+
+    def _require_read(self, change: Change, texts: set[bytes], *, of_agents: bool) -> None:
+        """Check that the values of a column are values of its sources, and take those out of `texts`.
+
+        Args:
+            of_agents: whether tables count whose values an agent has chosen.
+        """
+        tables = [each for each in self.tables if of_agents or not each.by_agent]
+        for source in self._sources_of(change.column.casefold()):
+            for batch in (each for table in tables for each in table.batches(source)) if texts else ():
+                with suppress(UnwritableError):
+                    texts -= texts_in(batch.column(0), change)
+        if texts:
+            why = "it has values that the statement has made: select the column as it is, from a table of a pipeline"
+            raise chosen_by_agent(change, why)
+
+
+def _texts(table: Served, change: Change) -> set[bytes]:
+    names = (name for name in table.columns if name.casefold() == change.column.casefold())
+    columns: Iterator[Any] = (batch.column(0) for name in names for batch in table.batches(name))
+    return set[bytes]().union(*(texts_in(column, change) for column in columns))

@@ -1,0 +1,244 @@
+"""Make an extract: read the verified versions, remove what the permit withholds, and record that it was served."""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Final
+
+from comity.node.client import PermittedOutput, ReadAnswer, ReadForm, TermForm
+from comity.node.client.earlier_values import Replaced
+from comity.node.client.runner_forms import Done, Opened, Permitted
+from comity.protocol.errors import ComityError
+from comity.protocol.extracts import source_of
+from comity.protocol.spelling import assets_as_written
+from comity.protocol.values import PSEUDONYM, VALUE_OBLIGATIONS
+from comity.steps.agent_queries import extract_values
+from comity.steps.agent_queries.column_types import ColumnTypes, result_in
+from comity.steps.agent_queries.extract_values import Result, Served, served, still_to_meet
+from comity.steps.agent_queries.sources import Source, Wanted
+from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.node_access.permitted_work import BegunOutput, begin_work, listed
+from comity.steps.storage.declared import NOTHING
+from comity.steps.storage.files import AssetFolder, read_own
+from comity.steps.storage.files_input import FileInput
+from comity.steps.storage.files_storage import FilesStorage
+from comity.steps.storage.input_asset import decoded_sidecar, finish_recorded
+from comity.steps.storage.port import Measured, Slot
+from comity.steps.storage.unpromoted import is_kept_apart, kept_in
+from comity.steps.tables.arrow import arrow_table, pa, pq, unwritable
+from comity.steps.tables.formats import MEDIA_TYPES, UnwritableError
+from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet
+from comity.steps.tables.restriction import restricted
+
+VERSIONS: Final = 2
+"""Earlier versions that are kept of a table that an agent makes."""
+
+
+class UnreadError(ComityError):
+    """No place has a version that the node admits. `private` says more, for people."""
+
+    def __init__(self, asset: str, private: str) -> None:
+        super().__init__(f"the data of {asset} were not found, or are not those that were recorded")
+        self.private = private
+
+
+@dataclass(slots=True)
+class Extract:
+    """The files of an extract by asset, and the reads that the node has admitted for it."""
+
+    folder: Path
+    files: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    reads: list[ReadForm] = field(default_factory=list[ReadForm])
+    served: dict[str, Served] = field(default_factory=dict[str, Served])
+
+
+@dataclass(frozen=True, slots=True)
+class Making:
+    """The work on a version that is made from an extract."""
+
+    output: BegunOutput
+    result: Result
+
+
+def fill(
+    extract: Extract,
+    client: PatientClient,
+    permit: Permitted,
+    tables: Sequence[Opened],
+    sources: Sequence[Source],
+) -> None:
+    """Write the files of an extract. No byte of them is withheld.
+
+    Raises:
+        ComityError: the work may not begin, a version cannot be read, or it cannot be held to the permit.
+    """
+    answer, begun = begin_work(client, permit.form, permit.answer, permit.answer.outputs, reads=True)
+    outputs = {source_of(asset): output for (asset, _), output in begun.items()}
+    for table in tables:
+        output, files = outputs[table.asset], extract.files.setdefault(table.asset, [])
+        types = ColumnTypes(output.permitted)
+        values: Iterator[object] = (
+            types.taken(_read(extract, client, answer.intent, kept_in(answer), table, each, sources))
+            for each in table.partitions
+        )
+        if output.permitted.obligations and len(table.partitions) > 1:
+            # Groups of rows reach across partitions.
+            values = iter([_joined(values)])
+        for value in values:
+            files.append(str(extract.folder / f"{len(extract.files)}-{len(files)}.parquet"))
+            kept = _restricted(value, output.permitted, table.met)
+            with Path(files[-1]).open("xb") as file:
+                write_parquet(types.written(kept), file)
+        types.finish(files)
+    for table in tables:
+        permitted = outputs[table.asset].permitted
+        name, member = (
+            assets_as_written(table.path if table.is_own else table.asset),
+            permitted.asset.partition("/")[0],
+        )
+        step = Replaced(PSEUDONYM, name, "", member, permit.form.purpose, via=name, stays=True, is_own=True)
+        extract.served[table.asset] = served(extract.files[table.asset], permitted, step)
+    for asset, files in extract.files.items():
+        outputs[asset].discard(_measured(files), TermForm("extract_served"), passed=True)
+
+
+def compared(extract: Extract, assets: Iterable[str]) -> str:
+    """As `extract_values.compared`, for the tables that a statement names."""
+    return extract_values.compared(extract.served[asset] for asset in set(assets))
+
+
+def _read(
+    extract: Extract,
+    client: PatientClient,
+    intent: str,
+    way: str,
+    table: Opened,
+    partition: str,
+    sources: Sequence[Source],
+) -> object:
+    asked: list[ReadForm] = []
+    problems: list[str] = []
+
+    def check(digest: str, size: int) -> ReadAnswer:
+        asked.append(ReadForm(intent, table.asset, digest, size, partition))
+        answer = client.read(asked[-1])
+        problems.extend([] if answer.admitted else [listed(answer.causes)])
+        return replace(answer, admitted=answer.admitted and answer.bound)
+
+    for source in sources:
+        try:
+            value = source.read(Wanted(table, partition, way, check))
+        except (Exception, SystemExit) as exc:  # noqa: BLE001  # the project's own code may raise anything
+            problems.append(f"{type(exc).__name__}: {exc}")
+            continue
+        if value is not None:
+            extract.reads.append(asked[-1])
+            return value
+    said = "; ".join(dict.fromkeys(problems)) or "no path of `data` under [agents] in node.toml has it"
+    raise UnreadError(assets_as_written(table.asset), said)
+
+
+def _joined(values: Iterator[object]) -> object:
+    tables = [each.whole() if isinstance(each, ParquetTable) else arrow_table(each) for each in values]
+    try:
+        return pa.concat_tables(tables, promote_options="permissive")
+    except pa.ArrowException:
+        raise unwritable(
+            "column_not_writable", "a column has different types in different partitions"
+        ) from None
+
+
+def _restricted(value: Any, permitted: PermittedOutput, met: Sequence[TermForm]) -> Any:
+    """The permitted part of a table. An obligation is done if the version was made under it, and lacks its column."""
+    value = reader_of(value) if isinstance(value, ParquetTable) else value
+    if not isinstance(value, pa.RecordBatchReader):
+        value = arrow_table(value)
+        # Many databases return names in capitals.
+        recorded = {name.casefold(): name for name in permitted.columns if name not in value.column_names}
+        if renamed := {
+            name: recorded[name.casefold()] for name in value.column_names if name.casefold() in recorded
+        }:
+            value = value.rename_columns([renamed.get(name, name) for name in value.column_names])
+    done = [
+        (each.code, each.parameters)
+        for each in met
+        if each.code not in VALUE_OBLIGATIONS and each.parameters.get("column") not in value.schema.names
+    ]
+    left = [each for each in still_to_meet(permitted) if (each.code, each.parameters) not in done]
+    return restricted(value, replace(permitted, obligations=left)).table
+
+
+def _measured(files: Sequence[str]) -> Measured:
+    digest, size, rows = hashlib.sha256(), 0, 0
+    for name in files:
+        with Path(name).open("rb") as file:
+            hashlib.file_digest(file, lambda: digest)
+            size += file.tell()
+        rows += pq.read_metadata(name).num_rows
+    return Measured(digest.hexdigest(), size, MEDIA_TYPES["parquet"], rows)
+
+
+def begin_version(extract: Extract, client: PatientClient, permit: Permitted) -> Making:
+    """Begin the work on a version that is made from an extract.
+
+    Raises:
+        ComityError: the permit rests on other versions than the extract, a column would keep values that it replaces,
+            or the work may not begin.
+    """
+    wanted = {each.asset for each in permit.form.inputs}
+    sources = {note.name: note.sources for note in permit.form.outputs[0].column_notes}
+    result = Result([table for asset, table in extract.served.items() if asset in wanted], sources)
+    result.require_no_copies(permit.answer.outputs[0])
+    for read in (each for each in extract.reads if each.asset in wanted):
+        answer = client.read(replace(read, intent=permit.answer.intent))
+        if not answer.admitted:
+            raise UnreadError(assets_as_written(read.asset), listed(answer.causes))
+    (output,) = begin_work(client, permit.form, permit.answer, permit.answer.outputs, reads=True)[1].values()
+    return Making(output, result)
+
+
+def settle(client: PatientClient, results: Path, name: str, realm: str) -> None:
+    """Put a recorded version in place, if an earlier runner ended before it did so."""
+    place = AssetFolder(results, shared=False, versions=VERSIONS)
+    place = place.apart(realm) if is_kept_apart(realm or "staged") else place
+    finish_recorded(client, FileInput(name, place, name.split("/"), ("parquet",)), "", realm)
+
+
+def keep(making: Making, result: Path, results: Path, began: float) -> Done:
+    """Hold the result of a query to its permit, have it recorded, and put it in place as Comity's IO manager does.
+
+    Raises:
+        ComityError: it is beyond the permit, the node refuses the record, or the disk refuses.
+    """
+    # First, because it refuses a link that the sandbox has put in the file's place.
+    file: Any = read_own(result)
+    permitted, keys, is_listed = making.result.held(str(result), making.output.permitted)
+    output = replace(making.output, keys=keys)
+    way, place = kept_in(output.answer), AssetFolder(results, shared=False, versions=VERSIONS)
+    storage = FilesStorage(place.apart(way) if is_kept_apart(way) else place, "parquet")
+    slot = Slot(tuple(assets_as_written(output.permitted.asset).split("/")[1:]))
+    kept = restricted(result_in(ParquetTable(getattr(file, "opened", None) or file.data)), permitted)
+    if output.start.put_back:
+        storage.put_back(slot, output.start.put_back)
+    staged = storage.stage(slot, storage.prepare(kept.table))
+    try:
+        found: Measured | UnwritableError
+        try:
+            found = storage.verify(staged, output.permitted, NOTHING)
+        except UnwritableError as exc:
+            found = exc
+        said = output.record(storage, staged, found, int((time.monotonic() - began) * 1_000), kept.withheld)
+        storage.promote(slot, staged, decoded_sidecar(said.sidecar))
+    finally:
+        storage.leave(staged)
+    measured: Any = found
+    return Done(
+        version=said.actuation,
+        rows_made=0 if is_listed else measured.rows,
+        cut="`rows_made` is not told, because it could show who is in a list" * is_listed,
+        columns=[(name, "") for name in measured.columns],
+    )

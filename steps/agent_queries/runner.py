@@ -1,0 +1,282 @@
+"""The runner of one agent's queries. Its node starts it, and gives it jobs on the standard input.
+
+    python -m comity.steps.agent_queries.runner SETTINGS
+
+It has the credentials of the stores, and leaves all SQL to its sandbox. It ends with its input, or when it is idle.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import select
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from comity.node.client import (
+    ActuationAnswer,
+    ActuationForm,
+    NodeClient,
+    NodeError,
+    NotPermittedError,
+    ReadAnswer,
+    ReadForm,
+)
+from comity.node.client.runner_forms import (
+    Describe,
+    Done,
+    Job,
+    Parse,
+    Program,
+    ProgramEndedError,
+    Run,
+    RunnerSettings,
+)
+from comity.node.client.subject_client import permit_values
+from comity.protocol.errors import ComityError
+from comity.protocol.spelling import assets_as_written
+from comity.steps.agent_queries import extracts
+from comity.steps.agent_queries.described import types_of
+from comity.steps.agent_queries.extracts import Extract, UnreadError
+from comity.steps.agent_queries.projects import Project
+from comity.steps.agent_queries.sources import Source, Wanted, sources_at
+from comity.steps.evidence.measurement import measure_code, measure_context
+from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.node_access.permitted_work import NotBegunError
+from comity.steps.tables.formats import UnwritableError
+
+IDLE_S: Final = 600.0
+"""After this time without a job the runner deletes its extracts and ends: as long as a permit lasts."""
+EXTRACTS_MAX: Final = 8
+"""Extracts that are kept on disk: those that were used last."""
+START_S: Final = 10.0
+"""The time that the sandbox gets to start, on a busy machine."""
+DESCRIBE_S: Final = 10.0
+"""After this time, no further table is read for its types. The next call goes on."""
+_PATHS: Final = ("LD_LIBRARY_PATH", "PYTHONPATH")
+"""The only variables of the sandbox. Some installations need them to start."""
+
+
+class _Cancelled(BaseException):
+    """The caller has gone. It is no `Exception`, so that no IO manager takes it for an error of its own."""
+
+
+class _Client(PatientClient):
+    """A client that reads and records nothing more once the job is cancelled."""
+
+    def __init__(self, client: NodeClient, is_cancelled: Callable[[], bool]) -> None:
+        super().__init__(client, 0.0)
+        self._is_cancelled = is_cancelled
+
+    def read(self, form: ReadForm) -> ReadAnswer:
+        if self._is_cancelled():
+            raise _Cancelled
+        return super().read(form)
+
+    def actuate(self, form: ActuationForm) -> ActuationAnswer:
+        if self._is_cancelled():
+            # After a denial, the staged version is discarded.
+            raise NotPermittedError("the call was cancelled", code="cancelled")
+        return super().actuate(form)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Place:
+    """A source that moves to the front of all sources when it has a partition: it probably has the next one, too."""
+
+    source: Source
+    among: list[Source]
+
+    def read(self, wanted: Wanted) -> object | None:
+        value = self.source.read(wanted)
+        if value is not None:
+            self.among.sort(key=lambda each: each is not self)
+        return value
+
+
+class Runner:
+    """The extracts of one agent, and its sandbox."""
+
+    def __init__(self, settings: RunnerSettings, folder: Path) -> None:
+        self._settings, self._folder = settings, folder
+        self._is_cancelled = settings.cancelled.exists
+        self._client = _Client(NodeClient.of_home(settings.home), self._is_cancelled)
+        self._projects = [Project(Path(each)) for each in settings.data if each.endswith(".py")]
+        self._context = measure_context(measure_code(Path(__file__).parent))
+        self._extracts: dict[str, tuple[bytes, Extract]] = {}
+        self._types: dict[str, tuple[object, dict[str, str]]] = {}
+        limits = (str(settings.memory_mb), str(settings.seconds))
+        command = [sys.executable, "-P", "-m", f"{__package__}.sandbox", str(folder), *limits]
+        self.sandbox = Program(command, {name: os.environ[name] for name in _PATHS if name in os.environ})
+
+    def do(self, job: Job) -> Done:
+        """Do a job. An error is an answer."""
+        if any(each.has_changed() for each in self._projects):
+            return Done(worn=True)
+        was_loaded = any(each.is_loaded for each in self._projects)
+        try:
+            if isinstance(job, Parse):
+                return msgspec.structs.replace(self._ask(START_S, sql=job.sql), context=self._context)
+            return self._described(job) if isinstance(job, Describe) else self._run(job)
+        except _Cancelled:
+            return Done("runner_failed", "the call was cancelled")
+        except UnreadError as exc:
+            # Definitions can also come from elsewhere than from the project's files.
+            return Done("data_unreadable", str(exc), private=exc.private, worn=was_loaded)
+        except UnwritableError as exc:
+            return Done(exc.cause.code, exc.cause.in_words())
+        except (NotBegunError, NodeError) as exc:
+            error = exc.error if isinstance(exc, NotBegunError) else exc
+            return Done(error.code, error.message)
+        except (ComityError, OSError) as exc:
+            return Done("runner_failed", "the extract or the result cannot be written", private=str(exc))
+
+    def _described(self, job: Describe) -> Done:
+        ends, found = time.monotonic() + DESCRIBE_S, dict[str, dict[str, str]]()
+        with self._sources() as sources:
+            for each in job.tables:
+                asset = each.table.asset
+                known, types = self._types.get(asset, (None, dict[str, str]()))
+                if known != each or not types:
+                    types = {}
+                    # A query of the table says what is wrong with it.
+                    with (
+                        suppress(Exception, SystemExit),
+                        tempfile.TemporaryDirectory(dir=self._folder) as folder,
+                    ):
+                        if time.monotonic() < ends:
+                            types = types_of(each, self._client, sources, Path(folder))
+                self._types[asset], found[asset] = (each, types), types
+        return Done(types=found)
+
+    def _ask(self, more_s: float = 0.0, **job: Any) -> Done:
+        seconds = self._settings.seconds
+        try:
+            done = self.sandbox.ask(job, seconds + more_s, self._is_cancelled)
+        except ProgramEndedError as exc:
+            self._tidy()
+            if self._is_cancelled():
+                raise _Cancelled from exc
+            if exc.late:
+                return Done("query_timeout", f"the query was ended after {seconds} s")
+            if "views" not in job:
+                return Done("runner_failed", "the sandbox has ended before it ran a query", private=str(exc))
+            return Done(
+                "query_memory", "the query ended its process, probably for lack of memory", private=str(exc)
+            )
+        if done.worn:
+            self.sandbox.close()
+        # Only the runner says that a version was made.
+        return msgspec.structs.replace(done, private="", version="", rows_made=0, worn=False)
+
+    def _tidy(self) -> None:
+        """Delete what the sandbox has written."""
+        for each in (self._folder / "work").iterdir():
+            shutil.rmtree(each, ignore_errors=True) if each.is_dir() else each.unlink()
+
+    def _run(self, job: Run) -> Done:
+        extract = self._extract(job)
+        warning = extracts.compared(extract, [asset for _, asset in job.names])
+        done = self._over(extract, job)
+        return done if done.code else msgspec.structs.replace(done, message=warning)
+
+    def _over(self, extract: Extract, job: Run) -> Done:
+        views = [(parts, extract.files[asset]) for parts, asset in job.names]
+        if job.make is None:
+            return self._ask(sql=job.sql, views=views, rows=job.rows, size=job.rows_bytes)
+        results, answer = Path(self._settings.results), job.make.answer
+        name = assets_as_written(answer.outputs[0].asset.partition("/")[2])
+        extracts.settle(self._client, results, name, answer.apart)
+        output, began = extracts.begin_version(extract, self._client, job.make), time.monotonic()
+        try:
+            done = self._ask(sql=job.sql, views=views, keep=True)
+            # Nothing changes the file while it is read.
+            self.sandbox.close()
+            return (
+                done
+                if done.code
+                else extracts.keep(output, self._folder / "work" / "result.parquet", results, began)
+            )
+        finally:
+            self._tidy()
+
+    def _extract(self, job: Run) -> Extract:
+        """The extract under a permit. A kept one serves only if it would be made in the same way now."""
+        intent = job.extract.answer.intent
+        for each in job.outdated:
+            self._forget(each)
+        made_from, extract = self._made_from(job), None
+        if intent in self._extracts and self._extracts[intent][0] == made_from:
+            extract = self._extracts.pop(intent)[1]
+        self._forget(intent)
+        self._extracts[intent] = made_from, (extract := extract or self._filled(job))
+        for old in list(self._extracts)[:-EXTRACTS_MAX]:
+            self._forget(old)
+        return extract
+
+    def _made_from(self, job: Run) -> bytes:
+        """A digest of all that can differ under one intent: a later permit may allow less, and a key may be new."""
+        answer = job.extract.answer
+        values = permit_values(self._client, answer.intent) if answer.intent else None
+        tables = sorted(job.tables, key=lambda each: each.asset)
+        return hashlib.sha256(msgspec.json.encode([answer.outputs, tables, values], order="sorted")).digest()
+
+    def _forget(self, intent: str) -> None:
+        if intent in self._extracts:
+            shutil.rmtree(self._extracts.pop(intent)[1].folder, ignore_errors=True)
+
+    def _filled(self, job: Run) -> Extract:
+        extract = Extract(Path(tempfile.mkdtemp(dir=self._folder / "tables")))
+        try:
+            if job.tables:
+                with self._sources() as sources:
+                    extracts.fill(extract, self._client, job.extract, job.tables, sources)
+        except BaseException:
+            shutil.rmtree(extract.folder, ignore_errors=True)
+            raise
+        return extract
+
+    @contextmanager
+    def _sources(self) -> Generator[list[Source]]:
+        """The places with data, as they are now. Projects come last, because they take seconds to load."""
+        paths = [each for each in (self._settings.results, *self._settings.data) if each]
+        found = [*sources_at([each for each in paths if not each.endswith(".py")]), *self._projects]
+        places: list[Source] = []
+        places += [_Place(each, places) for each in found]
+        try:
+            yield places
+        finally:
+            for project in self._projects:
+                project.release()
+
+
+def main(settings: RunnerSettings) -> None:
+    # The project gets neither the jobs nor the pipe for the answers.
+    jobs, answers = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
+    os.dup2(2, 1)
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    folder = Path(settings.folder)
+    shutil.rmtree(folder, ignore_errors=True)
+    for each in (folder.parent, folder, folder / "tables", folder / "work"):
+        each.mkdir(0o700, exist_ok=True)
+    runner = Runner(settings, folder)
+    try:
+        while select.select([jobs], [], [], IDLE_S)[0] and (line := jobs.readline()):
+            answers.write(msgspec.json.encode(runner.do(msgspec.json.decode(line, type=Job))) + b"\n")
+            answers.flush()
+    finally:
+        runner.sandbox.close()
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+if __name__ == "__main__":
+    main(msgspec.json.decode(sys.argv[1], type=RunnerSettings))

@@ -1,0 +1,231 @@
+"""The process in which an agent's SQL is parsed and run. It sees the extracts of one agent, and nothing else.
+
+    python -m comity.steps.agent_queries.sandbox FOLDER MEMORY_MB CPU_S
+
+It reads `FOLDER/tables` and writes `FOLDER/work`. Each line of its input is a job, which it answers with a line in the
+form of `Done`. It imports nothing after it is confined.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import sys
+import time
+from pathlib import Path
+from typing import Any, Final
+
+import duckdb
+
+from comity.steps.agent_queries.sql_types import result_copy, selection, type_shown
+from comity.steps.agent_queries.statement import StatementError, sources, table_names
+from comity.steps.agent_queries.walls import FILE_BYTES_MAX, confine, is_alone
+
+CELL_CHARS_MAX: Final = 10_000
+"""Some pages of text. A query gets the rest by `substr`."""
+ROWS_BYTES_MAX: Final = 1_048_576
+"""The rows of any answer as JSON. A job may allow less for all rows but the first."""
+COLUMNS_MAX: Final = 2_000
+DETAIL_CHARS: Final = 1_000
+RESULT: Final = "result.parquet"
+_BESIDE_MB: Final = 512
+"""Memory beside DuckDB's own account: Python, the stacks of threads, and the answer."""
+_THREADS_MAX: Final = 4
+_EXACT: Final = 2**53
+_NUMBERS: Final = frozenset(
+    {"BOOLEAN", "FLOAT", "DOUBLE"}
+    | {
+        f"{sign}{size}"
+        for sign in ("", "U")
+        for size in ("TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT")
+    }
+)
+_PLAIN: Final = ("DATE", "DECIMAL", "INTERVAL", "TIME", "UUID")
+"""The beginnings of types whose text cannot be a sentence."""
+
+
+def _quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def _literal(text: object) -> str:
+    return "'" + str(text).replace("'", "''") + "'"
+
+
+class Sandbox:
+    """A database in memory, with views of one extract at a time."""
+
+    def __init__(self, work: Path, memory_mb: int, threads: int) -> None:
+        self._work = work
+        self._settings: dict[str, Any] = {
+            "temp_directory": str(work / "spilled"),
+            "max_temp_directory_size": f"{FILE_BYTES_MAX}B",
+            "memory_limit": f"{memory_mb}MiB",
+            "threads": threads,
+            "autoinstall_known_extensions": False,
+            "autoload_known_extensions": False,
+            "allow_community_extensions": False,
+            "python_enable_replacements": False,
+        }
+        self._views: list[Any] = []
+        self._database = self._connected([])
+
+    def _connected(self, views: list[Any]) -> Any:
+        """A new database. Each view has the parts of its name, and its files."""
+        database = duckdb.connect(config=self._settings)
+        database.execute("SET TimeZone = 'UTC'")
+        for parts, files in views:
+            *above, _ = names = [_quoted(part) for part in parts]
+            if len(above) > 1 and parts[0].lower() != "memory":
+                database.execute(f"ATTACH IF NOT EXISTS ':memory:' AS {above[0]}")
+            if above:
+                database.execute(f"CREATE SCHEMA IF NOT EXISTS {'.'.join(above)}")
+            read = f"read_parquet([{', '.join(map(_literal, files))}], union_by_name = true, hive_partitioning = false)"
+            database.execute(
+                f"CREATE VIEW IF NOT EXISTS {'.'.join(names)} AS SELECT {selection(files)} FROM {read}"
+            )
+        paths = [*(file for _, files in views for file in files), self._work / RESULT]
+        database.execute(f"SET allowed_paths = [{', '.join(map(_literal, paths))}]")
+        database.execute("SET enable_external_access = false")
+        database.execute("SET lock_configuration = true")
+        return database
+
+    def _tree(self, sql: str) -> Any:
+        """The tree of a text that is one query."""
+        # Before `extract_statements`, which runs pragmas in some versions.
+        (text,) = self._database.execute(f"SELECT json_serialize_sql({_literal(sql)})").fetchone()
+        said = json.loads(text)
+        if said.get("error_type") == "parser":
+            raise StatementError("sql_wrong", "the SQL cannot be parsed", said["error_message"])
+        if said["error"]:
+            raise StatementError(
+                "not_a_query",
+                "only one SELECT is run here: nothing changes a table, a file or a setting. `make` keeps a result."
+                " A PIVOT needs the list of its values",
+            )
+        if len(said["statements"]) != 1:
+            raise StatementError(
+                "not_a_query", f"{len(said['statements'])} statements: write exactly one SELECT"
+            )
+        return said["statements"][0]["node"]
+
+    def answer(
+        self,
+        sql: str,
+        views: list[Any] | None = None,
+        rows: int = 0,
+        size: int = ROWS_BYTES_MAX,
+        *,
+        keep: bool = False,
+    ) -> dict[str, Any]:
+        """Do one job: without views, name the tables; else write the result, or give rows, or only the columns."""
+        if "\0" in sql:
+            raise StatementError("sql_wrong", "the SQL holds a zero byte")
+        tree = self._tree(sql)
+        names = table_names(tree)
+        if views is None:
+            return {"names": names}
+        if views != self._views:
+            self._database, self._views = self._connected(views), views
+        columns = self._columns(f"query({_literal(sql)})")
+        if len(columns) > COLUMNS_MAX:
+            raise StatementError("answer_large", f"the result has more than {COLUMNS_MAX} columns")
+        said: dict[str, Any] = {"columns": columns}
+        if keep:
+            self._write(sql, columns)
+        else:
+            said |= self._rows(sql, [kind for _, kind in columns], rows, size) if rows else {}
+            known = {
+                tuple(parts): [name for name, _ in self._columns(".".join(map(_quoted, parts)))]
+                for parts, _ in views
+            }
+            result = [name for name, _ in columns]
+            found = zip(result, sources(sql, result, known), strict=True)
+            said["notes"] = [{"name": name, "sources": read} for name, read in found]
+        return said
+
+    def _columns(self, table: str) -> list[tuple[str, str]]:
+        """The name and the type of each column. The database makes the names differ."""
+        return [
+            (row[0], type_shown(row[1]))
+            for row in self._database.execute(f"DESCRIBE FROM {table}").fetchall()
+        ]
+
+    def _write(self, sql: str, columns: list[tuple[str, str]]) -> None:
+        query, names = f"query({_literal(sql)})", [name for name, _ in columns]
+        kinds = self._database.sql(f"FROM {query}").types
+        self._database.execute(result_copy(query, names, kinds, self._work / RESULT))
+
+    def _rows(self, sql: str, kinds: list[str], most: int, bytes_max: int) -> dict[str, Any]:
+        """The first rows of a result as JSON can hold them, and why others are left out."""
+        shown = ", ".join(
+            f"#{place}" if kind in _NUMBERS else f"left(#{place}::VARCHAR, {CELL_CHARS_MAX + 1})"
+            for place, kind in enumerate(kinds, 1)
+        )
+        fetched = self._database.execute(f"SELECT {shown} FROM query({_literal(sql)}) LIMIT {most + 1}")
+        rows: list[list[Any]] = []
+        size, cut = 0, ""
+        while (row := fetched.fetchone()) is not None:
+            if len(rows) == most:
+                return {"rows": rows, "cut": f"there are more than {most} rows"}
+            values = [_value(value, kind) for value, kind in zip(row, kinds, strict=True)]
+            size += len(json.dumps(values))
+            if size > bytes_max and rows:
+                return {"rows": rows, "cut": f"the rows have more than {bytes_max} bytes"}
+            if size > ROWS_BYTES_MAX:
+                raise StatementError(
+                    "answer_large", f"one row has more than {ROWS_BYTES_MAX} bytes: select less"
+                )
+            if any(isinstance(value, str) and len(value) > CELL_CHARS_MAX for value in row):
+                cut = f"a cell has more than {CELL_CHARS_MAX} characters"
+            rows.append(values)
+        return {"rows": rows, "cut": cut}
+
+
+def _value(value: Any, kind: str) -> Any:
+    if isinstance(value, str):
+        return value if kind.startswith(_PLAIN) else {"cell": value[:CELL_CHARS_MAX]}
+    is_inexact = (
+        abs(value) > _EXACT if isinstance(value, int) else value is not None and not math.isfinite(value)
+    )
+    return str(value) if is_inexact else value
+
+
+def _answered(sandbox: Sandbox, job: dict[str, Any], folder: str) -> dict[str, Any]:
+    try:
+        return sandbox.answer(**job)
+    except StatementError as exc:
+        code, message, detail = exc.code, str(exc), exc.detail
+    except (duckdb.OutOfMemoryException, MemoryError):
+        code, message, detail = "query_memory", "the query needs more memory than it may have", ""
+    except RecursionError:
+        code, message, detail = "sql_wrong", "the SQL is nested too deeply", ""
+    except (duckdb.Error, ValueError) as exc:
+        code, message, detail = "sql_wrong", "the database refuses the query", str(exc)
+    return {"code": code, "message": message, "detail": detail.replace(folder, "")[:DETAIL_CHARS]}
+
+
+def main(folder: Path, memory_mb: int, cpu_s: int) -> None:
+    threads = min(os.cpu_count() or 1, _THREADS_MAX)
+    # Three queries can take all their time. The process ends early enough for the runner to start another one.
+    cpu_s *= threads
+    if not is_alone():
+        # Some releases of DuckDB open a connection with threads when they are imported.
+        duckdb.default_connection().close()
+    nowhere = os.open(os.devnull, os.O_WRONLY)
+    walls = confine(
+        folder / "tables", folder / "work", (2 * memory_mb + _BESIDE_MB) * 1_048_576, 3 * cpu_s + 5
+    )
+    sandbox = Sandbox(folder / "work", memory_mb, threads)
+    # The error output is the node's log. It is only for the reason why this process does not start.
+    os.dup2(nowhere, 2)
+    for line in sys.stdin.buffer:
+        said = _answered(sandbox, json.loads(line), str(folder))
+        is_worn = time.process_time() > 2 * cpu_s or said.get("code") == "query_memory"
+        sys.stdout.write(json.dumps(said | {"walls": walls, "worn": is_worn}) + "\n")
+        sys.stdout.flush()
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]))

@@ -1,0 +1,194 @@
+"""Find a version in the places that `[agents] data` names, and read it once the node has admitted its content.
+
+Nothing is written there. A name only says where to look: the digest decides whether data are the version.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Protocol, TypeAlias
+
+from comity.node.client import ReadAnswer
+from comity.node.client.runner_forms import Opened
+from comity.protocol.errors import ConfigError
+from comity.protocol.spelling import assets_as_written
+from comity.steps.storage.duckdb_connection import opened
+from comity.steps.storage.duckdb_storage import DuckDBStorage
+from comity.steps.storage.duckdb_versions import quoted, rows_of
+from comity.steps.storage.exchange import name_of
+from comity.steps.storage.files import (
+    SIDECAR_BYTES_MAX,
+    SIDECAR_ENDING,
+    AssetFolder,
+    FileError,
+    read_file,
+    read_own,
+)
+from comity.steps.storage.generations import made_in
+from comity.steps.storage.large_files import LargeFile, ReadFile
+from comity.steps.storage.loaded_content import value_content
+from comity.steps.storage.port import Slot
+from comity.steps.storage.unpromoted import is_kept_apart
+from comity.steps.tables.arrow import ReadBounds, Table, pa, parse_table, written_table
+from comity.steps.tables.csv_cells import quoted_in
+from comity.steps.tables.csv_types import as_moments
+from comity.steps.tables.data_frames import of_pandas
+from comity.steps.tables.duckdb_types import marked_as
+from comity.steps.tables.formats import FORMATS, UnhashableError
+from comity.steps.tables.kept_types import typed
+from comity.steps.tables.parquet_batches import ParquetTable
+from comity.steps.tables.python_values import ARROW_ERRORS
+
+PARTNER_BYTES_MAX: Final = 2 * 1_024**3
+"""One partition of a partner's table in memory: a few compressed bytes may stand for any number of values."""
+ALIKE_MAX: Final = 32
+"""Tables of a database that are tried for an asset because they have its columns. Each is read as a whole."""
+_PARQUET: Final = b"PAR1"
+_COLUMNS: Final = """
+SELECT table_schema, table_name, column_name FROM information_schema.columns
+WHERE table_schema NOT IN ('comity', 'comity_versions') ORDER BY ALL
+"""
+
+Check: TypeAlias = Callable[[str, int], ReadAnswer]
+"""Asks the node about the digest and the size of some content."""
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """One partition of a table. `way` names the place of results that are kept apart, as `kept_in` does."""
+
+    table: Opened
+    partition: str
+    way: str
+    check: Check
+
+    @property
+    def path(self) -> tuple[str, ...]:
+        return tuple(assets_as_written(self.table.path).split("/"))
+
+
+class Source(Protocol):
+    """A place with data."""
+
+    def read(self, wanted: Wanted) -> object | None:
+        """The table that the node admits; None if this place has none."""
+        ...
+
+
+def sources_at(paths: Sequence[str]) -> list[Source]:
+    """The folders and the files of DuckDB with these paths."""
+    return [_Database(path) if path.is_file() else _Folder(path) for path in map(Path, paths)]
+
+
+class _Folder:
+    """Files with their records beside them: of Comity's IO manager, of `comity exec`, and copies of partners."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._files: dict[tuple[str, str], list[Path]] = {}
+
+    def read(self, wanted: Wanted) -> object | None:
+        for path in self._places(wanted):
+            file = read_own(path) if wanted.table.is_own and path.suffix != ".csv" else read_file(path)
+            if file is not None and (answer := wanted.check(file.digest, file.size)).admitted:
+                return table_in(
+                    file, None if wanted.table.is_own else ReadBounds(PARTNER_BYTES_MAX, answer.rows)
+                )
+        return None
+
+    def _places(self, wanted: Wanted) -> Iterator[Path]:
+        """The usual places of a version, and then the files whose records name it."""
+        own, writer = AssetFolder(self._root, shared=False), wanted.table.asset.partition("/")[0]
+        for form in FORMATS.values():
+            with contextlib.suppress(ConfigError):
+                if is_kept_apart(wanted.way):
+                    yield own.apart(wanted.way).path(wanted.path, wanted.partition, form)
+                yield own.path(wanted.path, wanted.partition, form)
+                yield self._root / name_of([writer, *wanted.path], wanted.partition, form)
+        slot = wanted.table.asset, wanted.partition
+        known = self._files.get(slot, [])
+        yield from known
+        self._search()
+        yield from (path for path in self._files.get(slot, []) if path not in known)
+
+    def _search(self) -> None:
+        self._files = {}
+        for folder, folders, names in os.walk(self._root):
+            folders[:] = [name for name in folders if name == ".apart" or not name.startswith(".")]
+            for path in (Path(folder, name) for name in names if name.endswith(SIDECAR_ENDING)):
+                with contextlib.suppress(FileError):
+                    beside = read_file(path, SIDECAR_BYTES_MAX)
+                    if beside is not None and (made := made_in(beside.data)) is not None:
+                        file = path.with_name(path.name.removesuffix(SIDECAR_ENDING))
+                        self._files.setdefault((made[1].asset, made[1].partition), []).append(file)
+
+
+def table_in(file: ReadFile | LargeFile, bounds: ReadBounds | None = None) -> object:
+    """The table in a file of Parquet or CSV that the node has admitted."""
+    if isinstance(file, LargeFile) and file.path.suffix != ".csv":
+        return ParquetTable(file.opened)
+    if file.data.startswith(_PARQUET):
+        return of_pandas(parse_table(file.data, "parquet", as_arrow=True, bounds=bounds))
+    return of_pandas(_csv_table(file.data, bounds))
+
+
+def _csv_table(data: bytes, bounds: ReadBounds | None) -> Table:
+    """A CSV file with the types that a step gets. As in DuckDB, dates and times without quotes are no texts."""
+    frame: Any = parse_table(data, "csv", as_arrow=False, bounds=bounds)
+    texts = written_table(data, "csv")
+    quoted_names, columns = quoted_in(texts), list(texts.columns)
+    for place, name in enumerate(texts.column_names):
+        # A number that is too large for Arrow stays a text.
+        with contextlib.suppress(*ARROW_ERRORS):
+            columns[place] = pa.chunked_array([pa.array(frame.iloc[:, place], from_pandas=True)])
+        if name not in quoted_names:
+            columns[place] = as_moments(columns[place])
+    return pa.table(columns, names=texts.column_names)
+
+
+class _Database:
+    """A file of DuckDB: that of Comity's IO manager, or one with a table or view of the asset."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def read(self, wanted: Wanted) -> object | None:
+        own = DuckDBStorage(self._path)
+        for storage in (own.apart(wanted.way), own) if is_kept_apart(wanted.way) else (own,):
+            kept = storage.current(Slot(wanted.path, wanted.partition))
+            if kept is not None and wanted.check(kept.digest.digest, kept.digest.size).admitted:
+                return kept.table if kept.version.is_large else typed(kept.table, kept.types)
+        return next(filter(partial(_is_admitted, wanted), self._candidates(wanted)), None)
+
+    def _candidates(self, wanted: Wanted) -> Iterator[Table]:
+        """The tables and views that are named like the asset, and then those with its columns, as under an alias."""
+        columns: dict[tuple[str, str], set[str]] = {}
+        with opened(self._path, writes=False) as connection:
+            for schema, name, column in connection.execute(_COLUMNS).fetchall():
+                columns.setdefault((schema, name), set()).add(column.casefold())
+        recorded = {name.casefold() for name in wanted.table.columns}
+        named = [each for each in columns if each[1].lower() == wanted.path[-1].lower()]
+        alike = [each for each in columns if recorded and recorded <= columns[each] and each not in named]
+        for each in [*named, *sorted(alike, key=lambda each: len(columns[each]))[:ALIKE_MAX]]:
+            source, table = ".".join(map(quoted, each)), None
+            # A table that cannot be read may belong to another asset.
+            with (
+                contextlib.nullcontext() if each in named else contextlib.suppress(FileError),
+                opened(self._path, writes=False) as connection,
+            ):
+                table = marked_as(rows_of(connection, source), connection.sql(f"FROM {source}"))
+            if table is not None:
+                yield table
+
+
+def _is_admitted(wanted: Wanted, table: Table) -> bool:
+    try:
+        content = value_content(table)
+    except UnhashableError:
+        return False
+    return wanted.check(content.digest, content.size).admitted

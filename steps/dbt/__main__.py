@@ -1,0 +1,27 @@
+"""`python -P -m comity.steps.dbt PLAN build ...`: dbt's own command, held to the permits of a plan."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+from comity.protocol.errors import ConfigError
+from comity.steps.dbt.held_models import HeldModels
+from comity.steps.dbt.internals import run_dbt
+from comity.steps.dbt.plan import read_plan
+
+
+def main(arguments: list[str]) -> None:
+    if not arguments:
+        raise SystemExit("usage: python -P -m comity.steps.dbt PLAN [DBT-ARGUMENT]...")
+    try:
+        run_dbt(arguments[1:], HeldModels(read_plan(Path(arguments[0]))))
+    except ConfigError as exc:
+        # `dagster-dbt` reads dbt's log, and shows its errors in the failure of the step.
+        event = {"info": {"level": "error", "name": "Comity", "msg": str(exc)}, "data": {}}
+        raise SystemExit(json.dumps(event)) from exc
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

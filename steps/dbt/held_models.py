@@ -1,0 +1,248 @@
+"""Hold the models of one run of dbt to their permits, and write down what was built."""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections import defaultdict
+from collections.abc import Container
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+
+from comity.node.client import TermForm
+from comity.node.client.earlier_values import without_lists
+from comity.node.client.value_forms import PermitValues
+from comity.steps.dbt.internals import ADAPTERS, Model
+from comity.steps.dbt.lost_classes import require_classed_history, without_lost_classes
+from comity.steps.dbt.narrowing import (
+    Withheld,
+    known_obligations,
+    narrow,
+    permitted_names,
+    require_changed,
+    within_obligations,
+)
+from comity.steps.dbt.plan import Built, ModelPlan, Plan, Results, private
+from comity.steps.tables.formats import UnwritableError
+
+
+class HeldModels:
+    """The plan of a run, and what was withheld so far. Implements `ModelHolder`; dbt calls it from several threads."""
+
+    def __init__(self, plan: Plan) -> None:
+        self.left_out = frozenset(plan.left_out)
+        self._plan = plan
+        self._results = Results(Path(plan.results))
+        self._lock = threading.Lock()
+        self._withheld: defaultdict[str, Withheld] = defaultdict(Withheld)
+        self._problems: dict[str, TermForm] = {}
+        self._set_aside: dict[str, str] = {}
+        self._grown: dict[str, bool] = {}
+        """By model: whether its table has kept the rows of earlier runs."""
+
+    def before(self, model: Model) -> None:
+        """Narrow the query of a model to its permit. Each batch of a microbatch model is narrowed by itself.
+
+        Raises:
+            DbtRuntimeError: the permit refuses the model, or nobody has asked for it.
+        """
+        permitted = self._plan.models.get(model.id)
+        if permitted is None:
+            raise model.refusal(
+                f"{model.id} is no output of this step, so nobody has decided on it."
+                " Let Dagster select the models: dbt.cli([...], context=context)."
+                " After a change of the project, run `dbt parse`"
+            )
+        if model.dialect not in ADAPTERS:
+            raise model.refusal(
+                f"{permitted.asset} is not built: Comity cannot check the tables of dbt's adapter {model.dialect}."
+                f" Use {' or '.join(ADAPTERS)}, or leave these models out of the policy and out of governed steps"
+            )
+        # Later batches of a model add to the first one.
+        self._grown.setdefault(model.id, model.adds_to_table() or model.reads_itself)
+        try:
+            permitted = self._plan.models[model.id] = without_lost_classes(model, permitted)
+            require_classed_history(model, permitted, self._withheld_above(model))
+            if not permitted.is_limited:
+                return
+            found = narrow(model, permitted, self._values_of(model))
+        except UnwritableError as exc:
+            raise self._refuse(model, exc.cause) from exc
+        if model.adds_to_table() and _excess(model, permitted):
+            self._set_aside[model.id] = _withhold(model, permitted)
+        if model.refreshes_view() and (excess := _excess(model, permitted)):
+            cure = "dbt only refreshes this materialized view. Run it with --full-refresh, to build the view anew"
+            raise self._refuse(model, replace(excess, message=f"{permitted.asset}: {excess.message}. {cure}"))
+        with self._lock:
+            so_far = self._withheld[model.id]
+            so_far.columns |= found.columns
+            so_far.rows += found.rows
+            so_far.table = found.table
+
+    def after(self, model: Model, *, built: bool = True) -> None:
+        """Check what was built against its permit, and write down its content.
+
+        Raises:
+            DbtRuntimeError: the relation holds more than the permit allows, or the permit refused every batch.
+        """
+        permitted = self._plan.models.get(model.id)
+        if permitted is None:
+            return
+        if problem := self._problems.get(model.id):
+            raise model.refusal(problem.message)
+        if not built:
+            return
+        if table := self._withheld[model.id].table:
+            model.drop(table)
+            self._require_changed(model, permitted)
+        if excess := _excess(model, permitted):
+            place = _withhold(model, permitted)
+            rest = f"All of it is in {place}. Its permitted part stays" if place else "The view is dropped"
+            message = f"{permitted.asset}: {excess.message}. {rest}"
+            raise self._refuse(model, replace(excess, message=message))
+        from comity.steps.dbt.relation_content import relation_content
+
+        content = relation_content(model)
+        withheld = self._withheld[model.id]
+        self._write(
+            Built(
+                model.id,
+                content.digest,
+                content.size,
+                content.media_type,
+                content.rows,
+                list(permitted_names(content.columns, permitted, model.folded).values()),
+                content.bound_by,
+                sorted(withheld.columns),
+                withheld.rows,
+                set_aside=self._set_aside.get(model.id, ""),
+                dataset=model.dataset,
+                keeps_rows=self._grown.get(model.id, False),
+            )
+        )
+
+    def explain(self, model: Model, error: Exception) -> str:
+        """Name the columns in an error that permits withhold from the model, or have withheld from its parents."""
+        if model.id in self._problems:
+            return ""
+        with self._lock:
+            built = self._results.so_far()
+            withheld = {parent: built[parent].columns_withheld for parent in model.parents if parent in built}
+            if model.id in self._withheld:
+                withheld[model.id] = sorted(self._withheld[model.id].columns)
+        lacking = [
+            f"the permit of {self._plan.models[name].asset} withholds {column!r}"
+            for name, columns in withheld.items()
+            for column in columns
+            if re.search(rf"\b{re.escape(column)}\b", str(error), re.IGNORECASE)
+        ]
+        own = self._plan.models.get(model.id)
+        if own is not None and own.columns and model.reads_itself and "column" in str(error):
+            lacking.append(
+                f"{own.asset} reads its own table, which has only the columns that its permit allows"
+            )
+        return "; ".join(lacking)
+
+    def _values_of(self, model: Model) -> PermitValues | None:
+        """The keys and lists for a model. A list does not count as met after a table that has kept older rows."""
+        values = self._plan.values
+        if values is None or not any(map(self._grown.get, model.ancestors())):
+            return values
+        earlier = {
+            asset: replace(each, replaced=without_lists(each.replaced))
+            for asset, each in values.earlier.items()
+        }
+        return replace(values, earlier=earlier)
+
+    def _withheld_above(self, model: Model) -> set[str]:
+        """The columns that this run has withheld from the models that a growing table is made from."""
+        with self._lock:
+            withheld = {name: set(each.columns) for name, each in self._withheld.items() if each.columns}
+        above = model.ancestors() if withheld and model.keeps_table else ()
+        return {column for name in above for column in withheld.get(name, ())}
+
+    def _require_changed(self, model: Model, permitted: ModelPlan) -> None:
+        """Empty a table into which a hook has written values that the permit does not allow."""
+        try:
+            require_changed(model, permitted, self._plan.values)
+        except UnwritableError as exc:
+            place = model.withhold((), f"delete from {model.name}")
+            message = f"{permitted.asset}: {exc.cause.message}. The table is emptied. All of it is in {place}"
+            raise self._refuse(model, replace(exc.cause, message=message)) from None
+
+    def _refuse(self, model: Model, problem: TermForm) -> Exception:
+        with self._lock:
+            known = self._problems.setdefault(model.id, problem)
+        if known is problem:
+            self._write(Built(model.id, "", 0, "", 0, [], "nothing", [], 0, problem))
+        return model.refusal(problem.message)
+
+    def _write(self, built: Built) -> None:
+        """Append a whole line at once."""
+        with self._lock, open(self._plan.results, "ab", buffering=0, opener=private) as file:
+            file.write(msgspec.json.encode(built) + b"\n")
+
+
+def _withhold(model: Model, permitted: ModelPlan) -> str:
+    """Take out of a table what the permit withholds. Returns the name of a table that has all of it.
+
+    The name is empty for a view, which is dropped.
+    """
+    types = model.columns(f"select * from {model.name}")
+    filled = _filled(model, list(types))
+    allowed = permitted_names(types, permitted, model.folded)
+    removal = ""
+    # Small groups can only be found by columns that have values.
+    obligations = [
+        each for each in known_obligations(permitted, types, model.folded) if each.column in filled
+    ]
+    if obligations:
+        row = model.quote(model.row_id)
+        kept = within_obligations(model.name, {model.row_id: ""} | types, obligations, model.quote)
+        removal = (
+            f"delete from {model.name} as comity_old where not exists"
+            f" (select 1 from ({kept}) as comity_kept where comity_kept.{row} = comity_old.{row})"
+        )
+    return model.withhold([name for name in filled if _is_excess(model, name, allowed)], removal)
+
+
+def _filled(model: Model, names: list[str]) -> list[str]:
+    """The columns that have values."""
+    counts = ", ".join(f"count({model.quote(name)})" for name in names)
+    found = model.numbers(f"select {counts} from {model.name}") if names else ()
+    return [name for name, count in zip(names, found, strict=True) if count]
+
+
+def _is_excess(model: Model, name: str, allowed: Container[str]) -> bool:
+    return name not in allowed and model.folded(name) not in model.own_columns
+
+
+def _excess(model: Model, permitted: ModelPlan) -> TermForm | None:
+    """The excess of a built relation over its permit. An older table may have more, and a hook may add to it."""
+    if not permitted.is_limited:
+        return None
+    columns = model.columns(f"select * from {model.name}")
+    allowed = permitted_names(columns, permitted, model.folded)
+    # A column without values only keeps the shape of the table.
+    if filled := _filled(model, sorted(name for name in columns if _is_excess(model, name, allowed))):
+        return TermForm(
+            "staged_column_not_permitted",
+            {"asset": permitted.asset, "column": filled[0]},
+            message=f"the table has values in the column {filled[0]!r}, which the permit withholds",
+        )
+    # Rows were removed by a column that is withheld before that column was.
+    obligations = [
+        each for each in known_obligations(permitted, columns, model.folded) if each.column in allowed
+    ]
+    if obligations:
+        within = within_obligations(model.name, columns, obligations, model.quote)
+        before, after = model.count_rows(model.name, f"({within})")
+        if before > after:
+            return TermForm(
+                "staged_rows_not_permitted",
+                {"asset": permitted.asset},
+                message=f"the permit withholds {before - after} of {before} rows, by small groups or low counts",
+            )
+    return None

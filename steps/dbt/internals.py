@@ -1,0 +1,580 @@
+"""Everything of dbt that a governed run uses and dbt does not promise to keep, in one place.
+
+dbt has no public hook around the build of a model, so some of its methods are replaced. Before dbt starts, the names
+that this module uses and their parameters are looked up in the installed dbt. Importing this module imports no dbt.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from importlib import import_module
+from importlib.metadata import PackageNotFoundError, version
+from inspect import signature
+from string import ascii_lowercase, ascii_uppercase
+from typing import Any, Final, Protocol
+
+from comity.node.client.lineage_forms import DatasetForm
+from comity.protocol.errors import ConfigError
+from comity.steps.storage.dataset_names import table_dataset
+
+VERSIONS: Final = ("1.9", "1.12")
+"""The first and the last version of dbt-core that fit."""
+
+ADAPTERS: Final = ("duckdb", "postgres")
+"""The databases in which a model can be held to its permit, and measured."""
+
+NEEDED: Final = {
+    "dbt.cli.main": ("cli.commands",),
+    "dbt.graph.selector": ("NodeSelector.get_selected(self, ...)",),
+    "dbt.graph.graph": ("Graph.nodes(self)", "Graph.select_children(self, selected)"),
+    "dbt.artifacts.resources": ("SnapshotConfig.snapshot_table_column_names",),
+    "dbt.task.run": (
+        "ModelRunner._execute_model(self, model, context, ...)",
+        "MicrobatchBatchRunner._execute_model(self, model, context, ...)",
+        "MicrobatchModelRunner.execute(self, model, ...)",
+    ),
+    "dbt.task.test": ("TestRunner.execute(self, test, ...)",),
+    "dbt.contracts.results": (
+        "RunResult(status, timing, thread_id, execution_time, adapter_response, message, failures, node)",
+        "TestStatus.Warn",
+    ),
+    "dbt.adapters.base": (
+        "BaseRelation.create_from(quoting, relation_config)",
+        "BaseRelation.incorporate(self)",
+    ),
+    "dbt.adapters.sql": (
+        "SQLAdapter.get_relation(self, database, schema, identifier)",
+        "SQLAdapter.drop_relation(self, relation)",
+        "SQLAdapter.cache_added(self, relation)",
+        "SQLAdapter.connection_named(self, name, query_header_context)",
+        "SQLConnectionManager.add_select_query(self, sql)",
+        "SQLConnectionManager.begin(self)",
+        "SQLConnectionManager.commit(self)",
+    ),
+    "dbt_common.exceptions": ("DbtRuntimeError(msg)",),
+}
+"""The names that are used, by module, with their parameters. Three dots stand for parameters that are passed on."""
+
+UNHELD: Final = ("clone", "retry")
+"""Commands that build models in ways of their own, past the selection or the permits."""
+
+_SECOND_NAME: Final = "_latest_version_pointer_identifier"
+_WITHHELD: Final = "__comity_withheld"
+_NAME_BYTES_MAX: Final = 63
+"""Bytes of a relation's name in PostgreSQL."""
+
+_READERS: Final = """
+select distinct case grantee when 0 then 'public' else grantee::regrole::text end
+from pg_class, aclexplode(relacl) where oid = '{relation}'::regclass and grantee <> relowner
+"""
+"""PostgreSQL: those who may use a new table because of default privileges."""
+_NAMES: Final = re.compile(r"""'(?:[^']|'')*'|"((?:[^"]|"")+)"|([^\W\d][\w$]*)""")
+"""The names in a piece of SQL, quoted or not. Texts are skipped."""
+_CAPITALS: Final = str.maketrans(ascii_uppercase, ascii_lowercase)
+"""Databases take other letters for different ones: `Ä` and `ä` are two names."""
+_FINDING: Final = (
+    "unique_key",
+    "updated_at",
+    "event_time",
+    "predicates",
+    "incremental_predicates",
+    "merge_on_using_columns",
+    "merge_update_condition",
+    "merge_insert_condition",
+)
+"""The settings of a model that name the columns by which dbt finds its rows again."""
+_SHAPING: Final = (
+    "check_cols",
+    "indexes",
+    "merge_exclude_columns",
+    "merge_update_columns",
+    "partitioned_by",
+    "sorted_by",
+)
+"""The settings of a model that name other columns, which have to exist."""
+
+
+class Model:
+    """A model, seed or snapshot that dbt builds, and the connection through which it does so."""
+
+    def __init__(self, adapter: Any, node: Any, context: dict[str, Any]) -> None:
+        self._adapter = adapter
+        self._node = node
+        self._context = context
+        self.id: str = node.unique_id
+
+    @property
+    def kind(self) -> str:
+        """`seed`, `python`, `snapshot`, or `sql` for every other model."""
+        kind = str(self._node.resource_type)
+        return kind if kind in ("seed", "snapshot") else str(self._node.language)
+
+    @property
+    def materialized(self) -> str:
+        """The materialization of the model, or `microbatch` for this strategy of an incremental model."""
+        config = self._node.config
+        is_batched = self.keeps_table and config.get("incremental_strategy") == "microbatch"
+        return "microbatch" if is_batched else str(config.materialized)
+
+    @property
+    def dialect(self) -> str:
+        """The type of dbt's adapter, such as `duckdb`."""
+        return str(self._adapter.type())
+
+    @property
+    def has_contract(self) -> bool:
+        """Whether dbt enforces the names and types of the columns."""
+        return bool(self._node.contract.enforced)
+
+    @property
+    def has_header(self) -> bool:
+        """Whether dbt runs a `sql_header` before the query."""
+        # The macro `set_sql_header` stores its text in the same setting.
+        return bool(self._node.config.get("sql_header"))
+
+    @property
+    def sql(self) -> str:
+        """The query of the model."""
+        return str(self._node.compiled_code)
+
+    @sql.setter
+    def sql(self, sql: str) -> None:
+        self._node.compiled_code = sql
+        self._context["model"]["compiled_code"] = sql
+        self._context["compiled_code"] = self._context["sql"] = sql
+
+    @property
+    def reads_itself(self) -> bool:
+        """Whether the query names the model's own table."""
+        return self.name in str(getattr(self._node, "compiled_code", ""))
+
+    @property
+    def parents(self) -> list[str]:
+        """The unique ids of the nodes that the model refers to. A seed refers only to macros."""
+        return list(getattr(self._node.depends_on, "nodes", ()))
+
+    def ancestors(self) -> set[str]:
+        """The unique ids of the nodes that the model is made from, over any number of steps."""
+        nodes: Any = self._context["graph"]["nodes"]
+        found, waiting = set(self.parents), self.parents
+        while waiting:
+            more = set(nodes.get(waiting.pop(), {}).get("depends_on", {}).get("nodes", ())) - found
+            found |= more
+            waiting += more
+        return found
+
+    @property
+    def keys(self) -> set[str]:
+        """The columns by which dbt finds rows again in a table that it keeps, as `folded` gives them."""
+        return self._set_by(_FINDING) if self.keeps_table else set()
+
+    def _set_by(self, settings: Iterable[str]) -> set[str]:
+        return {name for setting in settings for name in self._named(self._node.config.get(setting))}
+
+    def _named(self, value: str | list[Any] | dict[str, Any] | None) -> set[str]:
+        """The names in a setting, which is a piece of SQL, or has several of them."""
+        if isinstance(value, dict):
+            value = list(value.values())
+        if isinstance(value, list):
+            return {name for part in value for name in self._named(part)}
+        if not isinstance(value, str):
+            return set()
+        return {
+            self.folded(quoted.replace('""', '"') or _ended(plain.translate(_CAPITALS), ""))
+            for quoted, plain in _NAMES.findall(value)
+            if quoted or plain
+        }
+
+    def folded(self, name: str) -> str:
+        """The form in which the database compares a column's name. In DuckDB, `Day` and `day` are one column."""
+        return name if self._adapter.type() == "postgres" else name.translate(_CAPITALS)
+
+    @property
+    def keeps_table(self) -> bool:
+        """Whether dbt adds to a table that it has built before."""
+        return self._node.config.materialized in {"incremental", "snapshot"}
+
+    def adds_to_table(self) -> bool:
+        """Whether this run of dbt adds to a table that exists."""
+        return self.keeps_table and self._keeps("table")
+
+    def refreshes_view(self) -> bool:
+        """Whether this run of dbt refreshes a materialized view, and does not read the query of the model."""
+        return self._node.config.materialized == "materialized_view" and self._keeps("materialized_view")
+
+    def _keeps(self, kind: str) -> bool:
+        relation = self.relation()
+        return relation is not None and relation.type == kind and not self._context["should_full_refresh"]()
+
+    @property
+    def own_columns(self) -> set[str]:
+        """The columns that dbt adds itself to a snapshot, as `folded` gives them."""
+        return (
+            self._named(self._node.config.snapshot_table_column_names) if self.kind == "snapshot" else set()
+        )
+
+    def columns_before(self) -> list[str]:
+        """The columns of a seed's file, or those that the project declares for a Python model."""
+        if self.kind == "seed":
+            names: list[str] = list(self._context["load_agate_table"]().column_names)
+            quoted = self._node.config.get("quote_columns") is not False
+            return names if quoted else [name.translate(_CAPITALS) for name in names]
+        return list(self._node.columns)
+
+    def columns_kept(self, names: Iterable[str]) -> set[str]:
+        """Those of a query's columns that the model needs to keep its shape, as `folded` gives them."""
+        kept = self._set_by(_SHAPING)
+        if self.adds_to_table():
+            kept |= set(map(self.folded, self.columns(f"select * from {self.name}")))
+        found = set(map(self.folded, names))
+        return found if self.has_contract else found & kept
+
+    def needed_of_own(self, withheld: Iterable[str]) -> str:
+        """The first of these columns of its own table that the query computes with; an empty text if there is none."""
+        if not self.reads_itself or not self.adds_to_table():
+            return ""
+        sql = self.sql.replace(self.name, "comity_own")
+        names = {self.folded(name): self.quote(name) for name in self.columns(f"select * from {self.name}")}
+        for name in withheld:
+            others = [quoted for folded, quoted in names.items() if folded != self.folded(name)]
+            # In place of a missing column, a subquery takes one of the same name from around it. But nothing can be
+            # compared with a row.
+            for columns in (others or ["1 as comity_none"], [*others, f"row(1) as {self.quote(name)}"]):
+                own = f"select {', '.join(columns)} from {self.name}"
+                try:
+                    self.columns(f"with comity_own as ({own}) select * from ({sql}\n) as comity_rows")
+                except _dbt_error():
+                    return name
+        return ""
+
+    def run_pre_hooks(self) -> None:
+        """Run what has to run before the query is valid. dbt does not run it again."""
+        if hooks := self._context["pre_hooks"]:
+            for inside in (False, True):
+                self._context["run_hooks"](hooks, inside_transaction=inside)
+            self._context["pre_hooks"] = []
+
+    def quote(self, name: str) -> str:
+        if self._adapter.quote('"') != '""""':
+            # Not every adapter escapes the quotes in a name.
+            name = name.replace('"', '""')
+        return str(self._adapter.quote(name))
+
+    def columns(self, sql: str) -> dict[str, str]:
+        """The columns of a query, with the codes of their types. No row is read."""
+        cursor = self._query(f"select * from ({sql}\n) as comity_columns limit 0")
+        return {name: str(kind) for name, kind, *_ in cursor.description}
+
+    def numbers(self, sql: str) -> tuple[int, ...]:
+        """The first row of a query, which consists of numbers."""
+        return tuple(self._query(sql).fetchall()[0])
+
+    def count_rows(self, *sources: str) -> tuple[int, ...]:
+        """The number of rows of tables, or of queries in parentheses."""
+        counts = (f"(select count(*) from {source} as comity_{i})" for i, source in enumerate(sources))
+        return self.numbers(f"select {', '.join(counts)}")
+
+    def drop(self, table: str) -> None:
+        """Drop a temporary table."""
+        self._query(f"drop table if exists {table}")
+
+    def _query(self, sql: str) -> Any:
+        return self._adapter.connections.add_select_query(sql)[1]
+
+    @property
+    def driver_connection(self) -> Any:
+        """The connection of the database's driver."""
+        return self._adapter.connections.get_thread_connection().handle
+
+    @property
+    def name(self) -> str:
+        """The quoted name of the table or view that the model makes."""
+        return str(self._adapter.Relation.create_from(self._adapter.config, self._node))
+
+    @property
+    def dataset(self) -> DatasetForm | None:
+        """The name that OpenLineage's dbt integration gives the relation."""
+        profile, node = self._adapter.config.credentials, self._node
+        if profile.type == "postgres":
+            namespace = f"postgres://{profile.host}:{profile.port}"
+        elif profile.type == "duckdb":
+            # The options of a path may hold a token.
+            namespace = f"duckdb://{profile.path.partition('?')[0]}"
+        else:
+            return None
+        return table_dataset(namespace, node.database, node.schema, node.alias)
+
+    def relation(self) -> Any:
+        """The table or view of the model, or None if the database has none."""
+        return self._adapter.get_relation(self._node.database, self._node.schema, self._node.alias)
+
+    @property
+    def row_id(self) -> str:
+        """The hidden column that identifies a row."""
+        return "ctid" if self._adapter.type() == "postgres" else "rowid"
+
+    def withhold(self, emptied: Iterable[str], removal: str) -> str:
+        """Copy the table to a new one that only its owner can read. Then take values and rows out of it.
+
+        Indexes, grants and views of the table stay. A view has no rows of its own, so it is dropped. dbt also drops a
+        view when it builds it anew.
+
+        Args:
+            emptied: the columns that lose their values.
+            removal: the statement that deletes rows, or an empty text.
+
+        Returns:
+            The name of the new table; empty for a view.
+        """
+        relation, connections = self.relation(), self._adapter.connections
+        if not connections.get_thread_connection().transaction_open:
+            connections.begin()
+        if relation.type != "table":
+            self._adapter.drop_relation(relation)
+            connections.commit()
+            return ""
+        number, ending = 1, _WITHHELD
+        while self._adapter.get_relation(
+            relation.database, relation.schema, _ended(relation.identifier, ending)
+        ):
+            number += 1
+            ending = f"{_WITHHELD}{number}"
+        copy = relation.incorporate(path={"identifier": _ended(relation.identifier, ending)})
+        postgres = self._adapter.type() == "postgres"
+        if postgres:
+            # dbt leaves this to the driver, which takes the first transaction of a connection for the only one.
+            self._query("begin")
+            self._query(f"lock table {self.name} in exclusive mode")
+        self._query(f"create table {copy} as select * from {self.name}")
+        if postgres:
+            for (reader,) in self._query(_READERS.format(relation=_text(copy))).fetchall():
+                self._query(f"revoke all on {copy} from {reader}")
+        if removal:
+            self._query(removal)
+        if emptied := list(emptied):
+            self._allow_nulls(relation, emptied)
+            nulls = ", ".join(f"{self.quote(name)} = null" for name in emptied)
+            self._query(f"update {self.name} set {nulls}")
+        connections.commit()
+        self._adapter.cache_added(copy)
+        return str(copy)
+
+    def _allow_nulls(self, relation: Any, names: Iterable[str]) -> None:
+        """Remove the constraints of columns that have to have a value."""
+        place = f"table_schema = '{_text(relation.schema)}' and table_name = '{_text(relation.identifier)}'"
+        found = self._query(
+            f"select column_name from information_schema.columns where is_nullable = 'NO' and {place}"
+        ).fetchall()
+        strict = {name for (name,) in found}.intersection(names)
+        if strict and self._adapter.type() == "duckdb":
+            # DuckDB does not change a table that has indexes.
+            self._adapter.execute_macro("drop_indexes_on_relation", kwargs={"relation": relation})
+        for name in strict:
+            self._query(f"alter table {self.name} alter column {self.quote(name)} drop not null")
+
+    def refusal(self, message: str) -> Exception:
+        """The error with which dbt reports that the model failed."""
+        return _dbt_error()(message)
+
+
+def _dbt_error() -> type[Exception]:
+    error: type[Exception] = import_module("dbt_common.exceptions").DbtRuntimeError
+    return error
+
+
+def _text(value: object) -> str:
+    return str(value).replace("'", "''")
+
+
+def _ended(name: str, ending: str) -> str:
+    """A name with an ending, cut to the length that PostgreSQL allows."""
+    return name.encode()[: _NAME_BYTES_MAX - len(ending)].decode(errors="ignore") + ending
+
+
+class ModelHolder(Protocol):
+    """Holds models to their permits while dbt builds them."""
+
+    @property
+    def left_out(self) -> frozenset[str]:
+        """The unique ids of nodes that are not built, and neither is anything below them."""
+        ...
+
+    def before(self, model: Model) -> None:
+        """Narrow a model that dbt is about to build, or refuse it."""
+        ...
+
+    def after(self, model: Model, *, built: bool = True) -> None:
+        """Check and measure what dbt built, or say why it built nothing."""
+        ...
+
+    def explain(self, model: Model, error: Exception) -> str:
+        """Why the database rejected the query of a model, if a permit is the reason. Otherwise an empty text."""
+        ...
+
+
+def run_dbt(arguments: list[str], holder: ModelHolder) -> None:
+    """Run dbt's own command line. It ends the process with dbt's exit status.
+
+    Raises:
+        ConfigError: dbt is missing, or this version of dbt lacks a name that is needed.
+    """
+    check_dbt()
+    hold_models(holder)
+    cli = import_module("dbt.cli.main").cli
+    for name in UNHELD:
+        cli.commands[name].callback = functools.partial(_refuse_command, name)
+    cli(arguments, prog_name="dbt")
+
+
+def check_dbt() -> None:
+    """Check that dbt has every name that this module uses, with the parameters that it uses.
+
+    Raises:
+        ConfigError: something is missing, or has other parameters.
+    """
+    for module, uses in NEEDED.items():
+        for use in uses:
+            name, _, parameters = use.partition("(")
+            try:
+                found = functools.reduce(getattr, name.split("."), import_module(module))
+                problem = _misfit(found, parameters.rstrip(")").split(", ")) if parameters else ""
+            except (ImportError, AttributeError) as exc:
+                problem = str(exc)
+            if problem:
+                first, last = VERSIONS
+                raise ConfigError(
+                    f"dbt-core {_installed()} does not fit: governed models need {module}.{use}, and {problem}."
+                    f" Install dbt-core {first} to {last}: pip install 'dbt-core~={last}.0'"
+                )
+
+
+def _misfit(found: Any, used: list[str]) -> str:
+    """How the parameters of a function differ from those that are used; empty if they fit."""
+    parameters = signature(found).parameters
+    if missing := [name for name in used if name not in parameters and name != "..."]:
+        return f"it has no parameter {missing[0]!r}"
+    required = [
+        each.name
+        for each in parameters.values()
+        if each.default is each.empty and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
+    ]
+    more = [] if "..." in used else [name for name in required if name not in used]
+    return f"it also requires the parameter {more[0]!r}" if more else ""
+
+
+def _installed() -> str:
+    try:
+        return version("dbt-core")
+    except PackageNotFoundError:
+        return "(not installed)"
+
+
+def _refuse_command(name: str, *_: object, **__: object) -> None:
+    from click import ClickException
+
+    raise ClickException(f"`dbt {name}` cannot hold models to their permits. Use `dbt build` or `dbt run`.")
+
+
+def hold_models(holder: ModelHolder) -> None:
+    """Let a holder see each selection and each model of this process."""
+    run = import_module("dbt.task.run")
+
+    def without_left_out(original: Callable[[], Any], given: Mapping[str, Any]) -> set[str]:
+        selector = given["self"]
+        selected: set[str] = original()
+        for name in selected:
+            config: Any = getattr(selector.manifest.nodes.get(name), "config", None)
+            if getattr(config, "on_error", None):
+                # From 1.12 on, dbt can go on below a model that failed. It would read the table of an earlier run.
+                config.on_error = None
+        out: set[str] = selector.full_graph.nodes() & holder.left_out
+        below: set[str] = selector.full_graph.select_children(out)
+        return selected - out - below
+
+    def build(original: Callable[[], Any], given: Mapping[str, Any]) -> Any:
+        runner = given["self"]
+        model = Model(runner.adapter, given["model"], given["context"])
+        try:
+            holder.before(model)
+            result = original()
+        except Exception as exc:
+            if reason := holder.explain(model, exc):
+                raise model.refusal(f"{exc}\n{reason}") from exc
+            raise
+        # A microbatch model is checked after its last batch.
+        if not isinstance(runner, run.MicrobatchBatchRunner):
+            holder.after(model)
+        return result
+
+    def build_batches(original: Callable[[], Any], given: Mapping[str, Any]) -> Any:
+        result = original()
+        adapter, node = given["self"].adapter, given["model"]
+        # The batches have closed the connection of this thread.
+        with adapter.connection_named(node.unique_id, node):
+            model = Model(adapter, node, {})
+            # Without a batch, there may be no table.
+            holder.after(model, built=str(result.status) != "error" and model.relation() is not None)
+        return result
+
+    def test(original: Callable[[], Any], given: Mapping[str, Any]) -> Any:
+        node = given["test"]
+        try:
+            return original()
+        except Exception as exc:
+            reason = holder.explain(Model(given["self"].adapter, node, {}), exc)
+            if not reason:
+                raise
+            # Nobody can test a column that is withheld. The models are as they should be, so the run goes on.
+            results = import_module("dbt.contracts.results")
+            return results.RunResult(
+                node=node,
+                status=results.TestStatus.Warn,
+                timing=[],
+                thread_id=threading.current_thread().name,
+                execution_time=0,
+                message=f"not tested: {reason}",
+                adapter_response={},
+                failures=1,
+            )
+
+    _replace(import_module("dbt.graph.selector").NodeSelector, "get_selected", without_left_out)
+    _replace(import_module("dbt.task.test").TestRunner, "execute", test)
+    _replace(run.ModelRunner, "_execute_model", build)
+    _replace(run.MicrobatchBatchRunner, "_execute_model", build)
+    _replace(run.MicrobatchModelRunner, "execute", build_batches)
+    if hasattr(run.ModelRunner, _SECOND_NAME):
+        _replace(run.ModelRunner, _SECOND_NAME, _free_name)
+
+
+def _free_name(original: Callable[[], Any], given: Mapping[str, Any]) -> str:
+    """The name of the view by which dbt 1.12 also shows the latest version of a model.
+
+    Raises:
+        DbtRuntimeError: it is the name of another model, whose table or view would be replaced.
+    """
+    name, node = str(original()), given["model"]
+    for other in given["manifest"].nodes.values():
+        if not other.is_relational or other.is_ephemeral_model or other.unique_id == node.unique_id:
+            continue
+        if (other.database, other.schema, other.alias.lower()) == (node.database, node.schema, name.lower()):
+            raise _dbt_error()(
+                f"the view of the latest version of {node.name} would replace {other.unique_id}."
+                " Give it another name: latest_version_pointer: {alias: NAME}"
+            )
+    return name
+
+
+def _replace(owner: Any, name: str, wrapper: Callable[[Callable[[], Any], Mapping[str, Any]], Any]) -> None:
+    """Replace a method. The wrapper gets the call of the original, and its arguments by their names."""
+    original = getattr(owner, name)
+    parameters = signature(original)
+
+    @functools.wraps(original)
+    def replaced(*args: Any, **kwargs: Any) -> Any:
+        given = parameters.bind(*args, **kwargs).arguments
+        return wrapper(functools.partial(original, *args, **kwargs), given)
+
+    setattr(owner, name, replaced)

@@ -1,0 +1,187 @@
+"""The devices that sign evidence of this machine: a TPM, the reports of Linux, or a program of the operator.
+
+Every failure is a ConfigError. Nothing here verifies evidence.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+import struct
+import subprocess
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from subprocess import DEVNULL, PIPE
+from typing import Final, Protocol
+
+from msgspec.structs import replace
+
+from comity.protocol.encoding import encode
+from comity.protocol.errors import ConfigError
+from comity.protocol.evidence import QUOTED_BYTES_MAX, Hardware, Quoted
+from comity.steps.evidence.tpm import Tpm, read_by
+
+PROGRAM_S: Final = 60.0
+REPORTS: Final = "/sys/kernel/config/tsm/report"
+EVENT_LOG: Final = Path("/sys/firmware/acpi/tables/data/CCEL")
+PROVIDERS: Final = {"snp": "sev_guest", "tdx": "tdx_guest"}
+DIGEST_BYTES: Final = {0x4: 20, 0xB: 32, 0xC: 48, 0xD: 64, 0x12: 32}
+"""The sizes of the digests in an event log, by TCG's number of the algorithm."""
+
+
+class Device(Protocol):
+    kind: Hardware
+
+    def identity(self) -> tuple[bytes, bytes]:
+        """Return a TPM's endorsement certificate and the `TPMT_PUBLIC` of its attestation key. Either may be empty."""
+        ...
+
+    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> Quoted:
+        """Return evidence that contains the nonce. A TPM adds the secrets of `wrapped` that it can unwrap."""
+        ...
+
+
+def device_of(text: str, certificate: str = "") -> Device:
+    """Return the device that a value of COMITY_ATTESTER names, without opening it.
+
+    Args:
+        certificate: the file of a TPM's endorsement certificate, if the TPM does not hold it.
+    """
+    kind, colon, place = text.strip().partition(":")
+    if kind == "tpm2" and (place or not colon):
+        return Tpm(Path(place or "/dev/tpmrm0"), certificate_file=Path(certificate) if certificate else None)
+    if kind in ("snp", "tdx") and place and Path(place).is_file():
+        return Program("snp" if kind == "snp" else "tdx", place)
+    if kind in ("snp", "tdx") and (place or not colon):
+        return KernelReports("snp" if kind == "snp" else "tdx", Path(place or REPORTS))
+    if kind in ("nitro", "snp_vtpm") and place:
+        return Program("nitro" if kind == "nitro" else "snp_vtpm", place)
+    raise ConfigError(
+        f"COMITY_ATTESTER is {text!r}, which names no device. Set it to tpm2, snp or tdx, each with an optional "
+        ":PATH, or to nitro:PROGRAM, snp_vtpm:PROGRAM, snp:PROGRAM or tdx:PROGRAM."
+    )
+
+
+@dataclass
+class KernelReports:
+    """The reports of a confidential machine, through configfs-tsm of Linux."""
+
+    kind: Hardware
+    folder: Path
+
+    def identity(self) -> tuple[bytes, bytes]:
+        return b"", b""
+
+    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> Quoted:  # noqa: ARG002
+        try:
+            entry = Path(tempfile.mkdtemp(prefix="comity-", dir=self.folder))
+            try:
+                quoted = self._asked(entry, nonce)
+            finally:
+                with suppress(OSError):
+                    entry.rmdir()
+        except OSError as error:
+            raise ConfigError(
+                f"Linux gave no report in {self.folder}: {error.strerror}. COMITY_ATTESTER={self.kind} needs a "
+                f"confidential machine with Linux 6.7 or later, the module {PROVIDERS[self.kind]}, a mounted "
+                f"configfs, and root. Another user needs a privileged program: COMITY_ATTESTER={self.kind}:PROGRAM."
+            ) from error
+        logged = replace(quoted, event_log=_event_log()) if self.kind == "tdx" else quoted
+        return _bounded(logged if len(encode(logged)) <= QUOTED_BYTES_MAX else quoted, self.folder)
+
+    def _asked(self, entry: Path, nonce: bytes) -> Quoted:
+        provider = _read(entry / "provider").decode(errors="replace").strip()
+        if provider != PROVIDERS[self.kind]:
+            raise OSError(errno.ENODEV, f"its provider is {provider[:40]!r}")
+        # Below an SVSM, a guest may ask only for its own level or a higher one.
+        floor = _read(entry / "privlevel_floor").strip() if (entry / "privlevel_floor").exists() else b"0"
+        if floor != b"0":
+            (entry / "privlevel").write_bytes(floor)
+        (entry / "inblob").write_bytes(nonce.ljust(64, b"\0"))
+        report = _read(entry / "outblob")
+        table = _read(entry / "auxblob") if self.kind == "snp" and (entry / "auxblob").exists() else b""
+        if _read(entry / "generation").strip() != (b"1" if floor == b"0" else b"2"):
+            raise ConfigError(f"Another process wrote to {entry} during the report. Stop that process.")
+        return Quoted(report=report, certificates=_certificates(table))
+
+
+def _read(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return file.read(QUOTED_BYTES_MAX + 1)
+
+
+def _certificates(table: bytes) -> tuple[bytes, ...]:
+    """Return the files of AMD's certificate table. Each row has a GUID, an offset and a size; zeros end the rows."""
+    found: list[bytes] = []
+    for row in range(min(16, len(table) // 24)):
+        guid, offset, size = struct.unpack_from("<16sII", table, 24 * row)
+        if not any(guid):
+            break
+        if size and offset + size <= len(table):
+            found.append(table[offset : offset + size])
+    return tuple(found)
+
+
+def _event_log() -> bytes:
+    """Return the events of the boot, or nothing if they cannot be read. An event may end like the padding."""
+    with suppress(OSError, KeyError, struct.error):
+        log = _read(EVENT_LOG)
+        end = 32 + struct.unpack_from("<I", log, 28)[0]
+        while log[end : end + 8].strip(b"\xff") and any(log[end : end + 8]):
+            (digests,) = struct.unpack_from("<I", log, end + 8)
+            end += 12
+            for _ in range(digests):
+                end += 2 + DIGEST_BYTES[struct.unpack_from("<H", log, end)[0]]
+            end += 4 + struct.unpack_from("<I", log, end)[0]
+        return log[:end] if end <= len(log) else b""
+    return b""
+
+
+@dataclass
+class Program:
+    """A program of the operator. It gets the nonce in hex as its one argument, and prints the evidence."""
+
+    kind: Hardware
+    program: str
+
+    def identity(self) -> tuple[bytes, bytes]:
+        return b"", b""
+
+    def quote(self, nonce: bytes, wrapped: Sequence[bytes] = ()) -> Quoted:  # noqa: ARG002
+        try:
+            return _bounded(Quoted(report=self._printed(nonce)), self.program)
+        except (OSError, subprocess.TimeoutExpired) as error:
+            reason = error.strerror if isinstance(error, OSError) else "it did not end in time"
+            raise ConfigError(
+                f"The program {self.program} of COMITY_ATTESTER gave no evidence: {reason}. It has to take the "
+                f"nonce in hex as its one argument, print the evidence, and exit with 0 within {PROGRAM_S:g} s."
+            ) from error
+
+    def _printed(self, nonce: bytes) -> bytes:
+        deadline, printed, words = time.monotonic() + PROGRAM_S, b"", [self.program, nonce.hex()]
+        child = subprocess.Popen(words, stdin=DEVNULL, stdout=PIPE, process_group=0)  # noqa: S603
+        with child:
+            try:
+                while child.stdout and (more := read_by(deadline, child.stdout.fileno(), QUOTED_BYTES_MAX)):
+                    if len(printed := printed + more) > QUOTED_BYTES_MAX:
+                        return printed
+                if status := child.wait(deadline - time.monotonic()):
+                    raise OSError(errno.EIO, f"it exited with {status}")
+                return printed
+            finally:
+                if child.returncode is None:
+                    os.killpg(child.pid, signal.SIGKILL)
+
+
+def _bounded(quoted: Quoted, source: Path | str) -> Quoted:
+    if not quoted.report or len(encode(quoted)) > QUOTED_BYTES_MAX:
+        problem = f"has more than {QUOTED_BYTES_MAX} bytes" if quoted.report else "is empty"
+        raise ConfigError(
+            f"The evidence from {source} {problem}. Check that COMITY_ATTESTER names the right source."
+        )
+    return quoted

@@ -1,0 +1,103 @@
+"""Measures the files of the loaded modules again after the work: packages, and code outside of the code location."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+import sysconfig
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from comity.node.client import TermForm
+from comity.protocol.errors import ConfigError
+from comity.steps.evidence.measurement import (
+    CodeMeasurement,
+    file_digest,
+    measure_distributions,
+    module_files,
+    own_distributions,
+)
+from comity.steps.tables.formats import UnwritableError
+
+AGAIN_S: Final = 1.0
+"""The least time between two looks of one step, which may write thousands of outputs. One takes milliseconds."""
+_COARSE_NS: Final = 20_000_000
+"""The times of files come from a clock that lags by up to some milliseconds."""
+_INSTALLED: Final = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
+
+
+class LoadedFiles:
+    """The files of this process, from the beginning of some work.
+
+    A file is read only if its times say that something was done to it. An installed file is then compared with its
+    `RECORD`, and any other file with its digest from the beginning.
+    """
+
+    def __init__(self) -> None:
+        self._since_ns, self._looked_at, self._found = time.time_ns() - _COARSE_NS, -AGAIN_S, ""
+        library = f"{sysconfig.get_path('stdlib')}{os.sep}"
+        others = (path for path in module_files() if not _is_installed(path) and not path.startswith(library))
+        self._digests = {path: digest for path in others if (digest := _digest(path))}
+
+    def changed(self) -> str:
+        """A loaded file that was changed or removed since the beginning; empty if there is none.
+
+        Raises:
+            ConfigError: the distributions cannot be measured.
+        """
+        if not self._found and time.monotonic() - self._looked_at >= AGAIN_S:
+            self._found, self._looked_at = min(self._changed(), default=""), time.monotonic()
+        return self._found
+
+    def _changed(self) -> Iterator[str]:
+        yield from (path for path, digest in self._digests.items() if _digest(path) != digest)
+        touched = [path for path in module_files() if _is_installed(path) and self._is_touched(path)]
+        suspects = {os.path.realpath(path) for path in touched}
+        yield from (path for path in touched if not Path(path).exists())
+        if touched and measure_distributions(sys.path, suspects) != own_distributions():
+            yield from touched
+
+    def _is_touched(self, path: str) -> bool:
+        try:
+            return os.stat(path).st_ctime_ns >= self._since_ns  # noqa: PTH116  # thousands of files
+        except OSError:
+            # A file that was gone before the work is no change during the work, but only its folder has a time.
+            folder = next(each for each in Path(path).parents if each.is_dir())
+            return folder.stat().st_ctime_ns >= self._since_ns
+
+
+def require_unchanged(code: CodeMeasurement, loaded: LoadedFiles | None) -> None:
+    """Check that the measured code is the code that will run or, with `loaded`, the code that has run.
+
+    Raises:
+        UnwritableError: `context_drifted`.
+    """
+    try:
+        if changed := code.changed(ran=loaded is not None):
+            raise ConfigError(f"{changed} was changed after the definitions were loaded from {code.root}")
+        if loaded is not None and (changed := loaded.changed()):
+            raise ConfigError(f"{changed}, which the process has loaded, was changed during the work")
+    except ConfigError as exc:
+        raise UnwritableError(TermForm("context_drifted", message=str(exc))) from exc
+
+
+def _is_installed(path: str) -> bool:
+    return _INSTALLED[0] in path or _INSTALLED[1] in path
+
+
+def _digest(path: str) -> bytes:
+    """The digest of a file; empty if it cannot be read."""
+    try:
+        found = os.stat(path)  # noqa: PTH116  # hundreds of files
+        is_settled = time.time_ns() - found.st_ctime_ns > _COARSE_NS
+        return _remembered(path, found.st_ino, found.st_ctime_ns) if is_settled else file_digest(path)
+    except OSError:
+        return b""
+
+
+@functools.lru_cache(maxsize=8_192)
+def _remembered(path: str, _inode: int, _changed_ns: int) -> bytes:
+    return file_digest(path)

@@ -1,0 +1,85 @@
+"""Measures a process before its intent is submitted: its command, and the files that are named as its code.
+
+If the command is the Python of this environment, the distributions that it can import are measured, too.
+docs/spec/evidence.md specifies the encoding.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from comity.node.client import ContextForm
+from comity.protocol.encoding import encode
+from comity.protocol.errors import ConfigError
+from comity.protocol.identifiers import sha256
+from comity.steps.evidence.measurement import CodeMeasurement, hashed_files, measure_context
+
+PROCESS_DOMAIN: Final = "comity process v1"
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessMeasurement:
+    """The digest (hex) of command and files. `context` is None if it is not known what the command loads."""
+
+    digest: str
+    files: int
+    context: ContextForm | None
+
+
+def program_of(command: Sequence[str]) -> Path:
+    """The file that a command starts.
+
+    Raises:
+        ConfigError: there is no such program.
+    """
+    found = shutil.which(command[0])
+    if found is None:
+        raise ConfigError(f"{command[0]}: there is no such program, or it may not be run")
+    return Path(found)
+
+
+def measure_process(command: Sequence[str], folder: Path, names: Sequence[str]) -> ProcessMeasurement:
+    """Measure a command and the files that are named as its code; folders stand for all files below.
+
+    Raises:
+        ConfigError: a file cannot be read, or there are more files or bytes than a program has.
+    """
+    paths = (path for name in names for path in _files(folder / name))
+    listed = hashed_files(paths, folder, f"the code ({', '.join(names)})", "name the files that are code")
+    words = [word.encode("utf-8", "surrogateescape") for word in command]
+    digest = sha256(encode({"domain": PROCESS_DOMAIN, "command": words, "files": listed})).hex()
+    context = None
+    if is_this_python(program_of(command)):
+        context = measure_context(CodeMeasurement(folder, digest, len(listed)))
+    return ProcessMeasurement(digest, len(listed), context)
+
+
+def is_this_python(program: Path) -> bool:
+    """Whether a program is the Python that runs this, so that both can import the same distributions.
+
+    The folder counts, because the interpreter of an environment is a link to one that other environments use, too.
+    """
+    here = Path(sys.executable)
+    return program.parent == here.parent and program.resolve() == here.resolve()
+
+
+def _files(path: Path) -> Iterator[Path]:
+    """The file with this name, or all regular files in this folder. Hidden folders and caches are skipped.
+
+    Raises:
+        ConfigError: there is no such file.
+    """
+    if path.is_file():
+        yield path
+        return
+    if not path.is_dir():
+        raise ConfigError(f"{path}: there is no such file of the code")
+    for folder, folders, files in os.walk(path):
+        folders[:] = [name for name in folders if not name.startswith(".") and name != "__pycache__"]
+        yield from (Path(folder, name) for name in files if Path(folder, name).is_file())

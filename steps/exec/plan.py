@@ -1,0 +1,233 @@
+"""The intent file of a process without an orchestrator: its command, inputs and outputs."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import Annotated, Final, Literal, TypeAlias
+
+import msgspec
+
+from comity.protocol.errors import ConfigError
+from comity.protocol.toml_document import TomlDocument
+from comity.steps.storage.files import NAME_BYTES_MAX, SIDECAR_ENDING, sidecar_of
+from comity.steps.storage.local_paths import local_path, require_room
+from comity.steps.storage.port import WrittenFile
+
+FILES_MAX: Final = 64
+"""Inputs, or outputs, of one process. Split a process that needs more into several steps."""
+TEXT_MAX: Final = 255
+PATH_MAX: Final = 4_096
+"""Bytes of a path, as on Linux."""
+VERSIONS_MAX: Final = 1_000
+COLUMNS_MAX: Final = 2_000
+WAIT_S_MAX: Final = 7 * 24 * 3_600
+"""An intent stays open for this time."""
+NAME_IN_DIRECTORY_MAX: Final = NAME_BYTES_MAX - 64
+"""Bytes of a file's name. Files that are written beside it have longer names."""
+
+_NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,40}")
+_WANTED: Final = {
+    "asset": "the name of an asset, e.g. released, or clinic-north.example/released",
+    "code": f"a list of at most {FILES_MAX} paths of files",
+    "columns": f"a list of at most {COLUMNS_MAX} names",
+    "decimal": '"," or "."',
+    "encoding": 'the name of a text encoding, such as "cp1252"',
+    "external_effect": "true or false",
+    "file": "the path of a file",
+    "format": '"parquet", "csv" or "file"',
+    "header": "the number of a line, from 1",
+    "inputs": f"at most {FILES_MAX} tables, each begun with [inputs.NAME]",
+    "outputs": f"1 to {FILES_MAX} tables, each begun with [outputs.NAME]",
+    "separator": 'one character, such as ";"',
+    "step": f"a name of 1 to {TEXT_MAX} characters",
+    "units": "true or false",
+    "versions": f"a whole number from 0 to {VERSIONS_MAX}",
+}
+"""The values of keys. The others are text of at most 255 characters, as the schema says itself."""
+
+Text: TypeAlias = Annotated[str, msgspec.Meta(max_length=TEXT_MAX)]
+Named: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=TEXT_MAX)]
+PathText: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=PATH_MAX)]
+FileFormat: TypeAlias = Literal["parquet", "csv", "file"]
+"""`file`: bytes that Comity does not read as a table. Such an output is made whole or not at all."""
+
+
+def is_whole(asset: str) -> bool:
+    """Whether an asset is named with the member that writes it."""
+    first, slash, _ = asset.partition("/")
+    return bool(slash) and "." in first
+
+
+class PlannedInput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An input of the process. The asset of a partner is a whole id: `clinic-north.example/released`."""
+
+    asset: Named
+    file: PathText
+    partition: Text = ""
+
+    @property
+    def partners(self) -> bool:
+        """Whether a partner made the input. An own asset is named without a member."""
+        return is_whole(self.asset)
+
+
+class PlannedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An output of the process. `columns` are the declared columns; without them the policy's list applies.
+
+    `versions`: how many versions before the newest are kept beside the file. `external_effect`: the command has an
+    effect outside that cannot be undone. The others from `separator` on say how to read a CSV file (`CsvSettings`).
+    """
+
+    asset: Named
+    file: PathText
+    partition: Text = ""
+    format: FileFormat = "parquet"
+    media_type: Text = ""
+    columns: Annotated[tuple[Named, ...], msgspec.Meta(max_length=COLUMNS_MAX)] | None = None
+    versions: Annotated[int, msgspec.Meta(ge=0, le=VERSIONS_MAX)] = 2
+    external_effect: bool = False
+    beyond_permit: Literal["restrict", "discard"] = "restrict"
+    separator: Text = ""
+    encoding: Text = ""
+    decimal: Text = ""
+    header: int = 0
+    units: bool | None = None
+
+    @property
+    def narrows(self) -> bool:
+        """Whether a table beyond its permit is restricted, instead of discarded."""
+        return self.beyond_permit == "restrict" and self.format != "file"
+
+    def written(self, path: Path) -> WrittenFile:
+        """The file that the command has written, with its settings.
+
+        Raises:
+            ConfigError: a setting has no meaning.
+        """
+        return WrittenFile(
+            path,
+            separator=self.separator,
+            encoding=self.encoding,
+            decimal=self.decimal,
+            header=self.header,
+            units=self.units,
+        )
+
+
+class ProcessPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An intent file, with the values of the command line.
+
+    `folder` is the folder of the intent file. Its paths are relative to that. If `home` is empty, the environment names
+    the node.
+    """
+
+    home: Annotated[str, msgspec.Meta(max_length=PATH_MAX)]
+    folder: PathText
+    run: Named
+    command: Annotated[tuple[str, ...], msgspec.Meta(min_length=1, max_length=4_096)]
+    step: Named
+    outputs: Annotated[dict[str, PlannedOutput], msgspec.Meta(min_length=1, max_length=FILES_MAX)]
+    inputs: Annotated[dict[str, PlannedInput], msgspec.Meta(max_length=FILES_MAX)] = {}
+    job: Text = ""
+    purpose: Text = ""
+    location: Text = ""
+    revision: Text = ""
+    code: Annotated[tuple[PathText, ...], msgspec.Meta(max_length=FILES_MAX)] = ()
+    credential: Text = ""
+    ticket: str = ""
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=WAIT_S_MAX)] = 0.0
+    quiet_output: bool = False
+    """Send the output of the command to the error output, because another program reads the output."""
+
+    def path(self, file: str) -> Path:
+        """The path of a file that the intent file names."""
+        return Path(self.folder, local_path("file", file))
+
+
+def read_plan(document: TomlDocument) -> ProcessPlan:
+    """Read a plan from an intent file, whose values include those of the command line.
+
+    Raises:
+        ConfigError: the plan is wrong. The message names file, line and key.
+    """
+    plan = document.convert(ProcessPlan, _WANTED)
+    for kind, files in (("outputs", plan.outputs), ("inputs", plan.inputs)):
+        for name, each in files.items():
+            if not _NAME.fullmatch(name):
+                raise document.error(
+                    (kind, name),
+                    "the name of an input or output has lower-case letters, digits and _, because it becomes part of an"
+                    " environment variable",
+                )
+            local_path(document.place((kind, name, "file")), each.file)
+    for name, output in plan.outputs.items():
+        _require_file_name(plan.path(output.file), document.place(("outputs", name, "file")))
+        require_room(plan.path(output.file))
+        if output.format == "file" and (not output.media_type or output.columns is not None):
+            raise document.error(
+                ("outputs", name), "an output of the format `file` needs a media_type, and has no columns"
+            )
+        _require_csv_settings(output, document, name)
+    for name, read in plan.inputs.items():
+        _require_file_name(plan.path(read.file), document.place(("inputs", name, "file")))
+    for text in plan.code:
+        _require_file_name(plan.path(text), document.place(("code",)))
+    _require_places_of_their_own(plan, document)
+    slots = {(output.asset, output.partition) for output in plan.outputs.values()}
+    if len(slots) != len(plan.outputs):
+        raise document.error(("outputs",), "two outputs are the same partition of the same asset")
+    if any("\0" in word for word in plan.command):
+        raise ConfigError("the command holds a zero byte")
+    return plan
+
+
+def _require_csv_settings(output: PlannedOutput, document: TomlDocument, name: str) -> None:
+    """Check the settings that say how to read a CSV file."""
+    try:
+        given = output.written(Path()) != WrittenFile(Path())
+    except ConfigError as exc:
+        raise document.error(("outputs", name), str(exc)) from exc
+    if given and output.format != "csv":
+        raise document.error(
+            ("outputs", name), 'separator, encoding, decimal, header and units are for `format = "csv"`'
+        )
+
+
+def _require_places_of_their_own(plan: ProcessPlan, document: TomlDocument) -> None:
+    """Check that no output replaces another output, or an input that is another asset."""
+    read: dict[Path, set[tuple[str, str]]] = {}
+    for each in plan.inputs.values():
+        for place in _places(plan.path(each.file)):
+            read.setdefault(place, set()).add((each.asset, each.partition))
+    taken: set[Path] = set()
+    for name, output in plan.outputs.items():
+        places, slot = _places(plan.path(output.file)), (output.asset, output.partition)
+        if not places.isdisjoint(taken):
+            raise document.error(("outputs", name, "file"), "another output is this file, too")
+        if any(read.get(place, {slot}) != {slot} for place in places):
+            raise document.error(("outputs", name, "file"), "another asset is read from this file")
+        if output.file.endswith(SIDECAR_ENDING):
+            raise document.error(
+                ("outputs", name, "file"), f"{SIDECAR_ENDING} is the ending of files with records only"
+            )
+        taken |= places
+
+
+def _places(path: Path) -> set[Path]:
+    """The paths of a file and its sidecar, without links in their folder."""
+    real = Path(os.path.realpath(path.parent), path.name)
+    return {real, sidecar_of(real)}
+
+
+def _require_file_name(path: Path, where: str) -> None:
+    text = str(path)
+    if not text.isprintable() or path.name in ("", ".", ".."):
+        raise ConfigError(f"{where}: no name of a file")
+    try:
+        size = len(path.name.encode())
+    except UnicodeEncodeError as exc:
+        raise ConfigError(f"{where}: no text") from exc
+    if size > NAME_IN_DIRECTORY_MAX:
+        raise ConfigError(f"{where}: the name of the file is longer than {NAME_IN_DIRECTORY_MAX} bytes")

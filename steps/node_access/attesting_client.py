@@ -1,0 +1,113 @@
+"""A client that gives the evidence of its process for one step, and signs the outputs of that step.
+
+The context computes the binding itself, and its key never leaves the process. So a node cannot have the device vouch
+for another key. Spec: docs/spec/evidence.md.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from typing import Final
+
+from nacl.signing import SigningKey
+
+from comity.node.client import (
+    ActuationAnswer,
+    ActuationForm,
+    ContextForm,
+    NodeClient,
+    NodeError,
+    StepAnswer,
+    StepForm,
+)
+from comity.node.client.evidence_forms import Challenged, ChallengesForm, EvidenceAnswer, EvidenceForm
+from comity.protocol.encoding import encode
+from comity.protocol.errors import ConfigError
+from comity.protocol.evidence import binding_of, output_statement
+from comity.steps.evidence.devices import Device, device_of
+
+ATTESTER_VARIABLE: Final = "COMITY_ATTESTER"
+CERTIFICATE_VARIABLE: Final = "COMITY_TPM_CERTIFICATE"
+ANSWER_S: Final = 5.0
+"""Longest wait for the votes on new evidence."""
+
+
+class DeviceFailedError(NodeError):
+    """The device gave no evidence, so the node got none."""
+
+    default_code = "device_failed"
+
+
+def own_device() -> Device | None:
+    """The device that the environment names.
+
+    Raises:
+        ConfigError: the variable names no kind of device.
+    """
+    named = os.environ.get(ATTESTER_VARIABLE, "").strip()
+    return (
+        device_of(named, os.environ.get(CERTIFICATE_VARIABLE, "")) if named and named != "software" else None
+    )
+
+
+def with_device(context: ContextForm) -> ContextForm:
+    """Raises: ConfigError: as `own_device`."""
+    device = own_device()
+    return context if device is None else replace(context, device=device.kind)
+
+
+class AttestingClient(NodeClient):
+    """A client for one step. It attests after the step is submitted, and again if the node says that it is time."""
+
+    _context: ContextForm | None = None
+    _device: Device | None = None
+    _key: SigningKey | None = None
+
+    def submit_step(self, form: StepForm) -> StepAnswer:
+        """Raises: ConfigError: as `own_device`. NodeError: of the device or of the node."""
+        self._context, self._device = form.context, own_device()
+        if form.context is None or self._device is None:
+            return super().submit_step(form)
+        self._context = replace(form.context, device=self._device.kind)
+        self._key = self._key or SigningKey.generate()
+        answer = super().submit_step(replace(form, context=self._context, wait_s=0.0))
+        if not answer.intent or answer.outcome == "refuse":
+            return answer
+        self._attest(answer.intent, self._context)
+        return super().step(answer.intent, max(form.wait_s, ANSWER_S))
+
+    def step(self, intent: str, wait_s: float = 0.0) -> StepAnswer:
+        answer = super().step(intent, wait_s)
+        if not answer.attest or self._context is None:
+            return answer
+        self._attest(intent, self._context)
+        return super().step(intent, min(wait_s, ANSWER_S))
+
+    def actuate(self, form: ActuationForm) -> ActuationAnswer:
+        return super().actuate(self._signed(form))
+
+    def _signed(self, form: ActuationForm) -> ActuationForm:
+        if self._key is None:
+            return form
+        said = output_statement(
+            form.asset, form.partition, bytes.fromhex(form.digest), form.size, form.bound_by
+        )
+        return replace(
+            form, signature=self._key.sign(said).signature, also=list(map(self._signed, form.also))
+        )
+
+    def _attest(self, intent: str, context: ContextForm) -> None:
+        """Give evidence in each coalition that decides on the step."""
+        device, key = self._device, bytes(self._key.verify_key) if self._key is not None else b""
+        try:
+            asked = ChallengesForm(intent, *(device.identity() if device is not None else ()))
+            for each in self._post("/v1/challenges", asked, list[Challenged]):
+                named, node_key = bytes.fromhex(each.intent), bytes.fromhex(each.node_key)
+                answered = [bytes.fromhex(challenge) for challenge in each.challenges]
+                binding = binding_of(named, node_key, key, context.measurement(), answered)
+                quoted = encode(device.quote(binding, each.wrapped)) if device is not None else b""
+                form = EvidenceForm(each.intent, context, each.challenges, key, quoted)
+                self._post("/v1/evidence", form, EvidenceAnswer)
+        except ConfigError as exc:
+            raise DeviceFailedError(str(exc)) from exc

@@ -1,0 +1,115 @@
+"""The node's list of the assets that signed policy covers.
+
+The gate asks a running node about every step. If no node answers, this list decides: a step runs as before if the list
+names neither its assets nor any asset that they come from. Every other step waits for the node, and so does every step
+if there is no list. Assets under observation count as if no policy covered them.
+
+A worker on another host has no copy of the list, because policy may change while the node is out of reach. So none of
+its steps runs without the node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+import msgspec
+
+from comity.node.client import NodeError, WorkerAccess
+from comity.node.client.local_node import LocalNode
+from comity.node.client.observed import EVERYTHING, Observed, read_observed
+from comity.protocol.errors import ConfigError
+from comity.protocol.identifiers import pattern_matches
+from comity.protocol.spelling import asset_spelled
+from comity.steps.node_access.node_place import NodePlace, client_of
+from comity.steps.node_access.patient_client import PatientClient
+
+GOVERNED_FILE: Final = "governed.json"
+"""File in the node's home. The node writes it when it starts and when policy changes."""
+BYTES_MAX: Final = 1_048_576
+"""Some ten thousand patterns."""
+WORKER_WAIT_S: Final = 60.0
+"""Longest wait of a worker for the list. A function may have done its work before somebody asks for it."""
+
+
+@dataclass(frozen=True, slots=True)
+class GovernedAssets:
+    """The member that runs the node, and the patterns of the assets that its signed policy governs.
+
+    `namespaces`: the first parts of the whole ids of the member's own assets, usually its own name.
+    """
+
+    member: str
+    patterns: list[str]
+    namespaces: list[str] = field(default_factory=list[str])
+    observed: Observed = field(default_factory=Observed)
+
+    def name(self, assets: Iterable[str]) -> bool:
+        """Whether policy is enforced for any of these ids. Own assets are named without the member."""
+        return any(
+            pattern_matches(pattern, asset) or pattern_matches(pattern, f"{self.member}/{asset}")
+            for asset in map(asset_spelled, assets)
+            if not self._observes(asset)
+            for pattern in self.patterns
+        )
+
+    def concerns(self, made: Iterable[str], origins: Iterable[str]) -> bool:
+        """Whether policy is enforced for a step, by what it makes and everything that this comes from.
+
+        A step runs as before if all that it makes is under observation, whatever it reads.
+        """
+        assets = set(made)
+        return not self.observes(assets) and self.name(assets.union(origins))
+
+    def observes(self, made: Iterable[str]) -> bool:
+        """Whether everything that a step makes is under observation."""
+        assets = {asset_spelled(asset) for asset in made}
+        return bool(assets) and all(map(self._observes, assets))
+
+    def _observes(self, asset: str) -> bool:
+        first, slash, _ = asset.partition("/")
+        return self.observed.covers(asset if slash and "." in first else f"{self.member}/{asset}")
+
+
+def read_governed_assets(home: NodePlace | None) -> GovernedAssets | None:
+    """The list in the node's home; None if there is none, or if no node is known. A worker asks the node for it.
+
+    Before its first start a node has written no list. Then any asset may be governed that is not under observation.
+
+    Raises:
+        ConfigError: the file cannot be read, or is not such a list, or the node does not answer the worker.
+    """
+    if home is None:
+        return None
+    if isinstance(home, WorkerAccess):
+        return _asked_for(home)
+    if isinstance(home, LocalNode):
+        if not home.ruled:
+            return GovernedAssets("", [EVERYTHING], observed=Observed((EVERYTHING,)))
+        if home.digest_in_force() != home.rules_digest():
+            # The node has not taken the present rules, so any asset may be governed.
+            return GovernedAssets("", [EVERYTHING])
+        home = home.home
+    path, observed = home / GOVERNED_FILE, read_observed(home)
+    try:
+        with path.open("rb") as file:
+            data = file.read(BYTES_MAX + 1)
+    except FileNotFoundError:
+        return GovernedAssets("", [EVERYTHING], observed=observed) if observed.patterns else None
+    except OSError as exc:
+        raise ConfigError(f"{path} cannot be read: {exc.strerror}") from exc
+    if len(data) > BYTES_MAX:
+        raise ConfigError(f"{path} is longer than {BYTES_MAX} bytes")
+    try:
+        return replace(msgspec.json.decode(data, type=GovernedAssets), observed=observed)
+    except (msgspec.DecodeError, RecursionError) as exc:
+        raise ConfigError(f"{path} is not what a node writes: {exc}") from exc
+
+
+def _asked_for(access: WorkerAccess) -> GovernedAssets:
+    try:
+        found = PatientClient(client_of(access), WORKER_WAIT_S).governed_assets()
+    except NodeError as exc:
+        raise ConfigError(f"the node does not say which assets are governed: {exc}") from exc
+    return GovernedAssets(found.member, found.patterns, found.namespaces, Observed(tuple(found.observed)))

@@ -1,0 +1,114 @@
+"""The client of one piece of work. It waits for a node that is not running, so that a restart costs no finished work.
+
+On the node's machine it waits once the work has begun. A worker on another host has a network in between, and waits
+from the beginning. While it waits, the client also repeats a request whose answer was lost, as when the node ends
+during the request. The node then answers as before, and records nothing twice.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from typing import Final
+
+from comity.node.client import (
+    AnswerInvalidError,
+    NodeClient,
+    NodeError,
+    NodeNotRunningError,
+    NodeTimeoutError,
+    NodeUnreachableError,
+)
+from comity.node.client.node_client import ANSWER_BYTES_MAX
+from comity.steps.node_access.attesting_client import AttestingClient
+
+PAUSE_S: Final = 0.5
+"""Pause between two attempts to connect. A refused connection is cheap."""
+
+
+class PatientClient(AttestingClient):
+    """A client with the address and token of another one, which waits for the node.
+
+    Args:
+        client: gives the address and the token.
+        wait_s: longest wait for a node that is not running or cannot be reached, in seconds.
+        clock: a monotonic clock, in seconds.
+        pause: sleeps for so many seconds.
+        say: is told of warnings, and once that a worker waits for the node before the work has begun.
+    """
+
+    def __init__(
+        self,
+        client: NodeClient,
+        wait_s: float,
+        clock: Callable[[], float] = time.monotonic,
+        pause: Callable[[float], None] = time.sleep,
+        say: Callable[[str], None] | None = None,
+    ) -> None:
+        # This copies the address, the token and its file.
+        vars(self).update(vars(client))
+        self._wait_s = wait_s
+        self.clock = clock
+        self.pause = pause
+        self._say_early = say
+        self._say: Callable[[str], None] | None = None
+        self._missed_at: float | None = None
+
+    def work_begins(self, say: Callable[[str], None]) -> None:
+        """From now on wait for the node, and tell `say` about it."""
+        self._say = say
+
+    def warn(self, text: str) -> None:
+        """Tell the people who run the work of something that does not stop it."""
+        (self._say_early or logging.getLogger("comity").warning)(f"Comity: {text}")
+
+    def _exchange(
+        self,
+        method: str,
+        path: str,
+        body: bytes | None,
+        wait_s: float = 0.0,
+        bytes_max: int = ANSWER_BYTES_MAX,
+        repeats_s: float | None = None,
+    ) -> bytes:
+        sent_at: float | None = None
+        while True:
+            began = self.clock()
+            if sent_at is not None:
+                repeats_s = began - sent_at
+            try:
+                answer = super()._exchange(method, path, body, wait_s, bytes_max, repeats_s)
+            except NodeNotRunningError as exc:
+                self._wait(exc)
+            except (NodeUnreachableError, AnswerInvalidError) as exc:
+                if isinstance(exc, NodeTimeoutError) and not self.is_worker:
+                    raise
+                # The request may have arrived.
+                sent_at = began if sent_at is None else sent_at
+                self._wait(exc)
+            else:
+                self._missed_at = None
+                return answer
+
+    def _wait(self, missed: NodeError) -> None:
+        """Pause before the node is asked again.
+
+        Raises:
+            NodeError: the error again, if nobody waits yet or the time is up. Later requests do not wait again.
+        """
+        if self._say is None and not self.is_worker:
+            raise missed
+        now = self.clock()
+        if self._missed_at is None:
+            self._missed_at = now
+            if self._wait_s > 0 and self._say is not None:
+                self._say(f"{missed}; what was made waits {self._wait_s:g} s at most for it")
+            elif self._wait_s > 0 and self._say_early is not None:
+                self._say_early(f"{missed}; the step waits {self._wait_s:g} s at most for it")
+        left_s = self._missed_at + self._wait_s - now
+        if left_s <= 0:
+            ended = "none did" if isinstance(missed, NodeNotRunningError) else "that did not change"
+            message = f"{missed.message}, and {ended} within {self._wait_s:g} s"
+            raise type(missed)(message, hint=missed.hint) from missed
+        self.pause(min(PAUSE_S, left_s))

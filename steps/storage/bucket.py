@@ -1,0 +1,242 @@
+"""Copies for partners in an object store, through `fsspec`.
+
+    <location>/<member>/<asset path>[/partition=<partition>].<ending>.comity             the sidecar, replaced last
+    <location>/<member>/<asset path>[/partition=<partition>].<ending>.versions/<digest>  the bytes, by their SHA-256
+
+Object stores cannot rename, but they replace one object at once. The bytes are uploaded under a name of their own, and
+then the sidecar is replaced. It names the digest of its bytes. The bytes of the version before stay for readers that
+have begun with them; older ones are deleted.
+
+Keys are in `options` or in the environment, and never in a message: `_translated` is the only place where an exception
+of `fsspec` becomes one of Comity.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import io
+import re
+from collections.abc import Generator, Iterator, Mapping
+from dataclasses import dataclass, field
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final
+
+from comity.protocol.errors import ConfigError
+from comity.steps.storage.exchange import copies_among
+from comity.steps.storage.files import SIDECAR_BYTES_MAX, SIDECAR_ENDING, FileError
+from comity.steps.storage.generations import digest_in
+from comity.steps.storage.large_files import ReadFile, Written
+
+PIECE_BYTES: Final = 16 * 1_048_576
+"""Bytes that are sent or fetched at once: enough to use a network well, and little beside a table."""
+READS_MAX: Final = 5
+"""How often a reader begins anew because a writer has replaced the version twice meanwhile."""
+REASON_CHARS: Final = 300
+_VERSIONS: Final = ".versions"
+_DIGEST: Final = re.compile(r"[0-9a-f]{64}")
+_PLAIN_ENDPOINT: Final = re.compile(r"https?://[A-Za-z0-9.\-\[\]:]+/?")
+"""An endpoint of a host and a port."""
+_SHORT: Final = 4
+"""Characters of an option's value that is too short to be a key."""
+
+
+@dataclass(frozen=True, slots=True)
+class BucketExchange:
+    """A location in an object store that is shared with partners. Implements `Exchange`.
+
+    `options` are those of the file system of `fsspec`, such as an endpoint and keys.
+    """
+
+    address: str
+    options: Mapping[str, Any] = field(default_factory=dict[str, Any], repr=False)
+
+    def where(self, name: str) -> str:
+        return f"{self.address}/{name}"
+
+    def write(self, name: str, data: bytes | Written, sidecar: bytes) -> None:
+        digest = digest_in(sidecar)
+        if digest is None:
+            raise FileError(
+                f"{self.where(name)} cannot be written: the records of the version name no content"
+            )
+        with self._translated(f"{self.where(name)} cannot be written"):
+            files, root = self._opened()
+            folder, pointer = f"{root}/{name}{_VERSIONS}", f"{root}/{name}{SIDECAR_ENDING}"
+            old: set[str] = set()
+            # Old bytes do no harm if they cannot be listed or deleted. Each store refuses that with errors of its own.
+            with contextlib.suppress(Exception):
+                before = digest_in(_fetched(files, pointer) or b"")
+                old = {each.rpartition("/")[2] for each, _ in _listed(files, folder)} - {before, digest}
+            _send(files, f"{folder}/{digest}", data)
+            files.pipe_file(pointer, sidecar)
+            with contextlib.suppress(Exception):
+                for each in filter(_DIGEST.fullmatch, sorted(old)):
+                    files.rm_file(f"{folder}/{each}")
+
+    def sidecar(self, name: str) -> bytes | None:
+        with self._translated(f"{self.where(name)} cannot be read"):
+            files, root = self._opened()
+            return _fetched(files, f"{root}/{name}{SIDECAR_ENDING}")
+
+    def read(self, name: str, bytes_max: int) -> tuple[ReadFile, bytes] | None:
+        where = self.where(name)
+        for _ in range(READS_MAX):
+            beside = self.sidecar(name)
+            if beside is None:
+                return None
+            digest = digest_in(beside)
+            if digest is None:
+                raise FileError(
+                    f"the sidecar of {where} cannot be read: ask its writer to make the asset again"
+                )
+            with self._translated(f"{where} cannot be read"), contextlib.suppress(FileNotFoundError):
+                files, root = self._opened()
+                data = _received(files, f"{root}/{name}{_VERSIONS}/{digest}", where, bytes_max)
+                return ReadFile(Path(name), data, hashlib.sha256(data).hexdigest()), beside
+        raise FileError(
+            f"the bytes of {where} are missing, or were replaced {READS_MAX} times while they were read"
+        )
+
+    def names(self) -> Iterator[str]:
+        return copies_among(self._files(), self.address)
+
+    def _files(self) -> Iterator[str]:
+        with self._translated(f"{self.address} cannot be listed"):
+            files, root = self._opened()
+            folders = [root]
+            while folders:
+                folder = folders.pop()
+                listed = _listed(files, folder)
+                if folder == root and not (listed or _has_bucket(files, root)):
+                    raise FileError(f"{self.address} cannot be listed: there is no such bucket")
+                for name, is_folder in listed:
+                    below = name.removeprefix(f"{root}/")
+                    if not is_folder:
+                        yield below
+                    elif not name.endswith(_VERSIONS) and not name.rpartition("/")[2].startswith("."):
+                        folders.append(name)
+                        yield f"{below}/"
+
+    def _opened(self) -> tuple[Any, str]:
+        """The file system, and the location in it.
+
+        Raises:
+            ConfigError: a package is missing, or the address or the options are wrong.
+        """
+        try:
+            # It has no types, and is only needed for stores.
+            fsspec: Any = import_module("fsspec")
+            # Others write there, too: a listing that is kept would be an old one.
+            files, root = fsspec.url_to_fs(self.address, **{"use_listings_cache": False, **self.options})
+        except ImportError as exc:
+            raise ConfigError(
+                f"{self.address} needs a package that is missing ({self._hidden(exc)}). Install the package of this"
+                " kind of store, such as s3fs, and the extra from where Comity was installed:"
+                " pip install '/path/to/comity[buckets]'"
+            ) from None
+        return files, str(root).rstrip("/")
+
+    @contextlib.contextmanager
+    def _translated(self, what: str) -> Generator[None]:
+        """Turn an exception of the file system into a `FileError` whose text and causes hold no keys."""
+        try:
+            yield
+        except (FileError, ConfigError):
+            raise
+        except Exception as exc:  # noqa: BLE001  # each store has exceptions of its own, without a common class
+            raise FileError(f"{what}: {type(exc).__name__}: {self._hidden(exc)}") from None
+
+    def _hidden(self, exc: Exception) -> str:
+        """The text of an exception without the values of the options, one of which may be a key."""
+        text = str(exc)
+        for value in sorted(set(_texts(self.options)) - _endpoints(self.options), key=len, reverse=True):
+            if len(value) > _SHORT:
+                text = text.replace(value, "***")
+        return text[:REASON_CHARS]
+
+
+def _endpoints(options: Mapping[str, Any]) -> set[str]:
+    """The address of the store, which helps if it is wrong. An address with a user or a query may hold a key."""
+    endpoint = options.get("endpoint_url")
+    return {endpoint} if isinstance(endpoint, str) and _PLAIN_ENDPOINT.fullmatch(endpoint) else set()
+
+
+def _texts(value: object) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, Mapping):
+        entries: Mapping[Any, Any] = value  # pyright: ignore[reportUnknownVariableType]
+        for each in entries.values():
+            yield from _texts(each)
+
+
+def _send(files: Any, path: str, data: bytes | Written) -> None:
+    """Upload bytes in pieces. The object appears, or replaces the one before, when all have arrived."""
+    file = files.open(path, "wb", block_size=PIECE_BYTES)
+    try:
+        if isinstance(data, bytes):
+            whole = memoryview(data)
+            for at in range(0, len(whole), PIECE_BYTES):
+                file.write(whole[at : at + PIECE_BYTES])
+        else:
+            data(file)
+        file.close()
+    except BaseException:
+        # Closing the file, also by the garbage collector, would make an object of the pieces that have arrived.
+        with contextlib.suppress(Exception):
+            file.discard()
+        with contextlib.suppress(Exception):
+            file.closed = True
+        raise
+
+
+def _received(files: Any, path: str, where: str, bytes_max: int) -> bytes:
+    """Download bytes in pieces, if they are not too many."""
+    size = int(files.info(path)["size"])
+    if size > bytes_max:
+        raise FileError(f"{where} has {size} bytes, and `partner_bytes_max` is {bytes_max}")
+    # A BytesIO hands its bytes over without a second copy.
+    data = io.BytesIO()
+    for at in range(0, size, PIECE_BYTES):
+        data.write(files.cat_file(path, start=at, end=min(at + PIECE_BYTES, size)))
+    return data.getvalue()
+
+
+def _fetched(files: Any, path: str) -> bytes | None:
+    """A small object; None if it does not exist."""
+    try:
+        return bytes(files.cat_file(path, start=0, end=SIDECAR_BYTES_MAX))
+    except FileNotFoundError:
+        return None
+
+
+def _has_bucket(files: Any, root: str) -> bool:
+    """Whether the bucket of a location exists. The location itself exists only when somebody has written there."""
+
+    def is_missing(look: Any) -> bool:
+        try:
+            look(root.partition("/")[0])
+        except FileNotFoundError:
+            return True
+        except Exception:  # noqa: BLE001  # this organization may not know; each store says so in its own way
+            return False
+        return False
+
+    # Google's package finds no information about an empty bucket either.
+    return not (is_missing(files.info) and is_missing(files.ls))
+
+
+def _listed(files: Any, folder: str) -> list[tuple[str, bool]]:
+    """The names directly below a folder, each with whether it is a folder. They are sorted, and each is given once.
+
+    Stores also name the folder itself, if an object has its name with a slash at the end, or if a key has `//`. Some
+    name a folder twice.
+    """
+    try:
+        found = files.ls(folder, detail=True)
+    except FileNotFoundError:
+        return []
+    listed = {(str(each["name"]).rstrip("/"), each["type"] == "directory") for each in found}
+    return sorted(each for each in listed if each[0].startswith(f"{folder}/"))

@@ -1,0 +1,70 @@
+"""Column types and partition columns that the definitions declare for an output, beyond the column names.
+
+A staged version is checked against this declaration, as it is against the permit. A table that breaks its declaration
+is not the table that was asked for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from comity.node.client import TermForm
+from comity.steps.tables.formats import UnwritableError
+
+if TYPE_CHECKING:
+    from comity.steps.tables.arrow import Table
+    from comity.steps.tables.columns import Window
+
+
+@dataclass(frozen=True, slots=True)
+class Declared:
+    """The declared column types and partition columns of one output.
+
+    Attributes:
+        types: the declared type of each column, by any common name (`int64`, `BIGINT`, `timestamp[us]`).
+        belongs: the value that a column must have in every row of this partition: a key, or a time from the first to
+            before the second.
+        subject: the column that names the person about whom a row holds a decision; empty if there is none.
+    """
+
+    types: Mapping[str, str] = field(default_factory=dict[str, str])
+    belongs: Mapping[str, str | Window] = field(default_factory=dict[str, "str | Window"])
+    subject: str = ""
+
+
+NOTHING: Final = Declared()
+
+
+def require_declared(schema: Any, parts: Iterable[Table], declared: Declared) -> None:
+    """Check a staged table against its declaration. Withheld columns cannot be checked.
+
+    Args:
+        schema: Arrow's schema of all columns; None if the format has no types and all values are texts.
+        parts: all rows, in one or more tables, of the columns that assign rows to partitions, if the table has them.
+
+    Raises:
+        UnwritableError: a column is of another type, or a row belongs to another partition.
+    """
+    if not declared.types and not declared.belongs:
+        return
+    from comity.steps.tables.columns import outside_of, same_type, type_names
+
+    types = type_names(schema) if schema is not None else {}
+    for column, wanted in declared.types.items():
+        found = types.get(column)
+        if found is not None and not same_type(found, wanted):
+            message = f"the column {column!r} is of type {found}; declared is {wanted}"
+            raise UnwritableError(TermForm("staged_type_differs", {"type": found}, message=message))
+    belongs = declared.belongs.items()
+    outsides = dict.fromkeys(declared.belongs, 0)
+    for some in parts if belongs else ():
+        for column, wanted_rows in belongs:
+            outsides[column] += outside_of(some, column, wanted_rows, typed=schema is not None)
+    for column, outside in outsides.items():
+        if outside:
+            message = f"rows of another partition, by the column {column!r}: {outside}"
+            raise UnwritableError(
+                TermForm("staged_rows_of_another_partition", {"rows": outside}, message=message)
+            )

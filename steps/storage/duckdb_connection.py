@@ -1,0 +1,235 @@
+"""Short connections to one DuckDB database file. Only this module translates DuckDB's exceptions.
+
+DuckDB lets one process write at a time, and no other process can read meanwhile. So a connection is open only during a
+read or write, never during other work. A process that finds the file in use waits for its turn, for a limited time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import importlib
+import importlib.util
+import os
+import re
+import threading
+import time
+from collections.abc import Generator
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+from comity.protocol.errors import ConfigError
+from comity.steps.storage.duckdb_engines import connect
+from comity.steps.storage.file_system import GROUP, PRIVATE, Modes, set_mode, take_rights
+from comity.steps.storage.files import FileError
+
+Connection: TypeAlias = Any
+"""A duckdb.DuckDBPyConnection. Nothing of DuckDB's types leaves the modules that are named after it."""
+
+BUSY_MAX_S: Final = 60.0
+"""How long to wait for a database that another process has open. Writing a large version takes seconds."""
+BUSY_MOST_S: Final = 3_600.0
+"""Longest wait that can be configured: as long as a step may wait for its decision."""
+_PAUSE_S: Final = 0.01
+_PAUSE_MAX_S: Final = 0.5
+"""Pauses between tries, doubled each time: a free file is taken soon, and a busy file costs little."""
+_OWN_CATALOGS: Final = frozenset({"main", "system", "temp"})
+_LOG_ENDING: Final = ".wal"
+"""Ending of the write-ahead log: the file next to a database that DuckDB writes first."""
+
+_SETTINGS: Final = {
+    # The content of a database cannot load code, even if somebody planted it. `connect` keeps it from other files.
+    "autoinstall_known_extensions": "false",
+    "autoload_known_extensions": "false",
+    # Rows are read in the order in which they were written: it is part of a version's digest.
+    "preserve_insertion_order": "true",
+    # A new database can be opened by other programs with an older DuckDB, down to the oldest that Comity works with.
+    "storage_compatibility_version": "v1.3.0",
+}
+_SHOWN: Final = ("IOException", "ConnectionException", "CatalogException", "PermissionException")
+"""Errors whose text names files and tables. The text of other errors may hold values, and is not repeated."""
+_DISK_FULL: Final = os.strerror(errno.ENOSPC)
+_TAKEN: Final = re.compile(r"Could not set lock on file")
+_OPEN_HERE: Final = "Unique file handle conflict"
+_HOLDER: Final = re.compile(r"PID (\d+)")
+
+_turns_guard: Final = threading.Lock()
+_turns: Final[dict[Path, threading.Lock]] = {}
+"""One lock for each database, because this process can open a database in only one way at a time."""
+
+
+class DatabaseBusyError(FileError):
+    """The database is in use by another process, thread or connection."""
+
+
+def require_duckdb() -> Any:
+    """Import the `duckdb` library.
+
+    Raises:
+        ConfigError: it is not installed; the message says what to install.
+    """
+    if importlib.util.find_spec("duckdb") is None:
+        raise ConfigError(
+            "tables in DuckDB need duckdb. Install it from where Comity was installed:"
+            " pip install '/path/to/comity[tables,duckdb]'"
+        )
+    return importlib.import_module("duckdb")
+
+
+@contextlib.contextmanager
+def opened(
+    path: Path, *, writes: bool, busy_max_s: float = BUSY_MAX_S, group: bool = False
+) -> Generator[Connection]:
+    """Open a database file until the context ends. For writing, a missing file is created.
+
+    Args:
+        group: whether the group of the file can read it.
+
+    Raises:
+        DatabaseBusyError: the database was in use for the whole time.
+        FileError: it cannot be opened, read or written.
+        ConfigError: DuckDB is not installed.
+    """
+    duckdb = require_duckdb()
+    deadline = time.monotonic() + busy_max_s
+    path = path.absolute()
+    with _turn(path, busy_max_s), translated(path):
+        modes = GROUP if group else PRIVATE
+        connection = _connected(duckdb, path, deadline, busy_max_s, modes, writes=writes)
+        try:
+            yield connection
+        finally:
+            if writes:
+                _remove_unused_log(path)
+            connection.close()
+
+
+@contextlib.contextmanager
+def translated(path: Path) -> Generator[None]:
+    """Turn DuckDB's errors within the context into a `FileError` that names the database.
+
+    Raises:
+        FileError: it raised something.
+    """
+    try:
+        yield
+    except require_duckdb().Error as exc:
+        raise FileError(f"{path}: {_words(exc)}") from None
+
+
+def catalog_of(path: Path) -> str:
+    """DuckDB's name for the database in a file: the first part of the file's name.
+
+    If DuckDB itself uses this name, it appends `_db`.
+    """
+    name = next((part for part in path.name.split(".") if part), "")
+    return f"{name}_db" if name.casefold() in _OWN_CATALOGS else name
+
+
+def asked(connection: Connection, sql: str, *parameters: object) -> list[tuple[Any, ...]]:
+    """Return all rows of a query. An unfinished result would block the connection."""
+    answer: list[tuple[Any, ...]] = connection.execute(sql, list(parameters)).fetchall()
+    return answer
+
+
+@contextlib.contextmanager
+def transaction(connection: Connection) -> Generator[None]:
+    """Run the context as one transaction. At its end, all changes are on disk, or none."""
+    connection.execute("BEGIN TRANSACTION")
+    try:
+        yield
+    except BaseException:
+        connection.execute("ROLLBACK")
+        raise
+    connection.execute("COMMIT")
+
+
+def _connected(
+    duckdb: Any, path: Path, deadline: float, busy_max_s: float, modes: Modes, *, writes: bool
+) -> Connection:
+    pause = _PAUSE_S
+    while True:
+        try:
+            return _connect(duckdb, path, modes, writes=writes)
+        except duckdb.Error as exc:
+            text = str(exc)
+            if isinstance(exc, duckdb.ConnectionException) or _OPEN_HERE in text:
+                raise DatabaseBusyError(
+                    f"{path} is open in this process by a connection that is not the IO manager's: close it before"
+                    " the step returns"
+                ) from None
+            if not _TAKEN.search(text):
+                raise
+            if time.monotonic() + pause > deadline:
+                holder = _HOLDER.search(text)
+                whose = f" (process {holder[1]})" if holder else ""
+                raise DatabaseBusyError(
+                    f"{path} is open in another process{whose} for more than {busy_max_s:g} s, and DuckDB lets one"
+                    " process write at a time: close it there, or give the IO manager a larger busy_max_s"
+                ) from None
+        time.sleep(pause)
+        pause = min(2 * pause, _PAUSE_MAX_S)
+
+
+def _connect(duckdb: Any, path: Path, modes: Modes, *, writes: bool) -> Connection:
+    is_new = writes and not path.exists()
+    if is_new:
+        try:
+            path.parent.mkdir(modes.folder, parents=True, exist_ok=True)
+        except OSError as exc:
+            raise FileError(f"{path} cannot be made: {exc.strerror}") from exc
+    log = _log_of(path)
+    try:
+        if log.exists():
+            # A process left this log when it ended before DuckDB had moved all rows into the database.
+            take_rights(log, path)
+        connection = connect(duckdb, path, catalog_of(path), _SETTINGS, writes=writes)
+        if writes:
+            if is_new:
+                set_mode(path, modes.file)
+            elif modes is GROUP:
+                take_rights(path, path, least=GROUP.file)
+            # DuckDB would create the log readable for everyone, and the log holds rows. DuckDB uses an existing file.
+            log.touch(PRIVATE.file)
+            take_rights(log, path)
+    except OSError as exc:
+        raise FileError(f"{path} cannot be made private: {exc.strerror}") from exc
+    return connection
+
+
+def _log_of(path: Path) -> Path:
+    return path.with_name(path.name + _LOG_ENDING)
+
+
+def _remove_unused_log(path: Path) -> None:
+    """Delete an empty log while no other process can have the database open."""
+    log = _log_of(path)
+    with contextlib.suppress(OSError):
+        if log.stat().st_size == 0:
+            log.unlink()
+
+
+@contextlib.contextmanager
+def _turn(path: Path, busy_max_s: float) -> Generator[None]:
+    with _turns_guard:
+        turn = _turns.setdefault(path, threading.Lock())
+    if not turn.acquire(timeout=busy_max_s):
+        raise DatabaseBusyError(
+            f"{path} is read or written by another thread for more than {busy_max_s:g} s: give the IO manager a"
+            " larger busy_max_s"
+        )
+    try:
+        yield
+    finally:
+        turn.release()
+
+
+def _words(exc: Exception) -> str:
+    """DuckDB's error message in one line, without text that may hold values."""
+    kind = type(exc).__name__
+    if _DISK_FULL in str(exc):
+        # DuckDB reports a full disk with several kinds of errors.
+        return f"DuckDB refuses: {_DISK_FULL}"
+    if kind not in _SHOWN:
+        return f"DuckDB refuses ({kind})"
+    return f"DuckDB refuses: {str(exc).partition(chr(10))[0]}"

@@ -1,0 +1,163 @@
+"""Large tables in a DuckDB database: written and read in batches, and never in memory as a whole.
+
+Records name another digest of them than of small tables (docs/spec/table.md). So the name of the table of a large
+version begins with `large_`. Every function here takes a connection.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Generator, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
+
+from comity.steps.storage.duckdb_connection import Connection, asked
+from comity.steps.storage.duckdb_engines import use_all_cores
+from comity.steps.storage.duckdb_versions import LARGE, keep_types, quoted, table_of, write_rows
+from comity.steps.storage.files import FileError
+from comity.steps.tables.duckdb_types import reader_of
+
+if TYPE_CHECKING:
+    from comity.steps.tables.arrow import Table
+    from comity.steps.tables.batches import Batches
+    from comity.steps.tables.digest import TableDigest
+    from comity.steps.tables.parquet_batches import ParquetTable
+
+_READ_ROWS: Final = 16_384
+_MEMORY_MB: Final = 192
+_COLUMN_MB: Final = 4
+_ROWS_TOGETHER: Final = 8 * 122_880
+"""The memory that DuckDB may use for a large table: so much, more for each column, and so many rows. DuckDB writes
+rows in groups of 122,880, and fails without memory for some groups."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoredTable:
+    """A table of an open database. Its rows are read on demand, in the order in which they were written."""
+
+    connection: Connection
+    source: str
+    """The table in SQL."""
+
+    @property
+    def schema(self) -> Any:
+        """The schema of the columns."""
+        from comity.steps.tables.kept_types import in_utc
+
+        return in_utc(self._reader("*", "LIMIT 0").schema.empty_table()).schema
+
+    def __len__(self) -> int:
+        return int(asked(self.connection, f"SELECT count(*) FROM {self.source}")[0][0])  # noqa: S608  # a quoted name
+
+    def tables(self, names: Sequence[str] | None = None) -> Generator[Table]:
+        """The rows of some columns, or of all, in batches."""
+        from comity.steps.tables.arrow import pa
+        from comity.steps.tables.kept_types import in_utc
+
+        for batch in self._reader("*" if names is None else ", ".join(map(quoted, names))):
+            yield in_utc(pa.Table.from_batches([batch]))
+
+    def _reader(self, columns: str, more: str = "") -> Any:
+        relation = self.connection.sql(f"SELECT {columns} FROM {self.source} {more}")  # noqa: S608  # quoted names
+        _use_little_memory(self.connection, len(relation.columns))
+        return reader_of(relation, _READ_ROWS)
+
+
+def write(connection: Connection, table: Batches) -> tuple[str, TableDigest]:
+    """Write a large table into a table that no view shows. Returns the name of the new table, and its digest.
+
+    Raises:
+        UnwritableError: the rows cannot be had, or the database cannot hold one of them.
+    """
+    from comity.steps.tables.arrow import pa
+    from comity.steps.tables.digest import LargeDigest, plain_table
+    from comity.steps.tables.kept_types import SeenTypes
+
+    failed: list[BaseException] = []
+    types = SeenTypes(table.schema)
+    schema = plain_table(table.schema.empty_table()).schema
+
+    def batches(groups: Iterator[Table]) -> Iterator[Any]:
+        try:
+            for group in groups:
+                yield from group.to_batches()
+        except BaseException as exc:
+            # DuckDB reads the batches, and replaces the error by its own.
+            failed.append(exc)
+            raise
+
+    with LargeDigest(table.schema) as digest:
+        groups = digest.through(map(types.seen, table.tables))
+        first = next(groups, schema.empty_table())
+        _use_little_memory(connection, len(schema), first.nbytes // max(1, first.num_rows))
+        try:
+            reader = pa.RecordBatchReader.from_batches(schema, batches(chain([first], groups)))
+            name = write_rows(connection, reader, LARGE)
+        except Exception:
+            if failed:
+                raise failed[0] from None
+            raise
+        keep_types(connection, name, types.text())
+        return name, digest.result()
+
+
+def digest_of(table: Batches) -> TableDigest:
+    """The digest of a large table that is not written."""
+    from comity.steps.tables.digest import LargeDigest
+
+    with LargeDigest(table.schema) as digest:
+        for _ in digest.through(table.tables):
+            pass
+        return digest.result()
+
+
+def read(
+    connection: Connection, name: str, folder: Path | None, types: str
+) -> tuple[ParquetTable | None, TableDigest]:
+    """Read the table of a large version once: a copy of exactly the rows that were hashed, and their digest.
+
+    The copy is a file without a name, which ends with its last reader. So the database is free while a step reads.
+
+    Args:
+        folder: the place of the copy; None if only the digest is wanted. If the folder cannot be written, the copy is
+            among the temporary files of the system.
+        types: the types that the table had before the database kept it, as text.
+
+    Raises:
+        FileError: the disk refuses the copy.
+        UnwritableError: the table has a column type that no version can have.
+    """
+    from comity.steps.tables.batches import Batches
+    from comity.steps.tables.digest import LargeDigest
+    from comity.steps.tables.kept_types import TypesChangedError, typed_batches
+    from comity.steps.tables.open_file import OpenFile
+    from comity.steps.tables.parquet_batches import ParquetTable, write_copy
+
+    table = StoredTable(connection, table_of(name))
+    if folder is None:
+        return None, digest_of(Batches(table.schema, table.tables()))
+    try:
+        with (
+            tempfile.TemporaryFile(dir=folder if os.access(folder, os.W_OK) else None) as file,
+            LargeDigest(table.schema) as digest,
+        ):
+            write_copy(
+                typed_batches(table.schema, digest.through(table.tables()), types), cast("BinaryIO", file)
+            )
+            file.flush()
+            return ParquetTable(OpenFile(file.fileno())), digest.result()
+    except TypesChangedError:
+        # Somebody else has changed the text. The values are verified, and have the types of the database.
+        return read(connection, name, folder, "")
+    except OSError as exc:
+        raise FileError(f"{name} cannot be copied for its reader: {exc.strerror}") from exc
+
+
+def _use_little_memory(connection: Connection, columns: int, row_bytes: int = 0) -> None:
+    """Bound the memory of DuckDB, which otherwise keeps all that it has read or written."""
+    megabytes = _MEMORY_MB + _COLUMN_MB * columns + _ROWS_TOGETHER * row_bytes // 1_000_000
+    use_all_cores(connection)
+    connection.execute(f"SET memory_limit = '{megabytes}MB'")

@@ -1,0 +1,530 @@
+"""The store of versions in one DuckDB database file. Each version has its own table; a view shows the current one."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Generator, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from comity.node.client import TermForm
+from comity.node.client.lineage_forms import DatasetForm
+from comity.protocol.errors import ConfigError
+from comity.steps.storage import duckdb_large, duckdb_versions
+from comity.steps.storage.dataset_names import table_dataset
+from comity.steps.storage.declared import Declared
+from comity.steps.storage.duckdb_connection import (
+    BUSY_MAX_S,
+    Connection,
+    catalog_of,
+    opened,
+    transaction,
+    translated,
+)
+from comity.steps.storage.duckdb_large import StoredTable
+from comity.steps.storage.duckdb_versions import (
+    DEFAULT_SCHEMA,
+    OWN_SCHEMA,
+    PARTITION_COLUMN,
+    VERSIONS_SCHEMA,
+    Version,
+    quoted,
+    rows_of,
+    shown_as,
+    table_of,
+    versions_of,
+)
+from comity.steps.storage.files import APART_FOLDER, LEFT_OVER_S, FileError
+from comity.steps.storage.generations import generation_of
+from comity.steps.storage.held_to_permit import require_narrowed_here, require_within
+from comity.steps.storage.port import TOGETHER_BYTES, TOGETHER_MAX, Measured, Reversibility, Slot
+from comity.steps.tables.duckdb_types import require_whole_in_arrow
+from comity.steps.tables.formats import UnwritableError
+
+if TYPE_CHECKING:
+    from comity.node.client import PermittedOutput
+    from comity.steps.tables.arrow import Table
+    from comity.steps.tables.batches import Batches
+    from comity.steps.tables.digest import TableDigest
+    from comity.steps.tables.parquet_batches import ParquetTable
+
+_LEFT_OVER_MS: Final = LEFT_OVER_S * 1_000
+
+
+@dataclass(frozen=True, slots=True)
+class WrittenTable:
+    """The return value of a step's function that has written its table itself, into a separate DuckDB database.
+
+    The table is copied into staging and checked against the permit. Nothing is removed from it: a table with more than
+    the permit allows is discarded. The function has to close its database before it returns, because the database is
+    opened for reading.
+    """
+
+    path: Path | str
+    table: str
+    schema: str = DEFAULT_SCHEMA
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedTable:
+    """A table in the types that the database holds, or a large table as it came.
+
+    Attributes:
+        types: the types that it had before, as text. Those of a large table are known when it is written.
+        beyond: why the table exceeds its permit. Then none of it is written.
+    """
+
+    table: Table | Batches
+    types: str = ""
+    beyond: UnwritableError | None = None
+
+    @property
+    def size(self) -> int:
+        # Nothing joins a large table.
+        return int(getattr(self.table, "nbytes", TOGETHER_BYTES))
+
+
+@dataclass(frozen=True, slots=True)
+class StagedTable:
+    """The name of a table that no view shows, and the digest of the rows that were written into it.
+
+    `beyond`: why nothing was written. Then there is no such table, and the digest is that of the rows that the work
+    made.
+    """
+
+    slot: Slot
+    name: str
+    digest: TableDigest
+    beyond: UnwritableError | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class KeptTable:
+    """A version as it was read, once: its entry with the sidecar, its rows, and their digest.
+
+    `table`: the rows of a large version are in a copy that only this process has, or None if only the digest is wanted.
+    `types`: the types that the table had before the database kept it, as text. A large version has them already.
+    """
+
+    version: Version
+    table: Table | ParquetTable | None
+    digest: TableDigest
+    types: str
+
+
+@dataclass(frozen=True, slots=True)
+class _Change:
+    """A transaction, and the state that several changes within it share."""
+
+    connection: Connection
+    placed: set[tuple[str, ...]] = field(default_factory=set[tuple[str, ...]])
+    """The assets whose names were checked."""
+    moved: dict[tuple[str, ...], Slot] = field(default_factory=dict[tuple[str, ...], Slot])
+    """One slot of each asset whose view has to be made again."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Ahead:
+    """Slots that are about to be read, and versions that were read ahead. Each version is returned once."""
+
+    wanted: list[Slot]
+    read: dict[Slot, KeptTable | None] = field(default_factory=dict[Slot, "KeptTable | None"])
+
+
+@dataclass(frozen=True, slots=True)
+class DuckDBStorage:
+    """Tables in a database file. Implements `Storage`.
+
+    Attributes:
+        versions: how many versions before the newest are kept of each slot.
+        busy_max_s: how long to wait while another process has the database open.
+        group: whether the group of the database can read it.
+        change: the transaction that includes all changes, if there is one (`together`).
+        ahead: the slots that are read together (`expecting`).
+    """
+
+    path: Path
+    versions: int = 0
+    busy_max_s: float = BUSY_MAX_S
+    group: bool = False
+    change: _Change | None = field(default=None, repr=False, compare=False)
+    ahead: _Ahead | None = field(default=None, repr=False, compare=False)
+
+    @property
+    def reversibility(self) -> Reversibility:
+        return "versioned" if self.versions else "swap"
+
+    def apart(self, way: str) -> DuckDBStorage:
+        """The database for results of another way, in a folder next to this database. It keeps no earlier versions."""
+        path = self.path.parent / APART_FOLDER / way / self.path.name
+        return replace(self, path=path, versions=0, group=False, ahead=None)
+
+    def dataset(self, slot: Slot) -> DatasetForm | None:
+        view = shown_as(slot.path)
+        return table_dataset(f"duckdb://{self.path.absolute()}", self.path.stem, view.schema, view.name)
+
+    def expecting(self, slots: Sequence[Slot]) -> DuckDBStorage:
+        """This store, prepared for reading the current versions of these slots in this order."""
+        return replace(self, ahead=_Ahead(list(slots)))
+
+    @contextmanager
+    def together(self) -> Generator[DuckDBStorage]:
+        with self._changed() as change:
+            yield replace(self, change=change)
+
+    def require_place(self, *slots: Slot) -> None:
+        """Check that assets can be kept here under their names.
+
+        Raises:
+            ConfigError: they cannot.
+            FileError: the database cannot be read.
+        """
+        for slot in slots:
+            _require_text(slot.partition)
+            self._require_catalog(slot)
+        if self.path.exists():
+            with self._opened(writes=False) as connection:
+                for slot in {slot.path: slot for slot in slots}.values():
+                    duckdb_versions.require_place(connection, slot, _now_ms() - _LEFT_OVER_MS)
+
+    def unsettled(self, slots: Sequence[Slot]) -> list[Slot]:
+        if not self.path.exists():
+            return []
+        with self._opened(writes=False) as connection:
+            if not duckdb_versions.are_here(connection):
+                return []
+            staged = {
+                name: duckdb_versions.staged_partitions(connection, name)
+                for name in {slot.name for slot in slots}
+            }
+        return [slot for slot in slots if slot.partition in staged[slot.name]]
+
+    def prepare(self, table: Table | Batches) -> PreparedTable:
+        from comity.steps.tables.batches import in_batches
+        from comity.steps.tables.digest import plain_table
+        from comity.steps.tables.kept_types import types_of
+
+        large = in_batches(table)
+        plain = plain_table(table if large is None else large.schema.empty_table())
+        names = [str(name) for name in plain.column_names]
+        folded = {name.casefold() for name in names}
+        if not names or len(folded) != len(names) or not all(names) or PARTITION_COLUMN in folded:
+            message = (
+                "the columns of a database table need names that differ by more than upper and lower case, and are not"
+                f" {PARTITION_COLUMN}"
+            )
+            raise UnwritableError(TermForm("columns_not_named", message=message))
+        return PreparedTable(plain, types_of(table)) if large is None else PreparedTable(large)
+
+    def adopt(self, written: WrittenTable, permitted: PermittedOutput | None = None) -> PreparedTable:
+        from comity.steps.tables.batches import Batches, begun, whole
+
+        path = Path(written.path)
+        if not path.exists():
+            raise FileError(f"{path} is not there: a function that returns it has written it")
+        source = f"{quoted(written.schema)}.{quoted(written.table)}"
+        with opened(path, writes=False, busy_max_s=self.busy_max_s) as connection:
+            require_whole_in_arrow(connection.sql(f"SELECT * FROM {source}"))  # noqa: S608  # a quoted name
+            table = StoredTable(connection, source)
+            schema, rows = table.schema, table.tables()
+            first, rest = begun(rows)
+            if rest is None or path.resolve() == self.path.resolve():
+                prepared = self.prepare(whole(Batches(schema, chain(first, rows))))
+            else:
+                # The connection has to be free for the next query.
+                rows.close()
+                prepared = self.prepare(Batches(schema, self._rows_written(path, source)))
+            if permitted is not None:
+                try:
+                    require_narrowed_here(permitted)
+                    require_within(schema.names, schema, table.tables, permitted)
+                except UnwritableError as exc:
+                    # Rows stay in a database file even after their table is dropped. So this table is never written.
+                    return replace(prepared, beyond=exc)
+        return prepared
+
+    def _rows_written(self, path: Path, source: str) -> Iterator[Table]:
+        """The rows of a table in another database, which is open while they are read."""
+        with opened(path, writes=False, busy_max_s=self.busy_max_s) as connection:
+            yield from StoredTable(connection, source).tables()
+
+    def stage(self, slot: Slot, prepared: PreparedTable) -> StagedTable:
+        self._require_catalog(slot)
+        if prepared.beyond is not None:
+            return StagedTable(slot, "", _digest_of(prepared.table), prepared.beyond)
+        now_ms = _now_ms()
+        with self._changed() as change:
+            if slot.path not in change.placed:
+                duckdb_versions.require_place(change.connection, slot, now_ms - _LEFT_OVER_MS, made=True)
+                change.placed.add(slot.path)
+            name, digest = _written(change.connection, prepared)
+            duckdb_versions.add_staged(change.connection, slot, name, digest.digest, now_ms)
+        return StagedTable(slot, name, digest)
+
+    def verify(self, staged: StagedTable, permitted: PermittedOutput, declared: Declared) -> Measured:
+        from comity.steps.tables.digest import TABLE_MEDIA_TYPE, table_digest
+
+        if staged.beyond is not None:
+            raise staged.beyond
+        with self._opened(writes=False) as connection:
+            if staged.digest.media_type != TABLE_MEDIA_TYPE:
+                # The next reader finds out whether somebody else has changed the table since it was written.
+                stored = StoredTable(connection, table_of(staged.name))
+                schema = stored.schema
+                subjects = require_within(schema.names, schema, stored.tables, permitted, declared)
+                return replace(_measured(staged, len(stored), schema.names), subjects=subjects)
+            table = rows_of(connection, table_of(staged.name))
+        if table_digest(table) != staged.digest:
+            # Somebody else has changed the table since it was written.
+            raise UnwritableError(
+                TermForm("staged_bytes_changed", message="what was staged is not what was written")
+            )
+        names: list[str] = table.column_names
+        subjects = require_within(names, table.schema, lambda some: [table.select(some)], permitted, declared)
+        return replace(_measured(staged, int(table.num_rows), names), subjects=subjects)
+
+    def describe(self, staged: StagedTable) -> Measured:
+        return _measured(staged, 0, [])
+
+    def promote(self, slot: Slot, staged: StagedTable, sidecar: bytes) -> None:
+        with self._changed() as change:
+            is_there = self._put_in_place(change, slot, staged.name, sidecar)
+            duckdb_versions.take_away(change.connection, staged.name)
+        if not is_there:
+            raise FileError(f"what was staged of {slot.words()} is not in {self.path} any more")
+
+    def finish(self, slot: Slot, name: str, sidecar: bytes) -> None:
+        """Put a version in place that another process has staged and the node has recorded.
+
+        The other process may still be running, and the record may belong to another staged version with the same rows.
+        So the staged version stays, and the other process still finds it.
+
+        Raises:
+            FileError: the database refuses.
+        """
+        with self._changed() as change:
+            self._put_in_place(change, slot, name, sidecar)
+            duckdb_versions.sweep(change.connection, slot, name, _now_ms() - _LEFT_OVER_MS)
+
+    def _put_in_place(self, change: _Change, slot: Slot, name: str, sidecar: bytes) -> bool:
+        """Put a version in place. Returns whether it is in place, now or before, or a later version has followed it."""
+        made = generation_of(sidecar)
+        versions = versions_of(change.connection, slot, vouched=False)
+        last = max((each.number for each in versions), default=0)
+        if [each.number for each in versions if each.name == name] != [0] or (made and made.number <= last):
+            # The version may be in place already, or a later one may be. The sidecars of the other versions tell.
+            versions = versions_of(change.connection, slot)
+        if any(each.number and (each.name, each.sidecar) == (name, sidecar) for each in versions):
+            return True
+        found = next((each for each in versions if each.name == name and not each.number), None)
+        if found is None:
+            there = (generation_of(each.sidecar) for each in versions if each.number)
+            return made is not None and any(each and (each == made or each.follows(made)) for each in there)
+        numbered, version = [each for each in versions if each.number], replace(found, sidecar=sidecar)
+        duckdb_versions.put_in_place(change.connection, slot, numbered, version, self.versions, _now_ms())
+        change.moved[slot.path] = slot
+        return True
+
+    def put_back(self, slot: Slot, digest: str) -> bool:
+        if not self.path.exists():
+            return False
+        with self._opened(writes=True) as connection:
+            versions = [each for each in _versions(connection, slot) if each.number]
+            later_first = versions[::-1]
+            # Several versions can have the same rows: prefer one that was not rolled back.
+            for version in sorted(later_first, key=lambda each: each.rolled_back):
+                if version.digest != digest or not version.sidecar:
+                    continue
+                # A version whose table was dropped or changed since cannot be put back.
+                kept = self._readable(connection, version)
+                if kept is None or kept.digest.digest != digest:
+                    continue
+                if version is not _counting(versions):
+                    with transaction(connection):
+                        duckdb_versions.put_back(connection, slot, version, self.versions)
+                return True
+        return False
+
+    def sweep(self, slot: Slot, name: str = "") -> None:
+        """Delete a staged version that the node does not know, if it is older than any write lasts.
+
+        Without a name, all such versions of the slot are deleted.
+
+        Raises:
+            FileError: the database refuses.
+        """
+        with self._changed() as change:
+            duckdb_versions.sweep(change.connection, slot, name, _now_ms() - _LEFT_OVER_MS)
+
+    def discard(self, staged: StagedTable) -> None:
+        if staged.beyond is not None:
+            return
+        with self._changed() as change:
+            duckdb_versions.take_away(change.connection, staged.name)
+
+    def leave(self, staged: StagedTable) -> None:
+        """Do nothing: the database does not record whether the writer of a staged version still runs."""
+
+    def current(self, slot: Slot) -> KeptTable | None:
+        """The current version of a slot, read once; None if there is none. The slots expected next are read with it.
+
+        Raises:
+            FileError: the database cannot be read.
+            UnwritableError: its table has a column type that no version can have.
+        """
+        if self.ahead is not None and slot in self.ahead.read:
+            return self.ahead.read.pop(slot)
+        if not self.path.exists():
+            return None
+        with self._opened(writes=False) as connection:
+            found = _current(connection, slot, self.path.parent)
+            if self.ahead is not None:
+                self._read_ahead(connection, self.ahead, slot)
+            return found
+
+    def _read_ahead(self, connection: Connection, ahead: _Ahead, after: Slot) -> None:
+        if after in ahead.wanted:
+            del ahead.wanted[: ahead.wanted.index(after) + 1]
+        size = 0
+        while ahead.wanted and len(ahead.read) < TOGETHER_MAX and size < TOGETHER_BYTES:
+            slot = ahead.wanted.pop(0)
+            try:
+                with translated(self.path):
+                    found = _current(connection, slot, self.path.parent)
+            except (FileError, UnwritableError):
+                # The error is raised again when this slot itself is read.
+                return
+            ahead.read[slot] = found
+            size += found.digest.size if found is not None else 0
+
+    def unfinished(self, slot: Slot, most: int) -> Iterator[KeptTable]:
+        """Yield the last staged versions of a slot that are not in place, at most `most` of them, the oldest first.
+
+        Small versions are read together, because opening the database takes longer than reading them. Versions that are
+        gone or cannot be read are skipped.
+
+        Raises:
+            FileError: the database cannot be read.
+        """
+        left: list[Version] | None = None
+        while self.path.exists() and left != []:
+            found, size = list[KeptTable](), 0
+            with self._opened(writes=False) as connection:
+                staged = _staged(_versions(connection, slot))
+                left = staged[-most:] if left is None else [each for each in left if each in staged]
+                while left and size < TOGETHER_BYTES:
+                    kept = self._readable(connection, left.pop(0))
+                    if kept is not None:
+                        found.append(kept)
+                        size += kept.digest.size
+            yield from found
+
+    def _readable(self, connection: Connection, version: Version) -> KeptTable | None:
+        """Read a version. Returns None if it cannot be read."""
+        try:
+            with translated(self.path):
+                return _kept(connection, version, None)
+        except (FileError, UnwritableError):
+            return None
+
+    def _require_catalog(self, slot: Slot) -> None:
+        """Check that DuckDB can tell the database, which it names after its file, from the schemas in it.
+
+        Raises:
+            ConfigError: it cannot, or a part of the asset's key cannot be the name of a table.
+        """
+        schema, catalog = shown_as(slot.path).schema, catalog_of(self.path)
+        for name in (OWN_SCHEMA, VERSIONS_SCHEMA, schema):
+            if name.casefold() == catalog.casefold():
+                raise ConfigError(
+                    f"{slot.name} cannot be kept in {self.path.name}: DuckDB calls the database {catalog}, after its"
+                    f" file, and does not tell it from the schema {name} in it; give the file another name"
+                )
+
+    def _opened(self, *, writes: bool) -> Any:
+        if self.change is not None:
+            return nullcontext(self.change.connection)
+        return opened(self.path, writes=writes, busy_max_s=self.busy_max_s, group=self.group)
+
+    @contextmanager
+    def _changed(self) -> Generator[_Change]:
+        """Open a transaction for one change, or use the transaction of `together`."""
+        if self.change is not None:
+            yield self.change
+            return
+        with self._opened(writes=True) as connection, transaction(connection):
+            duckdb_versions.make(connection)
+            change = _Change(connection)
+            yield change
+            for slot in change.moved.values():
+                duckdb_versions.show(connection, slot)
+
+
+def _digest_of(table: Table | Batches) -> TableDigest:
+    from comity.steps.tables.batches import Batches
+    from comity.steps.tables.digest import table_digest
+
+    return duckdb_large.digest_of(table) if isinstance(table, Batches) else table_digest(table)
+
+
+def _written(connection: Connection, prepared: PreparedTable) -> tuple[str, TableDigest]:
+    """Write the rows of a new version. Returns the name of its table, and its digest."""
+    from comity.steps.tables.batches import Batches
+
+    if isinstance(prepared.table, Batches):
+        return duckdb_large.write(connection, prepared.table)
+    with ThreadPoolExecutor(max_workers=1) as beside_the_disk:
+        hashing = beside_the_disk.submit(_digest_of, prepared.table)
+        name = duckdb_versions.write_rows(connection, prepared.table)
+        duckdb_versions.keep_types(connection, name, prepared.types)
+        return name, hashing.result()
+
+
+def _versions(connection: Connection, slot: Slot) -> list[Version]:
+    """All versions of a slot; empty if the database has no tables for versions."""
+    return versions_of(connection, slot) if duckdb_versions.are_here(connection) else []
+
+
+def _current(connection: Connection, slot: Slot, folder: Path) -> KeptTable | None:
+    version = _counting(_versions(connection, slot))
+    return _kept(connection, version, folder) if version is not None else None
+
+
+def _kept(connection: Connection, version: Version, folder: Path | None) -> KeptTable:
+    """Read a version. Without a folder for the copy, only the digest of a large version is read."""
+    from comity.steps.tables.digest import table_digest
+
+    types = duckdb_versions.types_of(connection, version.name)
+    if version.is_large:
+        table, digest = duckdb_large.read(connection, version.name, folder, types)
+        return KeptTable(version, table, digest, types)
+    table = rows_of(connection, table_of(version.name))
+    return KeptTable(version, table, table_digest(table), types)
+
+
+def _counting(versions: list[Version]) -> Version | None:
+    """The current one of all versions of a slot."""
+    return next((each for each in reversed(versions) if each.number and not each.rolled_back), None)
+
+
+def _staged(versions: list[Version]) -> list[Version]:
+    """Those of all versions of a slot that are staged and not in place."""
+    placed = {each.name for each in versions if each.number}
+    return [each for each in versions if each.name not in placed]
+
+
+def _measured(staged: StagedTable, rows: int, names: list[str]) -> Measured:
+    return Measured(staged.digest.digest, staged.digest.size, staged.digest.media_type, rows, names)
+
+
+def _require_text(partition: str) -> None:
+    if not partition.isprintable():
+        raise ConfigError(f"the partition {partition[:80]!r} has characters that cannot be shown in a view")
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

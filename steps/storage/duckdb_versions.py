@@ -1,0 +1,435 @@
+"""Versions of assets in one DuckDB database: the list of versions, the current one, and the view that shows it.
+
+    comity.versions                  a row for each version: slot, digest, sidecar, number
+    comity_versions.v_<random>       its rows, in a table that is never changed; large_<random> for a large version
+    <schema>.<name>                  a view of the current version; the last part of the asset's key is its name
+
+A version with the number 0 is staged. The numbers of the other versions ascend in the order in which the versions were
+made. If the generations are known, they are the numbers. The current version has the highest number of all versions
+that were not rolled back. The other versions are kept.
+
+To promote a version, the store gives it a number and makes the view again, in one transaction. No rows are moved. If
+another process than its writer promotes a version, the version also stays staged, and both entries share one table. The
+view of a partitioned asset shows all of its partitions, with their keys in the column `comity_partition`.
+
+Every function here takes a connection. Functions that change anything are called within a transaction.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from comity.protocol.errors import ConfigError
+from comity.steps.storage.duckdb_connection import Connection, asked
+from comity.steps.storage.duckdb_engines import use_all_cores
+from comity.steps.storage.files import FILE_BYTES_MAX, NAME_BYTES_MAX, SIDECAR_BYTES_MAX, FileError
+from comity.steps.storage.generations import generation_of, number_after
+from comity.steps.storage.port import Slot
+
+OWN_SCHEMA: Final = "comity"
+VERSIONS_SCHEMA: Final = "comity_versions"
+DEFAULT_SCHEMA: Final = "main"
+PARTITION_COLUMN: Final = "comity_partition"
+"""The column with the partition's key, in the view of a partitioned asset."""
+FORM: Final = 1
+"""The form of these tables. A program that knows only an older form does not touch the database."""
+
+PARTITIONS_SHOWN: Final = 1_000
+"""Most partitions that the view of one asset shows. With more, every query would take seconds, so the view only says
+that there are too many."""
+CELL_BYTES_MIN: Final = 1
+"""Least memory that a cell takes. It shows before reading that a table is too large."""
+SMALL: Final = "v_"
+LARGE: Final = "large_"
+"""Beginnings of the names of versions' tables. They tell which digest a version has."""
+_GROUP_ROWS: Final = 122_880
+"""DuckDB gives each core a group of so many rows."""
+_RANDOM_BYTES: Final = 8
+_RESERVED: Final = ("information_schema", "pg_catalog", "system", "temp")
+"""Schemas of DuckDB's own."""
+
+_MADE: Final = f"""
+CREATE SCHEMA IF NOT EXISTS {OWN_SCHEMA};
+CREATE SCHEMA IF NOT EXISTS {VERSIONS_SCHEMA};
+CREATE TABLE IF NOT EXISTS {OWN_SCHEMA}.form (form INTEGER NOT NULL);
+CREATE TABLE IF NOT EXISTS {OWN_SCHEMA}.versions (
+    name VARCHAR NOT NULL, asset VARCHAR NOT NULL, partition VARCHAR NOT NULL, digest VARCHAR NOT NULL,
+    number BIGINT NOT NULL, rolled_back BOOLEAN NOT NULL, sidecar BLOB NOT NULL, staged_at BIGINT NOT NULL,
+    promoted_at BIGINT NOT NULL
+);
+"""
+_COLUMNS: Final = "name, asset, partition, digest, number, rolled_back"
+_SIDECAR: Final = f"CASE WHEN octet_length(sidecar) <= {SIDECAR_BYTES_MAX} THEN sidecar END"
+_NO_SIDECAR: Final = "''::BLOB"
+_Row: TypeAlias = tuple[str, str, str, str, int, bool, bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class Version:
+    """One version: the name of its table, its slot, the digest that it was staged with, its number and its sidecar."""
+
+    name: str
+    asset: str
+    partition: str
+    digest: str
+    number: int
+    rolled_back: bool
+    sidecar: bytes
+
+    @property
+    def is_large(self) -> bool:
+        """Whether it was written in batches, and has the digest of a large table."""
+        return self.name.startswith(LARGE)
+
+
+@dataclass(frozen=True, slots=True)
+class Shown:
+    """The view in which users of DuckDB find an asset."""
+
+    schema: str
+    name: str
+
+    @property
+    def sql(self) -> str:
+        return f"{quoted(self.schema)}.{quoted(self.name)}"
+
+    @property
+    def folded(self) -> tuple[str, str]:
+        """The name as DuckDB compares it: without a difference between upper and lower case."""
+        return self.schema.casefold(), self.name.casefold()
+
+
+def shown_as(path: Sequence[str]) -> Shown:
+    """The schema and name of an asset's view. Two assets have different names, perhaps only in upper and lower case.
+
+    Raises:
+        ConfigError: a part of the key cannot be used in these names.
+    """
+    for part in path:
+        if not part or "/" in part or not part.isprintable() or len(part.encode()) > NAME_BYTES_MAX:
+            raise ConfigError(
+                f"{part[:80]!r} in an asset key cannot be the name of a table: it is printable, without /, and of at"
+                f" most {NAME_BYTES_MAX} bytes"
+            )
+    schema = "/".join(path[:-1]) or DEFAULT_SCHEMA
+    folded = schema.casefold()
+    if folded.startswith(OWN_SCHEMA) or folded in _RESERVED:
+        raise ConfigError(
+            f"the asset {'/'.join(path)} would be shown in the schema {schema!r}, which is not for assets: give it"
+            " another key"
+        )
+    return Shown(schema, path[-1])
+
+
+def quoted(name: str) -> str:
+    """A name in SQL."""
+    return '"' + name.replace('"', '""') + '"'
+
+
+def table_of(name: str) -> str:
+    """The table of a version, in SQL."""
+    return f"{quoted(VERSIONS_SCHEMA)}.{quoted(name)}"
+
+
+def are_here(connection: Connection) -> bool:
+    """Whether the database has versions.
+
+    Raises:
+        FileError: a newer program has made them.
+    """
+    found = asked(
+        connection,
+        "SELECT count(*) FROM duckdb_tables() WHERE database_name = current_database()"
+        " AND schema_name = ? AND table_name IN ('form', 'versions')",
+        OWN_SCHEMA,
+    )
+    if found != [(2,)]:
+        return False
+    form = asked(connection, f"SELECT max(form) FROM {OWN_SCHEMA}.form")  # noqa: S608  # our own name
+    if form != [(FORM,)]:
+        raise FileError(
+            f"the database is of form {form[0][0]}, and this program knows {FORM}: use a newer one"
+        )
+    return True
+
+
+def make(connection: Connection) -> None:
+    """Make the tables for versions if they do not exist.
+
+    Raises:
+        FileError: a newer program has made them.
+    """
+    if are_here(connection):
+        return
+    connection.execute(_MADE)
+    connection.execute(f"INSERT INTO {OWN_SCHEMA}.form VALUES (?)", [FORM])  # noqa: S608  # our own name
+
+
+def versions_of(connection: Connection, slot: Slot, *, vouched: bool = True) -> list[Version]:
+    """All versions of a slot: first the staged versions, the oldest first, then the others by number.
+
+    The tables for versions have to exist (`are_here`, `make`).
+
+    Args:
+        vouched: whether the sidecars are read. DuckDB then reads the sidecars of all other slots, too.
+
+    Raises:
+        FileError: the table has a row that this program did not write.
+    """
+    rows = asked(
+        connection,
+        f"SELECT {_COLUMNS}, {_SIDECAR if vouched else _NO_SIDECAR} FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own names
+        " WHERE asset = ? AND partition = ? ORDER BY number, staged_at, name",
+        slot.name,
+        slot.partition,
+    )
+    try:
+        return [Version(*row) for row in msgspec.convert(rows, list[_Row])]
+    except msgspec.ValidationError as exc:
+        raise FileError(
+            f"{OWN_SCHEMA}.versions has a row of {slot.words()} that is none of ours: {exc}"
+        ) from None
+
+
+def staged_partitions(connection: Connection, asset: str) -> set[str]:
+    """The partitions of an asset that have staged versions which are not in place."""
+    found = asked(
+        connection,
+        f"SELECT partition FROM {OWN_SCHEMA}.versions WHERE asset = ? GROUP BY partition, name HAVING max(number) = 0",  # noqa: S608  # our own name
+        asset,
+    )
+    return {str(partition) for (partition,) in found}
+
+
+def require_place(connection: Connection, slot: Slot, staged_after_ms: int, *, made: bool = False) -> None:
+    """Check that an asset can be shown under its name.
+
+    Args:
+        staged_after_ms: assets with versions staged since this time count as well, because these may be promoted.
+        made: whether the tables for versions are known to exist.
+
+    Raises:
+        ConfigError: another asset has that name, or a table or view that Comity did not make.
+    """
+    shown = shown_as(slot.path)
+    promoted: dict[str, bool] = {}
+    if made or are_here(connection):
+        found = asked(
+            connection,
+            f"SELECT asset, max(number) > 0 FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own name
+            " WHERE number > 0 OR staged_at >= ? GROUP BY asset",
+            staged_after_ms,
+        )
+        promoted = {str(asset): bool(is_promoted) for asset, is_promoted in found}
+    for other in sorted(promoted.keys() - {slot.name}):
+        if shown_as(other.split("/")).folded == shown.folded:
+            raise ConfigError(
+                f"{slot.name} and {other} cannot be kept in one database: DuckDB does not tell their names apart;"
+                " give one of them another key, or a database of its own"
+            )
+    if _is_taken(connection, shown, by_views=not promoted.get(slot.name, False)):
+        raise ConfigError(
+            f"{shown.sql} is there already and was not made by Comity: drop or rename it, or give {slot.name} another"
+            " database"
+        )
+
+
+def _is_taken(connection: Connection, shown: Shown, *, by_views: bool) -> bool:
+    """Whether a table has the name of an asset's view; with `by_views`, also whether a view has it."""
+    things = asked(
+        connection,
+        "SELECT schema_name, table_name FROM duckdb_tables() WHERE database_name = current_database()"
+        " UNION ALL SELECT schema_name, view_name FROM duckdb_views()"
+        " WHERE database_name = current_database() AND NOT internal AND ?",
+        by_views,
+    )
+    return any(Shown(str(schema), str(name)).folded == shown.folded for schema, name in things)
+
+
+def write_rows(connection: Connection, table: Any, kind: str = SMALL) -> str:
+    """Write a table or reader of Arrow into a table that no view shows. Returns the name of the new table."""
+    name = f"{kind}{secrets.token_hex(_RANDOM_BYTES)}"
+    if getattr(table, "num_rows", 0) > _GROUP_ROWS:
+        use_all_cores(connection)
+    connection.register("comity_incoming", table)
+    connection.execute(f"CREATE TABLE {table_of(name)} AS SELECT * FROM comity_incoming")  # noqa: S608  # our own names
+    # Not in a `finally`: if the statement fails, the connection ends, and a second error would hide the first one.
+    connection.unregister("comity_incoming")
+    return name
+
+
+def keep_types(connection: Connection, name: str, types: str) -> None:
+    """Keep a text with the table of a version, as its comment."""
+    connection.execute(f"COMMENT ON TABLE {table_of(name)} IS {_literal(types)}")
+
+
+def types_of(connection: Connection, name: str) -> str:
+    """The text that was kept with the table of a version."""
+    found = asked(
+        connection,
+        "SELECT comment FROM duckdb_tables() WHERE database_name = current_database() AND schema_name = ?"
+        " AND table_name = ?",
+        VERSIONS_SCHEMA,
+        name,
+    )
+    return str(found[0][0] or "") if found else ""
+
+
+def add_staged(connection: Connection, slot: Slot, name: str, digest: str, now_ms: int) -> None:
+    """Record the slot that a staged table belongs to."""
+    connection.execute(
+        f"INSERT INTO {OWN_SCHEMA}.versions VALUES (?, ?, ?, ?, 0, FALSE, ''::BLOB, ?, 0)",  # noqa: S608  # our own name
+        [name, slot.name, slot.partition, digest, now_ms],
+    )
+
+
+def rows_of(connection: Connection, source: str) -> Any:
+    """All rows of a table in SQL, as an Arrow table, in the order in which they were written.
+
+    Raises:
+        FileError: it is too large to be held in memory.
+    """
+    relation = connection.sql(f"SELECT * FROM {source}")  # noqa: S608  # a quoted name
+    ((rows,),) = asked(connection, f"SELECT count(*) FROM {source}")  # noqa: S608  # a quoted name
+    if rows * len(relation.columns) * CELL_BYTES_MIN > FILE_BYTES_MAX:
+        raise FileError(f"{source} has {rows} rows, more than {FILE_BYTES_MAX} bytes")
+    if rows > _GROUP_ROWS:
+        use_all_cores(connection)
+    return relation.to_arrow_table()
+
+
+def put_in_place(
+    connection: Connection, slot: Slot, versions: Sequence[Version], version: Version, kept: int, now_ms: int
+) -> None:
+    """Make a staged version the current one: number it, and keep `kept` versions before it.
+
+    The caller has to call `show` afterwards. If a later version is already current, the new version gets a number
+    before it. The version also stays staged.
+
+    Args:
+        versions: the numbered versions of the slot.
+    """
+    made = generation_of(version.sidecar)
+    newest = generation_of(versions[-1].sidecar) if versions else None
+    number, rolled_back = number_after(versions[-1].number if versions else 0, made), False
+    if made is not None and newest is not None and (newest == made or newest.follows(made)):
+        number = made.number
+        for same in (each for each in versions if generation_of(each.sidecar) == made):
+            # The same version is already there, and somebody may have changed its rows since.
+            number, rolled_back = same.number, same.rolled_back
+            take_away(connection, same.name, same.number)
+    connection.execute(
+        f"INSERT INTO {OWN_SCHEMA}.versions SELECT name, asset, partition, digest, ?, ?, ?, staged_at, ?"  # noqa: S608  # our own name
+        f" FROM {OWN_SCHEMA}.versions WHERE name = ? AND number = 0",
+        [number, rolled_back, version.sidecar, now_ms, version.name],
+    )
+    if versions:
+        _forget(connection, slot, kept)
+
+
+def put_back(connection: Connection, slot: Slot, version: Version, kept: int) -> None:
+    """Make an earlier version the current one again. The versions after it are rolled back."""
+    connection.execute(
+        f"UPDATE {OWN_SCHEMA}.versions SET rolled_back = number > ? WHERE asset = ? AND partition = ? AND number >= ?",  # noqa: S608  # our own name
+        [version.number, slot.name, slot.partition, version.number],
+    )
+    show(connection, slot)
+    _forget(connection, slot, kept)
+
+
+def _forget(connection: Connection, slot: Slot, kept: int) -> None:
+    """Delete the oldest versions if more than `kept` exist, separately for earlier and for rolled-back versions."""
+    versions = [each for each in versions_of(connection, slot, vouched=False) if each.number]
+    before = [each for each in versions if not each.rolled_back][:-1]
+    for some in (before, [each for each in versions if each.rolled_back]):
+        for each in some[: max(0, len(some) - kept)]:
+            # It is also still staged if its writer was killed and another process has put it in place.
+            for number in (each.number, 0):
+                take_away(connection, each.name, number)
+
+
+def take_away(connection: Connection, name: str, number: int = 0) -> None:
+    """Delete an entry of a version, and its table with the last entry that uses it. A missing entry is no error."""
+    connection.execute(f"DELETE FROM {OWN_SCHEMA}.versions WHERE name = ? AND number = ?", [name, number])  # noqa: S608  # our own name
+    if not asked(connection, f"SELECT 1 FROM {OWN_SCHEMA}.versions WHERE name = ? LIMIT 1", name):  # noqa: S608  # our own name
+        connection.execute(f"DROP TABLE IF EXISTS {table_of(name)}")
+
+
+def sweep(connection: Connection, slot: Slot, name: str, staged_before_ms: int) -> None:
+    """Delete versions of a slot that were staged before a time: the one with this name, or all if the name is empty."""
+    old = asked(
+        connection,
+        f"SELECT name FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own name
+        " WHERE ? IN ('', name) AND asset = ? AND partition = ? AND number = 0 AND staged_at < ?",
+        name,
+        slot.name,
+        slot.partition,
+        staged_before_ms,
+    )
+    for (found,) in old:
+        take_away(connection, str(found))
+
+
+def show(connection: Connection, slot: Slot) -> None:
+    """Make the view of an asset again."""
+    shown = shown_as(slot.path)
+    if _is_taken(connection, shown, by_views=False):
+        # Somebody has made a table with this name since the version was staged. The version still counts for all
+        # readers except users of the view. The next write reports the conflict.
+        return
+    connection.execute(f"CREATE SCHEMA IF NOT EXISTS {quoted(shown.schema)}")
+    connection.execute(f"CREATE OR REPLACE VIEW {shown.sql} AS {_selection(connection, slot)}")
+
+
+def _selection(connection: Connection, slot: Slot) -> str:
+    counted = asked(
+        connection,
+        f"WITH counts AS (SELECT partition, arg_max(name, number) AS name FROM {OWN_SCHEMA}.versions"  # noqa: S608  # our own name
+        " WHERE asset = ? AND number > 0 AND NOT rolled_back AND (partition = '') = ? GROUP BY partition)"
+        # A table that somebody has dropped is missing for its own partition alone.
+        " SELECT partition, name FROM counts WHERE name IN"
+        " (SELECT table_name FROM duckdb_tables() WHERE database_name = current_database() AND schema_name = ?)"
+        " ORDER BY partition",
+        slot.name,
+        not slot.partition,
+        VERSIONS_SCHEMA,
+    )
+    names = [str(name) for _, name in counted]
+    if not names:
+        return _says(f"the rows of {slot.name} are gone: make it anew")
+    if not slot.partition:
+        return f"SELECT * FROM {table_of(names[0])}"  # noqa: S608  # a quoted name
+    if len(names) > PARTITIONS_SHOWN:
+        return _says(
+            f"{slot.name} has more than {PARTITIONS_SHOWN} partitions: comity.versions names the table of each"
+        )
+    differs = asked(
+        connection,
+        "SELECT min(column_name) FROM duckdb_columns() WHERE database_name = current_database() AND schema_name = ?"
+        " AND table_name IN (SELECT unnest(?::VARCHAR[])) GROUP BY lower(column_name)"
+        " HAVING count(DISTINCT data_type) > 1 ORDER BY 1 LIMIT 1",
+        VERSIONS_SCHEMA,
+        names,
+    )
+    if differs:
+        return _says(
+            f"partitions of {slot.name} differ in the type of {differs[0][0]}: comity.versions names the table of each"
+        )
+    return " UNION ALL BY NAME ".join(
+        f"SELECT {_literal(str(partition))} AS {PARTITION_COLUMN}, * FROM {table_of(str(name))}"  # noqa: S608  # quoted
+        for partition, name in counted
+    )
+
+
+def _says(words: str) -> str:
+    """The query of a view that cannot be read, and that raises an error with these words."""
+    return f"SELECT error({_literal(words)}) AS {PARTITION_COLUMN}"
+
+
+def _literal(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"

@@ -1,0 +1,218 @@
+"""Locations that are shared with partners: what every kind of location does, and the folder.
+
+    <location>/<member>/<asset path>[/partition=<partition>].<ending>            the copy, in a folder
+    <location>/<member>/<asset path>[/partition=<partition>].<ending>.comity     its sidecar
+
+`bucket.py` has the layout in an object store. A name is the path of a copy below its location.
+
+A reader gets the old version or the new one, also if a writer ends in the middle. In a folder, the new sidecar is first
+put into `.next/`, under the digest of the new bytes. So there is a sidecar for the bytes at any time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import Generator, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+from typing import Final, Protocol
+
+from comity.steps.storage.file_system import PRIVATE
+from comity.steps.storage.files import (
+    NEXT_FOLDER,
+    SIDECAR_BYTES_MAX,
+    SIDECAR_ENDING,
+    AssetFolder,
+    FileError,
+    read_file,
+    sidecar_of,
+)
+from comity.steps.storage.generations import digest_in, generation_of
+from comity.steps.storage.large_files import ReadFile, Written, copy_of
+from comity.steps.storage.locks import alone_in
+from comity.steps.tables.open_file import OpenFile
+
+LISTED_MAX: Final = 1_000_000
+"""Most files and folders of one location that are searched. Anyone who shares it can fill it."""
+EVERYBODY: Final = "*"
+"""Stands for every other member: everybody who can read a location that all share."""
+
+log = logging.getLogger("comity.dagster_bridge")
+
+
+class Exchange(Protocol):
+    """A location that is shared with partners. Names and contents that partners wrote are not trusted."""
+
+    @property
+    def address(self) -> str:
+        """The location, for people. It holds no keys."""
+        ...
+
+    def where(self, name: str) -> str:
+        """The place of a copy, for people."""
+        ...
+
+    def write(self, name: str, data: bytes | Written, sidecar: bytes) -> None:
+        """Replace a copy and its sidecar. Readers get the old version or the new one.
+
+        Raises:
+            FileError: the location refuses.
+        """
+        ...
+
+    def sidecar(self, name: str) -> bytes | None:
+        """The sidecar of a copy; None if there is none.
+
+        Raises:
+            FileError: it cannot be read.
+        """
+        ...
+
+    def read(self, name: str, bytes_max: int) -> tuple[ReadFile, bytes] | None:
+        """A copy with its sidecar, read once; None if there is no copy.
+
+        Raises:
+            FileError: it cannot be read, or is too large.
+        """
+        ...
+
+    def names(self) -> Iterator[str]:
+        """The names of the copies that have a sidecar, without those in hidden folders.
+
+        If there are more than `LISTED_MAX` files and folders, the others are left out, with a warning in the log.
+
+        Raises:
+            FileError: the location cannot be listed.
+        """
+        ...
+
+
+def name_of(path: Sequence[str], partition: str, ending: str) -> str:
+    """The name of the copy of one partition of an asset.
+
+    Args:
+        path: the member, and the asset's path.
+
+    Raises:
+        ConfigError: the names do not make a file.
+    """
+    return AssetFolder(Path(), shared=True).path(path, partition, ending).as_posix()
+
+
+@contextlib.contextmanager
+def in_turn(own: Path, sidecar: bytes, data: bytes | None) -> Generator[bytes | Written | None]:
+    """Wait until nobody else copies an own file. Yields its content; None if a later version has replaced it meanwhile.
+
+    Args:
+        data: its bytes; None if it is large. Then it is read from its place.
+
+    Raises:
+        FileError: the disk refuses.
+    """
+    # Use a separate lock. A slow network must not block the organization's own versions.
+    turn = own.parent / NEXT_FOLDER
+    try:
+        turn.mkdir(PRIVATE.folder, exist_ok=True)
+        with alone_in(turn):
+            found = read_file(sidecar_of(own), SIDECAR_BYTES_MAX)
+            there = generation_of(found.data) if found is not None else None
+            if there is not None and there.follows(generation_of(sidecar)):
+                yield None
+            else:
+                yield _large(own, sidecar) if data is None else data
+    except OSError as exc:
+        raise FileError(f"{own} cannot be copied: {exc.strerror}") from exc
+
+
+def _large(own: Path, sidecar: bytes) -> Written | None:
+    """Writes a copy of the large file in a place; None if another version is there.
+
+    Raises:
+        OSError, FileError: the file cannot be read.
+    """
+    with alone_in(own.parent):
+        found = read_file(sidecar_of(own), SIDECAR_BYTES_MAX)
+        return copy_of(OpenFile(own)) if found is not None and found.data == sidecar else None
+
+
+@dataclass(frozen=True, slots=True)
+class FolderExchange:
+    """A folder that is shared with partners, on this machine or mounted there. Implements `Exchange`."""
+
+    root: Path
+
+    @property
+    def address(self) -> str:
+        return str(self.root.absolute())
+
+    def where(self, name: str) -> str:
+        return str((self.root / name).absolute())
+
+    def has(self, name: str) -> bool:
+        """Whether there is a copy, with or without a sidecar."""
+        return (self.root / name).exists()
+
+    def write(self, name: str, data: bytes | Written, sidecar: bytes) -> None:
+        place, path, digest = AssetFolder(self.root, shared=True), self.root / name, digest_in(sidecar)
+        coming = _coming(path, digest) if digest is not None else None
+        if coming is not None:
+            place.write(coming, sidecar)
+        place.write(path, data)
+        place.write(sidecar_of(path), sidecar)
+        if coming is not None:
+            with contextlib.suppress(OSError):
+                coming.unlink()
+
+    def sidecar(self, name: str) -> bytes | None:
+        found = read_file(sidecar_of(self.root / name), SIDECAR_BYTES_MAX)
+        return found.data if found is not None else None
+
+    def read(self, name: str, bytes_max: int) -> tuple[ReadFile, bytes] | None:
+        # The size of a CSV file says little about the memory that its table takes: the parser keeps the limit.
+        del bytes_max
+        path = self.root / name
+        # A partner can change its file at any time, so its bytes are held in memory.
+        file = read_file(path)
+        if file is None:
+            return None
+        beside = self.sidecar(name) or b""
+        if digest_in(beside) not in (None, file.digest):
+            coming = read_file(_coming(path, file.digest), SIDECAR_BYTES_MAX)
+            beside = coming.data if coming is not None else beside
+        return file, beside
+
+    def names(self) -> Iterator[str]:
+        return copies_among(self._files(), self.address)
+
+    def _files(self) -> Iterator[str]:
+        for folder, folders, files in os.walk(self.root, onerror=self._unlisted):
+            folders[:] = sorted(name for name in folders if not name.startswith("."))
+            for name in (*sorted(files), ""):
+                yield f"{Path(folder).relative_to(self.root).as_posix()}/{name}".removeprefix("./")
+
+    def _unlisted(self, exc: OSError) -> None:
+        """Raise an error, unless a partner's folder is closed, or does not exist yet or any more."""
+        if isinstance(exc, PermissionError) and exc.filename != str(self.root):
+            log.warning("%s cannot be listed, and is left out: %s", exc.filename, exc.strerror)
+        elif not isinstance(exc, FileNotFoundError):
+            raise FileError(f"{exc.filename} cannot be listed: {exc.strerror}") from exc
+
+
+def copies_among(files: Iterator[str], address: str) -> Iterator[str]:
+    """The names of the copies whose sidecars are among the first `LISTED_MAX` names of a location.
+
+    The names of folders end with a slash.
+    """
+    for name in islice(files, LISTED_MAX):
+        if name.endswith(SIDECAR_ENDING):
+            yield name.removesuffix(SIDECAR_ENDING)
+    if next(files, None) is not None:
+        log.warning("%s holds more than %d files and folders; the others are left out", address, LISTED_MAX)
+
+
+def _coming(path: Path, digest: str) -> Path:
+    """The sidecar of a copy that is being replaced, under the digest of the new bytes."""
+    return path.parent / NEXT_FOLDER / f"{digest}{SIDECAR_ENDING}"

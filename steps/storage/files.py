@@ -1,0 +1,592 @@
+"""Files of assets: where they are, how they are replaced in one step, and how they are read.
+
+    <base>/<asset path>[/partition=<partition>].<ending>                  the organization's own
+    <exchange>/<member>/<asset path>[/partition=<partition>].<ending>     the copy for partners
+    <file>.comity                                                         the sidecar: records that prove its lineage
+    .next/<file>.<random>[.comity]                                        staged: to take the place of both
+    .next/<file>.<random>.lock, .part                                     while the writer runs (`locks`)
+    .versions/<file>.<number>[.comity]                                    earlier versions, as many as configured
+    .versions/<file>.<number>.back                                        an empty file: that version was rolled back
+
+No part of an asset's key begins with `partition=`, so a partition and an asset below never share a file. Long names of
+partitions are several parts of the path (`file_names`). In `.next` and `.versions`, a digest stands for a long name.
+
+A version gets the rights that somebody gave to the file before it: mode, group and access list.
+
+A file and its sidecar replace the earlier pair only when the node has recorded the new version. Until then, only the
+new bytes are staged. After that, their sidecar is staged with them. If a process ends in between, the next process
+finishes its work (`AssetFolder.finish`).
+
+Only one process at a time moves pairs in a folder. A version never replaces a later version, unless the later one was
+rolled back (`AssetFolder.put_back`).
+
+This module trusts no names and no files that a partner made.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import hashlib
+import os
+import secrets
+import stat
+import time
+from collections.abc import Generator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from comity.protocol.errors import ComityError, ConfigError
+from comity.steps.storage.file_names import (
+    NUMBER_DIGITS,
+    checked_part,
+    named_after,
+    partition_parts,
+    short_name,
+)
+from comity.steps.storage.file_system import (
+    GROUP,
+    PRIVATE,
+    SHARED,
+    Modes,
+    flush_folder,
+    replace,
+    set_mode,
+    take_group,
+    take_rights,
+)
+from comity.steps.storage.generations import Generation, generation_of, number_after
+from comity.steps.storage.large_files import LargeFile, ReadFile, Written, copy_of, opened_large
+from comity.steps.storage.locks import (
+    LOCK_ENDING,
+    WriterLock,
+    alone_in,
+    is_left,
+    lock_of,
+    part_of,
+    take_away,
+)
+from comity.steps.tables.open_file import OpenFile
+
+SIDECAR_ENDING: Final = ".comity"
+
+NEXT_FOLDER: Final = ".next"
+"""Folder for staged versions, next to the file. No part of an asset's key begins with a dot."""
+VERSIONS_FOLDER: Final = ".versions"
+"""Folder for earlier versions, next to the file. Their ascending numbers (hex) are their generations, if known."""
+_ROLLED_BACK_ENDING: Final = ".back"
+APART_FOLDER: Final = ".apart"
+"""Folder below the root for results that are not promoted, because they were made in another way."""
+NEXT_MAX: Final = 16
+"""Most unfinished writes of one file that a read looks at. Each one is left by a crash between two lines of code."""
+LEFT_OVER_S: Final = 86_400
+"""Age of staged bytes after which their writer must have ended: no write lasts a day."""
+
+FILE_BYTES_MAX: Final = 4 * 1_073_741_824
+"""Largest file that is held in memory, so that exactly the hashed bytes are parsed."""
+SIDECAR_BYTES_MAX: Final = 8 * 1_048_576
+"""Largest sidecar. It holds an actuation with its decision, so it fits into a request to the node."""
+NAME_BYTES_MAX: Final = 255
+"""Longest name in a directory that common file systems allow. It includes the sidecar's ending."""
+
+_READ_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+_PART_BYTES: Final = 1_048_576
+
+
+class FileError(ComityError):
+    """A file cannot be written or read; the message names it."""
+
+
+class FileMissingError(FileError):
+    """A file that is to be read is not there."""
+
+
+@dataclass(frozen=True, slots=True)
+class AssetFolder:
+    """A directory that assets are kept in. If it is shared, other users of the machine can read the files.
+
+    Attributes:
+        versions: how many versions before the newest are kept of each file.
+        group: whether the group of the folder can read the files.
+    """
+
+    root: Path
+    shared: bool
+    versions: int = 0
+    group: bool = False
+
+    @property
+    def _modes(self) -> Modes:
+        own = GROUP if self.group else PRIVATE
+        return SHARED if self.shared else own
+
+    @property
+    def _least(self) -> int:
+        """Rights that each file gets, whatever the one before had."""
+        return GROUP.file if self.group else 0
+
+    def apart(self, way: str) -> AssetFolder:
+        """The directory below this one for results of another way. It keeps no earlier versions."""
+        return AssetFolder(self.root / APART_FOLDER / way, shared=False)
+
+    def path(self, asset: Sequence[str], partition: str, ending: str) -> Path:
+        """The file of one partition of an asset.
+
+        Raises:
+            ConfigError: the names do not make a file below the root.
+        """
+        parts = [checked_part(part) for part in asset]
+        longest = NAME_BYTES_MAX - len(f".{ending}{SIDECAR_ENDING}")
+        if partition:
+            parts += partition_parts(partition, longest)
+        for part, most in ((parts[-1], longest), *((each, NAME_BYTES_MAX) for each in parts[:-1])):
+            if len(part.encode()) > most:
+                raise ConfigError(
+                    f"{part[:80]!r}... is too long for the name of a file: at most {most} bytes"
+                )
+        return self.root.joinpath(*parts[:-1], f"{parts[-1]}.{ending}")
+
+    def write(self, path: Path, data: bytes | Written, *, through: Path | None = None) -> None:
+        """Put a file in place at once: it is written beside its place, flushed to disk and renamed.
+
+        Args:
+            through: the path that is written first; by default it has a random name.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+        beside = through or path.with_name(f".{secrets.token_hex(16)}.partial")
+        try:
+            self._make(path.parent)
+            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+            handle = os.open(beside, flags, self._modes.file)
+            try:
+                with os.fdopen(handle, "wb") as file:
+                    if isinstance(data, bytes):
+                        file.write(data)
+                    else:
+                        data(file)
+                    file.flush()
+                    os.fsync(file.fileno())
+                if self.group:
+                    set_mode(beside, GROUP.file)
+                take_rights(beside, path, self._least)
+                replace(beside, path)
+            except BaseException:
+                beside.unlink(missing_ok=True)
+                raise
+            flush_folder(path.parent)
+        except OSError as exc:
+            raise FileError(f"{path} cannot be written: {exc.strerror}") from exc
+
+    def write_beside(self, path: Path, data: bytes | Path) -> Path:
+        """Stage the bytes of a file, or link another file. `finish` puts them in place once their sidecar is staged.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+        beside = _next_to(path)
+        if isinstance(data, bytes):
+            self.write(beside, data)
+        else:
+            self._link(data, beside)
+        return beside
+
+    def _make(self, folder: Path) -> None:
+        if folder.is_dir():
+            return
+        if folder != self.root:
+            self._make(folder.parent)
+        folder.mkdir(self._modes.folder, parents=True, exist_ok=True)
+        if self.group:
+            # The umask may have taken the group's rights.
+            set_mode(folder, stat.S_IMODE(folder.stat().st_mode) | GROUP.folder)
+
+    def _link(self, source: Path, target: Path) -> None:
+        """Link a file to a second path. It is copied if the file system has no links, or no more of them.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+        try:
+            self._make(target.parent)
+            target.unlink(missing_ok=True)
+            try:
+                os.link(source, target)
+            except OSError:
+                # Each file system says so with another error. If the disk refuses, the copy fails as well.
+                self.write(target, copy_of(OpenFile(source)))
+                take_rights(target, source)
+        except OSError as exc:
+            raise FileError(f"{target} cannot be written: {exc.strerror}") from exc
+
+    def stage(self, path: Path, data: bytes | Written) -> tuple[Path, WriterLock]:
+        """Stage the bytes of a file until the node has recorded them. A lock shows that their writer still runs.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+        beside = _next_to(path)
+        try:
+            self._make(beside.parent)
+            lock = WriterLock(lock_of(beside))
+        except OSError as exc:
+            raise FileError(f"{path} cannot be written: {exc.strerror}") from exc
+        try:
+            self.write(beside, data, through=part_of(beside))
+        except BaseException:
+            lock.release()
+            raise
+        return beside, lock
+
+    def finish(self, path: Path) -> bool:
+        """Put recorded versions in place: pairs of staged bytes and sidecar, the oldest first.
+
+        Returns whether there were any.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+        _clear(path)
+        if not unfinished(path, sidecars=True):
+            return False
+        with _alone_at(path):
+            return self._finish(path)
+
+    def promote(self, path: Path, beside: Path, sidecar: bytes) -> bool:
+        """Put staged bytes in place, with the sidecar that proves their lineage.
+
+        If a later version is already in place, this version joins the versions that are kept. Another process may have
+        done all of this already. Returns whether the version, or a later one, is there.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+        with _alone_at(path):
+            if not beside.exists():
+                return self._has(path, sidecar)
+            self.write(sidecar_of(beside), sidecar)
+            self._finish(path)
+            return True
+
+    def promote_copy(self, path: Path, found: ReadFile | LargeFile, sidecar: bytes) -> None:
+        """Put a recorded version in place as a copy.
+
+        The staged file with the same bytes stays for its writer, which may still be running.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+        with _alone_at(path):
+            made = generation_of(sidecar)
+            if made is None or made != _generation_at(path) or not _lies_at(path, found):
+                self.write(sidecar_of(self.write_beside(path, found.kept)), sidecar)
+                self._finish(path)
+
+    def put_back(self, path: Path, digest: str) -> bool:
+        """Put a kept version with these bytes (SHA-256, hex) and its sidecar back in place. Returns whether it is kept.
+
+        The versions after it are rolled back. They are kept as well, but do not count among the others.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+        if not kept_versions(path):
+            return False
+        with _alone_at(path):
+            known = sorted(kept_versions(path), reverse=True)
+            # Several versions can have the same bytes: prefer one that was not rolled back.
+            for version in sorted(known, key=is_rolled_back):
+                file, sidecar = _readable(version), _sidecar_at(version)
+                if file is None or sidecar is None or file.digest != digest:
+                    continue
+                self._keep(path)
+                for each in kept_versions(path):
+                    if each.name > version.name:
+                        _mark_of(each).touch(PRIVATE.file)
+                _mark_of(version).unlink(missing_ok=True)
+                # Use the same steps as for a new version, so that the next process can finish them after a crash.
+                beside = self.write_beside(path, file.kept)
+                self.write(sidecar_of(beside), sidecar)
+                self._move(path, beside)
+                self._forget(path)
+                return True
+        return False
+
+    def _finish(self, path: Path) -> bool:
+        moved = False
+        pairs = [
+            each.with_name(each.name.removesuffix(SIDECAR_ENDING)) for each in unfinished(path, sidecars=True)
+        ]
+        # First finish interrupted moves: the new bytes are in place, but with the sidecar of the version before.
+        for beside in sorted(pairs, key=Path.exists):
+            if beside.exists():
+                made = _generation_at(beside)
+                there = _generation_at(path)
+                if made is not None and there is not None and there.follows(made):
+                    self._keep_before(path, beside, made.number)
+                    continue
+                if made is None or there != made:
+                    # Otherwise the same version is in place, and somebody may have changed its bytes since.
+                    self._keep(path)
+            self._move(path, beside)
+            moved = True
+        self._forget(path)
+        return moved
+
+    def _move(self, path: Path, beside: Path) -> None:
+        pair = ((beside, path), (sidecar_of(beside), sidecar_of(path)))
+        if not path.exists():
+            # Only the sidecar was written with the rights of a new file.
+            take_group(sidecar_of(beside), path.parent)
+            take_rights(beside, sidecar_of(beside))
+        for source, target in pair:
+            take_rights(source, path, self._least)
+            with contextlib.suppress(FileNotFoundError):
+                replace(source, target)
+        lock_of(beside).unlink(missing_ok=True)
+        flush_folder(path.parent)
+
+    def _has(self, path: Path, sidecar: bytes) -> bool:
+        """Whether a version is in place or kept, or a later version is in place."""
+        made = generation_of(sidecar)
+        there = _generation_at(path)
+        if there is not None and there.follows(made):
+            return True
+        return any(_sidecar_at(each) == sidecar for each in (path, *kept_versions(path)))
+
+    def _keep(self, path: Path) -> None:
+        """Keep the current version as a pair of links before it is replaced."""
+        sidecar = sidecar_of(path)
+        if not (self.versions and path.is_file() and sidecar.is_file()):
+            # No versions are kept, or the file has no sidecar and so is not a version.
+            return
+        known = kept_versions(path)
+        standing = [each for each in known if not is_rolled_back(each)]
+        if any(_is_same(path, each) for each in (*known[-1:], *standing[-1:])):
+            # It is kept already: it was put back, or a process ended between keeping it and replacing it.
+            return
+        last = int(known[-1].name.rpartition(".")[2], 16) if known else 0
+        kept = self._kept(path, number_after(last, _generation_at(path)))
+        # In this order, so that every kept file has its sidecar.
+        self._link(sidecar, sidecar_of(kept))
+        self._link(path, kept)
+
+    def _keep_before(self, path: Path, beside: Path, number: int) -> None:
+        """Keep a version that arrives when a later version is already in place."""
+        kept = self._kept(path, number)
+        if self.versions and not kept.exists():
+            replace(sidecar_of(beside), sidecar_of(kept))
+            replace(beside, kept)
+        else:
+            sidecar_of(beside).unlink(missing_ok=True)
+            beside.unlink(missing_ok=True)
+
+    def _kept(self, path: Path, number: int) -> Path:
+        folder = path.parent / VERSIONS_FOLDER
+        folder.mkdir(self._modes.folder, exist_ok=True)
+        return folder / f"{short_name(path)}.{number:0{NUMBER_DIGITS}x}"
+
+    def _forget(self, path: Path) -> None:
+        """Delete the oldest versions if too many are kept, separately for rolled-back versions and the others."""
+        if not self.versions:
+            return
+        known = kept_versions(path)
+        for rolled_back in (False, True):
+            some = [each for each in known if is_rolled_back(each) is rolled_back]
+            for old in some[: max(0, len(some) - self.versions)]:
+                for each in (old, sidecar_of(old), _mark_of(old)):
+                    each.unlink(missing_ok=True)
+
+
+def sidecar_of(path: Path) -> Path:
+    """The path of a file's sidecar."""
+    return path.with_name(path.name + SIDECAR_ENDING)
+
+
+def unfinished(path: Path, *, sidecars: bool = False) -> list[Path]:
+    """The staged files that are to replace a file, the oldest first; with `sidecars`, their sidecars instead.
+
+    Raises:
+        FileError: the folder cannot be read.
+    """
+    return _staged(path, SIDECAR_ENDING if sidecars else "")
+
+
+def _next_to(path: Path) -> Path:
+    """A new path for a staged version of a file."""
+    return path.parent / NEXT_FOLDER / f"{short_name(path)}.{secrets.token_hex(NUMBER_DIGITS // 2)}"
+
+
+def _clear(path: Path) -> None:
+    """Delete what writers left that ended before their bytes were complete, or after the bytes were in place."""
+    for lock in _staged(path, LOCK_ENDING):
+        beside = lock.with_name(lock.name.removesuffix(LOCK_ENDING))
+        with contextlib.suppress(OSError):
+            if not beside.exists() and _is_over(beside, lock, time.time()):
+                take_away(beside)
+
+
+def is_over(beside: Path, now: float) -> bool:
+    """Whether the writer of a staged file has ended. If its lock does not tell, the age of the file decides."""
+    with contextlib.suppress(OSError):
+        return _is_over(beside, beside, now)
+    return False
+
+
+def _is_over(beside: Path, dated: Path, now: float) -> bool:
+    """Whether the writer of a staged file has ended. If its lock does not tell, the age of the file `dated` decides.
+
+    Raises:
+        OSError: the file `dated` is gone.
+    """
+    left = is_left(lock_of(beside))
+    return dated.stat().st_mtime < now - LEFT_OVER_S if left is None else left
+
+
+def _staged(path: Path, ending: str) -> list[Path]:
+    found: list[tuple[int, Path]] = []
+    try:
+        for each in named_after(path, NEXT_FOLDER, ending):
+            with contextlib.suppress(FileNotFoundError):
+                found.append((each.lstat().st_mtime_ns, each))
+    except OSError as exc:
+        raise FileError(f"{path.parent} cannot be read: {exc.strerror}") from exc
+    return [beside for _, beside in sorted(found)]
+
+
+@contextlib.contextmanager
+def _alone_at(path: Path) -> Generator[None]:
+    """Lock the folder of a file, so that no other process moves versions in it.
+
+    Raises:
+        FileError: the disk refuses.
+    """
+    try:
+        with alone_in(path.parent):
+            yield
+    except OSError as exc:
+        raise FileError(f"{path} cannot be put in place: {exc.strerror}") from exc
+
+
+def is_rolled_back(version: Path) -> bool:
+    """Whether a kept version was rolled back."""
+    return _mark_of(version).exists()
+
+
+def _mark_of(version: Path) -> Path:
+    return version.with_name(version.name + _ROLLED_BACK_ENDING)
+
+
+def _generation_at(path: Path) -> Generation | None:
+    """The generation that a file's sidecar states; None if there is none."""
+    sidecar = _sidecar_at(path)
+    return generation_of(sidecar) if sidecar is not None else None
+
+
+def _is_same(path: Path, kept: Path) -> bool:
+    """Whether a kept version is the one that is in place: both have the same sidecar."""
+    one = _sidecar_at(path)
+    return one is not None and one == _sidecar_at(kept)
+
+
+def _readable(path: Path) -> ReadFile | LargeFile | None:
+    """Read a file. Returns None if it cannot be read, as if it did not exist."""
+    try:
+        return read_own(path)
+    except FileError:
+        return None
+
+
+def _sidecar_at(path: Path) -> bytes | None:
+    """The sidecar of a file; None if there is none, or if something else is in its place.
+
+    Raises:
+        FileError: the disk refuses. It may hold a later version.
+    """
+    try:
+        found = read_file(sidecar_of(path), SIDECAR_BYTES_MAX)
+    except FileError as exc:
+        if isinstance(exc.__cause__, OSError) and exc.__cause__.errno != errno.ELOOP:
+            raise
+        return None
+    return found.data if found is not None else None
+
+
+def _lies_at(path: Path, found: ReadFile | LargeFile) -> bool:
+    """Whether a file has the same bytes as one that was read."""
+    if isinstance(found, ReadFile):
+        return holds(path, found.data)
+    there = _readable(path)
+    return there is not None and there.digest == found.digest
+
+
+def kept_versions(path: Path) -> list[Path]:
+    """The versions before a file that are kept, the oldest first."""
+    return named_after(path, VERSIONS_FOLDER)
+
+
+def holds(path: Path, data: bytes) -> bool:
+    """Whether a regular file has exactly these bytes. It is read in parts, and never in memory as a whole.
+
+    Raises:
+        FileError: it cannot be read.
+    """
+    try:
+        with os.fdopen(os.open(path, _READ_FLAGS), "rb", buffering=0) as file:
+            if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+                return False
+            at = 0
+            while part := file.read(_PART_BYTES):
+                if not data.startswith(part, at):
+                    return False
+                at += len(part)
+            return at == len(data)
+    except FileNotFoundError:
+        return False
+    except OSError as exc:
+        raise FileError(f"{path} cannot be read: {exc.strerror}") from exc
+
+
+def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> ReadFile | None:
+    """Read a regular file into memory, once, and hash it. Returns None if it does not exist.
+
+    Links are not followed, and pipes are not waited for, because a shared folder may contain both.
+
+    Raises:
+        FileError: the file is not a regular file, is larger than `bytes_max`, or cannot be read.
+    """
+    try:
+        handle = os.open(path, _READ_FLAGS)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except OSError as exc:
+        why = "it is a link, and none is followed" if exc.errno == errno.ELOOP else exc.strerror
+        raise FileError(f"{path} cannot be read: {why}") from exc
+    try:
+        with os.fdopen(handle, "rb") as file:
+            found = os.fstat(file.fileno())
+            if not stat.S_ISREG(found.st_mode):
+                raise FileError(f"{path} is no regular file")
+            if found.st_size > bytes_max:
+                raise FileError(f"{path} is larger than {bytes_max} bytes")
+            data = file.read(found.st_size + 1)
+    except OSError as exc:
+        raise FileError(f"{path} cannot be read: {exc.strerror}") from exc
+    if len(data) > found.st_size:
+        raise FileError(f"{path} grows while it is read")
+    return ReadFile(path, data, hashlib.sha256(data).hexdigest())
+
+
+def read_own(path: Path) -> ReadFile | LargeFile | None:
+    """Hash a file in the organization's own folder. A large one stays on disk. Returns None if it does not exist.
+
+    Raises:
+        FileError: as `read_file`.
+    """
+    # If a large file cannot be read, `read_file` says why.
+    with contextlib.suppress(OSError):
+        if (opened := opened_large(path)) is not None:
+            return LargeFile(path, opened, opened.digest())
+    return read_file(path)

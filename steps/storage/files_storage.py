@@ -1,0 +1,278 @@
+"""The store of versions in files: versions are staged next to their place, and replace the version before at once."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, ClassVar, cast
+
+from comity.node.client import TermForm
+from comity.node.client.lineage_forms import DatasetForm
+from comity.steps.storage.dataset_names import file_dataset
+from comity.steps.storage.declared import Declared
+from comity.steps.storage.files import AssetFolder, FileError, holds, read_file, read_own
+from comity.steps.storage.held_to_permit import (
+    changes_values,
+    obliged_columns,
+    parquet_cells,
+    require_narrowed_here,
+    require_within,
+    withholds,
+    written_cells,
+)
+from comity.steps.storage.large_files import Hashing, LargeFile, Written, copy_of, opened_large
+from comity.steps.storage.local_paths import require_room
+from comity.steps.storage.locks import WriterLock
+from comity.steps.storage.port import TOGETHER_BYTES, Measured, Reversibility, Slot, WrittenFile
+from comity.steps.tables.formats import MEDIA_TYPES, Format, UnwritableError
+from comity.steps.tables.open_file import OpenFile
+
+if TYPE_CHECKING:
+    from comity.node.client import PermittedOutput
+    from comity.steps.tables.arrow import Table
+    from comity.steps.tables.batches import Batches
+    from comity.steps.tables.restriction import Restricted
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedFile:
+    """The bytes of a file.
+
+    Attributes:
+        parts: writes a large file in parts. Then `data` is empty.
+        adopted: the work has written the bytes itself.
+        beyond: why the bytes are no table within their permit, if that is known before they are staged.
+        restricted: what was taken out of a file that the work has written.
+    """
+
+    data: bytes
+    adopted: bool = False
+    beyond: UnwritableError | None = None
+    parts: Written | None = None
+    restricted: Restricted | None = None
+
+    @property
+    def size(self) -> int:
+        return len(self.data) if self.parts is None else TOGETHER_BYTES
+
+    @property
+    def content(self) -> bytes | Written:
+        """The bytes, or the function that writes them."""
+        return self.parts or self.data
+
+
+@dataclass(frozen=True, slots=True)
+class StagedFile:
+    """A staged file, the bytes that were written into it, and their digest.
+
+    `lock`: while it is held, no other process deletes the file. `large`: the file itself, if it was written in parts.
+    """
+
+    path: Path
+    beside: Path
+    prepared: PreparedFile
+    digest: str
+    lock: WriterLock = field(repr=False, compare=False)
+    large: LargeFile | None = None
+
+    @property
+    def size(self) -> int:
+        return len(self.prepared.data) if self.large is None else self.large.size
+
+    def require_unchanged(self) -> None:
+        """Check that nobody else has changed the file since it was written.
+
+        A large file was hashed while it was written. Its time and its size show changes, and it is not hashed again.
+
+        Raises:
+            UnwritableError: somebody has.
+            FileError: the file cannot be read.
+        """
+        if not (holds(self.beside, self.prepared.data) if self.large is None else self.large.stands):
+            raise UnwritableError(
+                TermForm("staged_bytes_changed", message="what was staged is not what was written")
+            )
+
+
+@dataclass(frozen=True, slots=True)
+class FilesStorage:
+    """Files below a folder, in one format. Implements `Storage`."""
+
+    place: AssetFolder
+    form: Format
+
+    in_parts: ClassVar[bool] = True
+    """Whether large files are written and verified in parts."""
+
+    @property
+    def reversibility(self) -> Reversibility:
+        return "versioned" if self.place.versions else "swap"
+
+    def path(self, slot: Slot) -> Path:
+        """The file of a slot.
+
+        Raises:
+            ConfigError: the names do not make a file below the folder.
+        """
+        return self.place.path(slot.path, slot.partition, self.form)
+
+    def dataset(self, slot: Slot) -> DatasetForm | None:
+        """The file of an asset, or the folder of its partitions."""
+        return file_dataset(self.place.root.joinpath(*slot.path) if slot.partition else self.path(slot))
+
+    def together(self) -> AbstractContextManager[FilesStorage]:
+        return nullcontext(self)
+
+    def require_place(self, *slots: Slot) -> None:
+        for slot in slots:
+            require_room(self.path(slot))
+
+    def unsettled(self, slots: Sequence[Slot]) -> Sequence[Slot]:
+        return slots
+
+    def prepare(self, table: Table | Batches) -> PreparedFile:
+        from comity.steps.tables.arrow import table_bytes
+        from comity.steps.tables.batches import in_batches, whole
+        from comity.steps.tables.parquet_batches import write_parquet
+
+        if self.form == "parquet" and (large := in_batches(table)) is not None:
+            return PreparedFile(b"", parts=partial(write_parquet, large))
+        return PreparedFile(table_bytes(whole(table), self.form))
+
+    def adopt(
+        self, written: WrittenFile, permitted: PermittedOutput | None = None, *, narrows: bool | None = None
+    ) -> PreparedFile:
+        """Take a file that the work has written.
+
+        Args:
+            narrows: whether a table beyond its permit is restricted, instead of discarded. By default it is only if
+                the permit replaces values or has a condition.
+        """
+        path = Path(written.path)
+        large = opened_large(path) if self.form == "parquet" and self.in_parts else None
+        if large is not None:
+            whole = PreparedFile(b"", adopted=True, parts=copy_of(large))
+        elif (found := read_file(path)) is not None:
+            whole = PreparedFile(found.data, adopted=True)
+        else:
+            raise FileError(f"{path} is not there: a function that returns it has written it")
+        try:
+            if self.form == "csv":
+                from comity.steps.tables.csv_written import uniform_csv
+
+                whole = replace(whole, data=uniform_csv(whole.data, written))
+            if permitted is not None and (withholds(permitted) or (narrows and permitted.columns)):
+                return self._held(
+                    whole, large, permitted, narrows=changes_values(permitted) if narrows is None else narrows
+                )
+        except UnwritableError as exc:
+            # Stage the file unchanged, so that the record of the discarded version names the bytes that the work wrote.
+            return replace(whole, beyond=exc)
+        return whole
+
+    def _held(
+        self, whole: PreparedFile, large: OpenFile | None, permitted: PermittedOutput, *, narrows: bool
+    ) -> PreparedFile:
+        """A written file as it is, if it is within its permit; otherwise its permitted part.
+
+        Raises:
+            UnwritableError: it is beyond its permit, and is not to be restricted or cannot be.
+        """
+        from comity.steps.tables.arrow import described
+        from comity.steps.tables.restriction import restricted
+
+        try:
+            if self.form != "csv":
+                cells = parquet_cells(large or whole.data, permitted)
+                return self.prepare(cells) if withholds(permitted) else whole
+            require_narrowed_here(permitted)
+            if narrows:
+                texts = described(whole.data, obliged_columns(permitted), adopted=True)
+                require_within(texts.names, None, lambda some: [texts.some.select(some)], permitted)
+        except UnwritableError:
+            if not narrows:
+                raise
+            kept = restricted(written_cells(large or whole.data, self.form), permitted)
+            return replace(self.prepare(kept.table), restricted=kept)
+        return whole
+
+    def stage(self, slot: Slot, prepared: PreparedFile) -> StagedFile:
+        path, data = self.path(slot), prepared.data
+        # First put an earlier recorded version in place, if its writer did not. It is the version before this one.
+        self.place.finish(path)
+        if prepared.parts is not None:
+            beside, lock, large = self._staged_in_parts(path, prepared.parts)
+            return StagedFile(path, beside, prepared, large.digest, lock, large)
+        with ThreadPoolExecutor(max_workers=1) as beside_the_disk:
+            hashing = beside_the_disk.submit(hashlib.sha256, data)
+            beside, lock = self.place.stage(path, data)
+            return StagedFile(path, beside, prepared, hashing.result().hexdigest(), lock)
+
+    def _staged_in_parts(self, path: Path, write: Written) -> tuple[Path, WriterLock, LargeFile]:
+        """Stage a large file. It is written and hashed once, at the same time."""
+        found: list[str] = []
+
+        def hashed(file: BinaryIO) -> None:
+            with Hashing(file) as hashing:
+                write(cast("BinaryIO", hashing))
+            found.append(hashing.digest)
+
+        beside, lock = self.place.stage(path, hashed)
+        try:
+            return beside, lock, LargeFile(beside, OpenFile(beside), found[0])
+        except OSError as exc:
+            lock.release()
+            raise FileError(f"{beside} cannot be read: {exc.strerror}") from exc
+
+    def verify(self, staged: StagedFile, permitted: PermittedOutput, declared: Declared) -> Measured:
+        from comity.steps.tables.arrow import check_names, described
+        from comity.steps.tables.parquet_batches import ParquetTable
+
+        staged.require_unchanged()
+        data, large, adopted = staged.prepared.data, staged.large, staged.prepared.adopted
+        if staged.prepared.beyond is not None:
+            raise staged.prepared.beyond
+        if self.form == "csv":
+            wanted = {*obliged_columns(permitted), *declared.belongs, declared.subject}
+            wanted |= {*described(data, ()).names} if changes_values(permitted) else set()
+            texts = described(data, wanted, adopted=adopted)
+            names, rows = list(texts.names), texts.rows
+            subjects = require_within(
+                names, None, lambda some: [texts.some.select(some)], permitted, declared
+            )
+        else:
+            table = ParquetTable(large.opened if large is not None else data)
+            names, rows = table.columns, len(table)
+            check_names(names)
+            for _ in table.tables() if adopted else ():
+                # All of it can be read.
+                pass
+            subjects = require_within(names, table.schema, table.rows_of, permitted, declared)
+        return Measured(staged.digest, staged.size, MEDIA_TYPES[self.form], rows, names, subjects=subjects)
+
+    def describe(self, staged: StagedFile) -> Measured:
+        return Measured(staged.digest, staged.size, MEDIA_TYPES[self.form], 0, ())
+
+    def promote(self, slot: Slot, staged: StagedFile, sidecar: bytes) -> None:
+        del slot
+        if not self.place.promote(staged.path, staged.beside, sidecar):
+            raise FileError(f"what was staged for {staged.path} is not there any more")
+        staged.lock.release()
+
+    def put_back(self, slot: Slot, digest: str) -> bool:
+        path = self.path(slot)
+        self.place.finish(path)
+        found = read_own(path)
+        return (found is not None and found.digest == digest) or self.place.put_back(path, digest)
+
+    def discard(self, staged: StagedFile) -> None:
+        staged.beside.unlink(missing_ok=True)
+        staged.lock.release()
+
+    def leave(self, staged: StagedFile) -> None:
+        staged.lock.leave()

@@ -1,0 +1,137 @@
+"""Files that were read: small ones in memory, and large ones in parts, so that they are never in memory as a whole."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import stat
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import BinaryIO, Final, Self, TypeAlias
+
+from comity.steps.tables.open_file import PART_BYTES, OpenFile
+
+LARGE_FILE_BYTES: Final = 16 * 1_048_576
+"""Size from which on a file stays on disk while it is used. The table in it takes several times its bytes."""
+_WAITING_MAX: Final = 8
+"""Most writes that wait to be hashed."""
+
+Written: TypeAlias = Callable[[BinaryIO], None]
+"""Writes the content of a file into the open file."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReadFile:
+    """The bytes of a file with their SHA-256 (hex), read once."""
+
+    path: Path
+    data: bytes
+    digest: str
+
+    @property
+    def size(self) -> int:
+        return len(self.data)
+
+    @property
+    def kept(self) -> bytes | Path:
+        """Its content for another version: the bytes."""
+        return self.data
+
+
+@dataclass(frozen=True, slots=True)
+class LargeFile:
+    """A file with its SHA-256 (hex). It stays open, so a version that replaces it makes no difference."""
+
+    path: Path
+    opened: OpenFile
+    digest: str
+
+    @property
+    def size(self) -> int:
+        return self.opened.size
+
+    @property
+    def kept(self) -> bytes | Path:
+        """Its content for another version: the file itself, which is linked and not copied."""
+        return self.path
+
+    @property
+    def stands(self) -> bool:
+        """Whether the file is still at its path, and nobody has changed it since it was opened."""
+        try:
+            there = self.path.stat(follow_symlinks=False)
+        except OSError:
+            return False
+        return os.path.samestat(there, os.fstat(self.opened.handle)) and self.opened.is_unchanged
+
+    @property
+    def data(self) -> bytes:
+        """All bytes, in memory.
+
+        Raises:
+            OSError: the file cannot be read, or was changed.
+        """
+        return self.opened.view().read()
+
+
+def opened_large(path: Path) -> OpenFile | None:
+    """Open a large file. Returns None if it cannot be opened, is not a regular file, or is not large."""
+    with contextlib.suppress(OSError):
+        found = path.stat(follow_symlinks=False)
+        if stat.S_ISREG(found.st_mode) and found.st_size >= LARGE_FILE_BYTES:
+            return OpenFile(path)
+    return None
+
+
+def copy_of(source: OpenFile) -> Written:
+    """Writes a copy of an open file."""
+
+    def write(file: BinaryIO) -> None:
+        view = source.view()
+        while part := view.read(PART_BYTES):
+            file.write(part)
+
+    return write
+
+
+class Hashing:
+    """A file that is written, and hashed by another thread meanwhile, within a context."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self._hash = hashlib.sha256()
+        self._thread = ThreadPoolExecutor(max_workers=1)
+        self._waiting: deque[Future[None]] = deque()
+        self._size = 0
+        self.closed = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._thread.shutdown()
+
+    @property
+    def digest(self) -> str:
+        """SHA-256 (hex) of everything that was written, after the context."""
+        return self._hash.hexdigest()
+
+    def write(self, data: bytes) -> int:
+        self._waiting.append(self._thread.submit(self._hash.update, data))
+        if len(self._waiting) > _WAITING_MAX:
+            self._waiting.popleft().result()
+        self._size += len(data)
+        return self._file.write(data)
+
+    def flush(self) -> None:
+        self._file.flush()
+
+    def tell(self) -> int:
+        return self._size
+
+    def close(self) -> None:
+        """Do nothing: whoever has opened the file closes it."""

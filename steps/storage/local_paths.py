@@ -1,0 +1,100 @@
+"""Folders and files of this machine that a user has named: their spelling, and whether they can be written.
+
+An address such as `s3://lake/orders` is a valid name of a local folder, too. Written there, a table is lost with the
+machine that the step ran on. So such a setting is an error when the definitions are loaded.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import unquote
+
+from comity.protocol.errors import ConfigError
+from comity.steps.storage.files import sidecar_of
+
+_ELSEWHERE: Final = re.compile(
+    r"(:memory:|(?:md|motherduck|ducklake):|[a-z][a-z0-9+.-]+:(?=/))", re.IGNORECASE
+)
+"""How addresses begin. `pathlib` makes `s3:/lake` of `s3://lake`."""
+_FILE: Final = re.compile(r"file:(?://(?:localhost)?)?(/(?!/).*)", re.IGNORECASE)
+_WINDOWS: Final = re.compile(r"([a-z]):[\\/]|\\\\", re.IGNORECASE)
+
+
+def local_path(setting: str, value: Path | str) -> str:
+    """The path that a setting names: `file:///data` is `/data`, and `~/data` is below the user's home.
+
+    Raises:
+        ConfigError: the setting names no place on this machine.
+    """
+    named, value = str(value), str(value).strip()
+    if value.lower().startswith("file:"):
+        path = _FILE.fullmatch(value)
+        if path is None:
+            raise ConfigError(
+                f"{setting} is no path of this machine: after file:// comes an absolute path, as in file:///data"
+            )
+        return unquote(path[1])
+    if windows := _WINDOWS.match(value):
+        drive = (windows[1] or "c").lower()
+        raise ConfigError(
+            f"{setting} is a path of Windows, and here it would be the name of a local folder: give the path that this"
+            f" machine knows; WSL has drive {drive.upper()}: at /mnt/{drive}"
+        )
+    if elsewhere := _ELSEWHERE.match(value):
+        # The rest of an address may hold a password.
+        raise ConfigError(
+            f"{setting} begins with {elsewhere[1]} and is no path of this machine; object stores, remote and in-memory"
+            " databases are not supported: give the path of a local or mounted folder"
+        )
+    if value.partition("/")[0] == "~":
+        return os.path.expanduser(value)  # noqa: PTH111  # pathlib raises if the user has no home
+    return named
+
+
+def local_setting(value: Any, info: Any) -> Any:
+    """A validator of pydantic for such settings. A variable that is set is looked at now, and again in each run."""
+    if hasattr(value, "get_value"):
+        # Dagster's EnvVar is the name of a variable.
+        local_path(info.field_name, value.get_value("") or "")
+        return value
+    return local_path(info.field_name, value) if isinstance(value, str) else value
+
+
+def require_room(path: Path) -> None:
+    """Check that the paths of a file and its sidecar are free, or hold files that can be replaced.
+
+    A folder would block the file forever. A device or a pipe would be replaced like a file. If root did this to
+    `/dev/null`, the whole machine would lose it.
+
+    Raises:
+        ConfigError: a folder, a device, a pipe or a socket is there, or this user may not write in the folder.
+    """
+    for each in (path, sidecar_of(path)):
+        if os.path.isdir(each) and not os.path.islink(each):  # noqa: PTH112, PTH114  # raise nothing
+            raise ConfigError(f"{each} is a folder, and a file belongs there: move it away")
+        if _is_special(each):
+            raise ConfigError(
+                f"{each} is a device or a pipe, and would be replaced by a file: name another place"
+            )
+    folder = next(each for each in path.absolute().parents if os.path.isdir(each))  # noqa: PTH112  # raises nothing
+    if not os.access(folder, os.W_OK | os.X_OK):
+        raise ConfigError(
+            f"{path} cannot be written: a new version is put beside the file before it replaces it, and this user may"
+            f" not write in {folder}"
+        )
+
+
+def _is_special(path: Path) -> bool:
+    """Whether a path is a device, a pipe or a socket, or a link to one or to an open file of a process."""
+    try:
+        # `/dev/stdout` is such a link. Its target may be a file at the moment.
+        if path.is_symlink() and path.readlink().is_relative_to("/proc"):
+            return True
+        mode = path.stat().st_mode
+    except (OSError, ValueError):
+        return False
+    return not (stat.S_ISREG(mode) or stat.S_ISDIR(mode))

@@ -1,0 +1,209 @@
+"""The port for stores that keep versions of assets, and the types that all stores share.
+
+`stage` writes a result to a place that no reader sees. `verify` reads it back and checks it against its permit. Then
+`promote` puts it in the place of the version before, at once, or `discard` deletes it. Between `verify` and `promote`,
+the node records the new version. From then on the new version counts. If its writer ends too early, the next process
+puts the version in place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypeVar
+
+from comity.node.client.lineage_forms import DatasetForm
+from comity.steps.tables.formats import CsvSettings
+
+if TYPE_CHECKING:
+    from comity.node.client import PermittedOutput
+    from comity.node.client.subject_index import Subjects
+    from comity.steps.storage.declared import Declared
+    from comity.steps.tables.arrow import Table
+    from comity.steps.tables.batches import Batches
+
+Reversibility: TypeAlias = Literal["versioned", "swap"]
+"""Whether a store can undo a version that was found wrong. `versioned`: it keeps the version before, and puts it back.
+`swap`: nothing is ever half written, but the version before is gone. A store does not know whether the work has outside
+effects: the asset declares them (`comity/external_effect`)."""
+
+TOGETHER_MAX: Final = 100
+TOGETHER_BYTES: Final = 64 * 1_048_576
+"""Most versions that are written or read together, and the total size from which on no further version joins them: as
+much as a disk writes in about a second."""
+
+P = TypeVar("P", bound="Prepared")
+S = TypeVar("S")
+
+
+class Prepared(Protocol):
+    """A table in the form that a store keeps."""
+
+    @property
+    def size(self) -> int:
+        """Its bytes in memory."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Slot:
+    """One partition of an asset, or a whole asset without partitions: the parts of the asset's key, and a partition."""
+
+    path: tuple[str, ...]
+    partition: str = ""
+
+    @property
+    def name(self) -> str:
+        return "/".join(self.path)
+
+    def words(self) -> str:
+        """The name of the slot, for people."""
+        return f"partition {self.partition} of {self.name}" if self.partition else self.name
+
+
+@dataclass(frozen=True, slots=True)
+class Measured:
+    """A staged version as it was read back: the digest (hex) and the size of its bytes, its rows and its columns."""
+
+    digest: str
+    size: int
+    media_type: str
+    rows: int = 0
+    columns: Sequence[str] = ()
+    bound_by: Literal["", "nothing", "table", "value"] = ""
+    """As in `ActuationForm`."""
+    dataset: DatasetForm | None = field(default=None, compare=False)
+    """The place of the version, if it is known."""
+    subjects: Subjects | None = field(default=None, repr=False)
+    """The people about whom the version holds decisions, if its asset names their column."""
+    index: str = ""
+    """The digest of their index, once the node has it."""
+
+
+@dataclass(frozen=True, slots=True)
+class WrittenFile(CsvSettings):
+    """The return value of a step's function that has written its table itself: the path of the file.
+
+    For a CSV file, the settings say how to read it if it has several readings.
+
+    The file is copied into staging and checked against the permit. A table with more than the permit allows is
+    discarded, unless the permit replaces values or has a condition: then Comity restricts it. If the permit withholds
+    something, a Parquet file is written anew, because its metadata may hold withheld values.
+    """
+
+    path: Path | str
+
+
+class Storage(Protocol[P, S]):
+    """A store of versions. `P` is a table in the store's own form, and `S` describes a staged version."""
+
+    @property
+    def reversibility(self) -> Reversibility:
+        """Whether the store can undo a version that was found wrong."""
+        ...
+
+    def together(self) -> AbstractContextManager[Storage[P, S]]:
+        """A context with the store, in which several versions are staged, verified or promoted at the cost of one.
+
+        Other processes may have to wait meanwhile, so the node must not be asked within the context.
+
+        Raises:
+            FileError: the disk refuses. Then all changes within the context may be undone.
+        """
+        ...
+
+    def unsettled(self, slots: Sequence[Slot]) -> Sequence[Slot]:
+        """The given slots that may have staged versions.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+        ...
+
+    def require_place(self, *slots: Slot) -> None:
+        """Check that slots can be kept under their names. Otherwise the work on them does not begin.
+
+        Raises:
+            ConfigError: a name cannot be used.
+            FileError: the disk refuses.
+        """
+        ...
+
+    def dataset(self, slot: Slot) -> DatasetForm | None:
+        """The place in which readers find a slot, as OpenLineage names it."""
+        ...
+
+    def prepare(self, table: Table | Batches) -> P:
+        """Bring a table into the form that the store keeps. Nothing is written.
+
+        Raises:
+            UnwritableError: the store cannot hold it.
+        """
+        ...
+
+    def adopt(self, written: Any, permitted: PermittedOutput | None = None) -> P:
+        """Take a table that the work has written itself.
+
+        If the permit withholds something, only the table's cells are taken.
+
+        Raises:
+            FileError: the table cannot be read.
+            UnwritableError: the store does not accept the table.
+        """
+        ...
+
+    def stage(self, slot: Slot, prepared: P) -> S:
+        """Write a prepared table where no reader looks.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+        ...
+
+    def verify(self, staged: S, permitted: PermittedOutput, declared: Declared) -> Measured:
+        """Read a staged version back, and check it against its permit and its declaration.
+
+        Raises:
+            UnwritableError: the version was changed, has more than the permit allows, or breaks its declaration.
+            FileError: the version cannot be read.
+        """
+        ...
+
+    def describe(self, staged: S) -> Measured:
+        """Describe a staged version without checking it. It may not even be a table."""
+        ...
+
+    def promote(self, slot: Slot, staged: S, sidecar: bytes) -> None:
+        """Put a staged version that the node has recorded in the place of the version before, at once.
+
+        If a later version is already in place, this version becomes an earlier one. Another process may have promoted
+        this version already.
+
+        Raises:
+            FileError: the disk refuses. The version stays staged, and the next process puts it in place.
+        """
+        ...
+
+    def put_back(self, slot: Slot, digest: str) -> bool:
+        """Put an earlier version with this digest (hex) back in place, at once.
+
+        The versions after it are rolled back, and do not count among the versions that are kept. Returns whether the
+        store has the version: true if it is already in place, false if it cannot be read.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+        ...
+
+    def discard(self, staged: S) -> None:
+        """Delete a staged version. It is no error if the version is already gone."""
+        ...
+
+    def leave(self, staged: S) -> None:
+        """Release a staged version when its writer is done with it.
+
+        If the version was neither promoted nor discarded, the next process settles it.
+        """
+        ...

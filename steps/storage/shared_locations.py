@@ -1,0 +1,172 @@
+"""The settings that name the locations that are shared with partners: folders, and addresses for `fsspec`.
+
+One location serves all partners, or each partner has its own. A value can be the name of an environment variable, as
+Dagster's `EnvVar` gives it, so no key has to stand in the definitions.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+from comity.protocol.errors import ConfigError
+from comity.steps.storage.bucket import BucketExchange
+from comity.steps.storage.exchange import EVERYBODY, Exchange, FolderExchange
+from comity.steps.storage.local_paths import local_path
+
+Locations: TypeAlias = "str | Path | Mapping[str, str | Path]"
+"""One location for all partners, or the location of each, by member."""
+_ADDRESS: Final = re.compile(r"(?!file:)([a-z][a-z0-9+.-]+)://([^/]*)(.*)", re.IGNORECASE | re.DOTALL)
+_NO_STORES: Final = frozenset({"memory", "http", "https", "data", "dir", "local", "filecache", "simplecache"})
+"""Protocols of `fsspec` that keep nothing for others, or cannot be written."""
+
+
+@dataclass(frozen=True, slots=True)
+class Shared:
+    """The locations that are shared with partners, by the member that reads there; `EVERYBODY` for one that all share.
+
+    It is empty if no location is set.
+    """
+
+    locations: Mapping[str, Exchange]
+
+    def of(self, member: str) -> Exchange:
+        """The location that is shared with a member.
+
+        Raises:
+            ConfigError: there is none.
+        """
+        found = self.locations.get(member) or self.locations.get(EVERYBODY)
+        if found is None:
+            known = f" with {member}: add it to `exchange`" if self.locations else ": give one in `exchange`"
+            raise ConfigError(f"the IO manager has no location that is shared{known}")
+        return found
+
+
+def location(setting: str, value: object) -> str:
+    """Check a location: the path of a folder, or an address such as `s3://bucket/study`.
+
+    Raises:
+        ConfigError: it is neither, or it holds a key.
+    """
+    text = str(value).strip()
+    address = _ADDRESS.fullmatch(text)
+    if address is None:
+        return local_path(setting, str(value))
+    protocol, place, rest = address[1].lower(), address[2], address[3].rstrip("/")
+    if protocol in _NO_STORES or protocol not in _protocols():
+        raise ConfigError(
+            f"{setting} begins with {address[1]}:// and is no store that partners can share: give an address such as"
+            " s3://BUCKET/FOLDER, or the path of a folder"
+        )
+    if not place or "?" in rest or "::" in rest or ":" in place.rpartition("@")[0]:
+        # The rest of an address may hold a password.
+        raise ConfigError(
+            f"{setting} is no plain address: write {protocol}://BUCKET/FOLDER. Keys belong into `exchange_options`, or"
+            " into the environment"
+        )
+    return f"{protocol}://{place}{rest}"
+
+
+def _protocols() -> frozenset[str]:
+    """The protocols that `fsspec` knows, whether or not the package of each is installed."""
+    try:
+        from fsspec import available_protocols
+    except ImportError:
+        raise ConfigError(
+            "addresses need a package that is missing. Install it from where Comity was installed:"
+            " pip install '/path/to/comity[buckets]'"
+        ) from None
+    return frozenset(available_protocols())
+
+
+def locations_setting(value: Any, info: Any) -> Any:
+    """A validator of pydantic for `exchange`. Variables that are set are looked at now, and again in each run."""
+    if all(name in os.environ for name in _variables(value)):
+        shared_locations(value, {}, setting=info.field_name)
+    plain = isinstance(value, (str, Path)) and not hasattr(value, "get_value")
+    return location(info.field_name, value) if plain and str(value) else value
+
+
+def shared_locations(
+    value: Any,
+    options: Any = None,
+    *,
+    setting: str = "exchange",
+    folder: Callable[[str], Path] = Path,
+) -> Shared:
+    """Read the settings.
+
+    Args:
+        value: a location, or a mapping from members to locations.
+        options: options of `fsspec` for all locations. Under a key that is a location, options for that one alone.
+        folder: the place of a folder.
+
+    Raises:
+        ConfigError: a location or a member is wrong.
+    """
+    found = _resolved(value)
+    of_each: Mapping[Any, Any] = found if isinstance(found, Mapping) else {EVERYBODY: found} if found else {}  # pyright: ignore[reportUnknownVariableType]
+    given: Any = _resolved(options or {})
+    locations: dict[str, Exchange] = {}
+    for member, named in of_each.items():
+        if member != EVERYBODY and (not isinstance(member, str) or "." not in member or "/" in member):
+            raise ConfigError(
+                f"{setting}: {member!r} is no member: write {{'clinic-south.example': 's3://...'}}"
+            )
+        where = location(setting, named)
+        if "://" in where:
+            locations[member] = BucketExchange(where, _options_for(where, given))
+        else:
+            locations[member] = FolderExchange(folder(where))
+    return Shared(locations)
+
+
+def _options_for(address: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    common = {name: value for name, value in options.items() if "://" not in name}
+    for name, own in options.items():
+        if name.rstrip("/") == address:
+            common |= own
+    return common
+
+
+def _resolved(value: Any) -> Any:
+    """A setting with the values of the variables that it names.
+
+    Raises:
+        ConfigError: a variable is not set.
+    """
+    if hasattr(value, "get_value"):
+        return _variable(value.env_var_name)
+    if not isinstance(value, Mapping):
+        return value
+    entries: Mapping[Any, Any] = value  # pyright: ignore[reportUnknownVariableType]
+    if set(entries) == {"env"}:
+        return _variable(str(entries["env"]))
+    return {name: _resolved(each) for name, each in entries.items()}
+
+
+def _variables(value: Any) -> Iterator[str]:
+    """The names of the variables in a setting."""
+    if hasattr(value, "get_value"):
+        yield value.env_var_name
+    elif isinstance(value, Mapping):
+        entries: Mapping[Any, Any] = value  # pyright: ignore[reportUnknownVariableType]
+        if set(entries) == {"env"}:
+            yield str(entries["env"])
+        else:
+            for each in entries.values():
+                yield from _variables(each)
+
+
+def _variable(name: str) -> str:
+    value = os.environ.get(name)
+    if value is None:
+        raise ConfigError(
+            f"the environment variable {name} is not set, and the exchange with partners needs it"
+        )
+    return value

@@ -1,0 +1,447 @@
+"""Convert tables to and from bytes. Everything that a permit withholds is removed before the first byte is written.
+
+Everything happens in Arrow. Equal tables give equal bytes. No byte carries withheld data: schema metadata does not, and
+neither do the unused values of a dictionary. Importing this module imports pandas and pyarrow.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import io
+import re
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
+
+from comity.node.client import TermForm
+from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
+from comity.protocol.spelling import column_spelled
+from comity.steps.tables import csv_cells, csv_types
+from comity.steps.tables.duckdb_types import is_relation, marked_as, require_whole_in_arrow
+from comity.steps.tables.formats import Format, UnwritableError
+from comity.steps.tables.pandas_types import (
+    check_index,
+    kept_metadata,
+    pandas_frame,
+)
+from comity.steps.tables.python_values import ARROW_ERRORS, whole_table_of
+
+# pyarrow comes without types. Here it is untyped, and nothing of it leaves this module but whole tables.
+pa: Any = importlib.import_module("pyarrow")
+pc: Any = importlib.import_module("pyarrow.compute")
+pq: Any = importlib.import_module("pyarrow.parquet")
+pd: Any = importlib.import_module("pandas")
+
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+
+Table: TypeAlias = Any
+"""A pyarrow.Table."""
+
+ROW_GROUP_ROWS: Final = 1_048_576
+"""Rows per Parquet row group, fixed so that equal tables give equal bytes."""
+BATCH_ROWS: Final = 16_384
+"""Rows of a partner's file that are read at once: a few megabytes of common tables."""
+CELL_BYTES_MIN: Final = 8
+"""Least memory of a cell: a number, or a reference to an object."""
+_HALF_LETTER: Final = re.compile("[\ud800-\udfff]")
+"""A surrogate alone: half of a character beyond the first 65,536."""
+_POLARS_ONLY: Final = re.compile(r"(?<![\w'\"])(Object|U?Int128)(?=$|[,)}])")
+"""The name of a type that Arrow does not have, in the text of a type of polars."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReadBounds:
+    """Limits for a table that somebody else made: its bytes in memory, and the number of rows in its record."""
+
+    bytes_max: int
+    rows: int | None = None
+
+
+def shows_no_value(function: Callable[_P, _R]) -> Callable[_P, _R]:
+    """Hide the text of errors from Arrow, pandas or a value's own class, because it may hold withheld values.
+
+    This is the only place that translates foreign exceptions. The foreign exception is not chained.
+    """
+
+    @functools.wraps(function)
+    def shielded(*args: _P.args, **kwargs: _P.kwargs) -> _R:
+        kind = ""
+        try:
+            return function(*args, **kwargs)
+        except UnwritableError:
+            raise
+        except Exception as exc:  # noqa: BLE001  # a value's own class may raise anything
+            kind = type(exc).__name__
+        raise unwritable("not_a_table", f"the table cannot be handled: {kind}")
+
+    return shielded
+
+
+def is_table(value: object) -> bool:
+    """Whether a value is a table that can be written: pandas' or Arrow's, or one that streams itself."""
+    return isinstance(value, (pd.DataFrame, pa.Table)) or streams_itself(value)
+
+
+def gives_table(value: object) -> bool:
+    """Whether a value is a table, or gives one: a query of polars, or a reader of Arrow."""
+    return is_table(value) or is_query(value) or is_reader(value)
+
+
+def is_reader(value: object) -> bool:
+    """Whether a value is a `RecordBatchReader` of Arrow, which gives its rows once."""
+    return isinstance(value, pa.RecordBatchReader)
+
+
+def is_query(value: object) -> bool:
+    """Whether a value is a `LazyFrame` of polars. polars is asked only if the step has imported it."""
+    polars: Any = sys.modules.get("polars")
+    return polars is not None and isinstance(value, polars.LazyFrame)
+
+
+def streams_itself(value: object) -> bool:
+    """Whether a value names its columns and gives itself as a stream of Arrow, as polars and DuckDB's relations do."""
+    kind: Any = type(value)
+    return hasattr(kind, "__arrow_c_stream__") and hasattr(kind, "columns")
+
+
+def names_of(value: object) -> frozenset[object]:
+    """The names of a table's columns, or of several tables'; none for anything else."""
+    if isinstance(value, pd.DataFrame):
+        frame: Any = value
+        return frozenset(frame.columns)
+    if isinstance(value, pa.Table):
+        table: Table = value
+        return frozenset(table.column_names)
+    if is_query(value):
+        query: Any = value
+        return frozenset(query.collect_schema().names())
+    if streams_itself(value):
+        stream: Any = value
+        return frozenset(stream.columns)
+    if is_reader(value):
+        reader: Any = value
+        return frozenset(reader.schema.names)
+    if isinstance(value, Mapping):
+        several = cast("Mapping[object, object]", value)
+        return frozenset(name for each in several.values() if gives_table(each) for name in names_of(each))
+    return frozenset()
+
+
+@shows_no_value
+def arrow_table(value: object) -> Table:
+    """Convert a value to an Arrow table.
+
+    Row numbers in an index are left out.
+
+    Raises:
+        UnwritableError: the value is not a table, its columns do not have distinct text names, its index holds data,
+            or a column holds values that Arrow cannot write.
+    """
+    if isinstance(value, pd.DataFrame):
+        frame: Any = value
+        check_index(frame.index)
+        check_names(list(frame.columns), recorded=False)
+        return whole_table_of(frame)
+    if isinstance(value, pa.Table):
+        table: Table = value
+        check_names(list(table.column_names), recorded=False)
+        return without_views(table)
+    if is_query(value):
+        query: Any = value
+        value = query.collect()
+    if streams_itself(value) or is_reader(value):
+        if is_relation(value):
+            require_whole_in_arrow(value)
+        _require_known_to_arrow(value)
+        streamed: Table = pa.table(value)
+        check_names(list(streamed.column_names), recorded=False)
+        return without_views(marked_as(streamed, value) if is_relation(value) else streamed)
+    if value is None:
+        raise unwritable(
+            "not_a_table",
+            "there is no value to write: return a table, or annotate the function with -> None if it writes by itself",
+        )
+    raise unwritable(
+        "not_a_table",
+        f"a {type(value).__name__} is no table: return a pandas DataFrame or an Arrow table, or give this asset another"
+        " IO manager",
+    )
+
+
+def _require_known_to_arrow(value: Any) -> None:
+    """Check the types of a data frame of polars. Arrow would get the addresses of Python objects, not their values.
+
+    Raises:
+        UnwritableError: Arrow has no type for a column.
+    """
+    polars: Any = sys.modules.get("polars")
+    if polars is None or not isinstance(value, polars.DataFrame):
+        return
+    for name, kind in value.schema.items():
+        if found := _POLARS_ONLY.search(str(kind)):
+            message = (
+                f"the column {name!r} is of type {found[0]}, which only polars has: cast it to another type"
+            )
+            raise unwritable("column_not_writable", message, column=name)
+
+
+def without_views(table: Table) -> Table:
+    """The table with texts and byte strings as every reader and format knows them."""
+    for position, field in enumerate(table.schema):
+        column, kind = table.column(position), _bare(field).type
+        if kind == field.type:
+            continue
+        if pa.types.is_dictionary(kind):
+            # Arrow casts no dictionary of views. Polars hands categories over as such.
+            parts = ((chunk.indices, chunk.dictionary.cast(kind.value_type)) for chunk in column.chunks)
+            chunks = [pa.DictionaryArray.from_arrays(*part, ordered=kind.ordered) for part in parts]
+            column = pa.chunked_array(chunks, kind)
+        else:
+            column = column.cast(kind)
+        table = table.set_column(position, field.name, column)
+    return table
+
+
+@shows_no_value
+def table_bytes(table: Table, form: Format) -> bytes:
+    """Write a table: the same bytes for the same table, whatever its chunks and metadata.
+
+    Of pandas' metadata, only the types of columns are written.
+
+    Raises:
+        UnwritableError: the format cannot hold a column.
+    """
+    sink = io.BytesIO()
+    types = kept_metadata(table.schema)
+    try:
+        if form == "csv":
+            if csv_cells.holds_cells(table):
+                return csv_types.with_quotes(
+                    csv_cells.csv_bytes(pandas_frame(table)), csv_cells.quoted_in(table)
+                )
+            return csv_types.csv_bytes(table)
+        schema = pa.schema(bare_fields(table.schema), metadata=types)
+        columns = [column.cast(field.type) for column, field in zip(table.columns, schema, strict=True)]
+        plain = pa.Table.from_arrays(columns, schema=schema).combine_chunks()
+        pq.write_table(plain, sink, compression="zstd", version="2.6", row_group_size=ROW_GROUP_ROWS)
+    except ARROW_ERRORS:
+        kinds = ", ".join(f"{field.name} {field.type}" for field in table.schema)
+        raise unwritable("column_not_writable", f"no {form} file can hold all of {kinds}") from None
+    return sink.getvalue()
+
+
+@shows_no_value
+def parse_table(data: bytes, form: Format, *, as_arrow: bool, bounds: ReadBounds | None = None) -> object:
+    """Read a table from bytes that were verified before: a pandas DataFrame, or an Arrow table.
+
+    Args:
+        bounds: limits for a table that somebody else made.
+
+    Raises:
+        UnwritableError: the bytes are no such table, or it is larger than it may be.
+    """
+    try:
+        if form == "csv":
+            if bounds is not None:
+                _check_csv(data, bounds)
+            frame = csv_types.data_frame(data)
+            return pa.Table.from_pandas(frame, preserve_index=False) if as_arrow else frame
+        file = pq.ParquetFile(pa.BufferReader(data))
+        table = file.read() if bounds is None else _read_within(file, bounds)
+        return table if as_arrow else pandas_frame(table)
+    except (pa.ArrowException, ValueError, OSError):
+        raise no_table(form) from None
+
+
+@shows_no_value
+def written_table(data: bytes, form: Format) -> Table:
+    """The table that the work has written itself, unchanged. In CSV, each cell is its text.
+
+    Raises:
+        UnwritableError: the bytes are no such table, or two columns have one name.
+    """
+    try:
+        if form == "csv":
+            names = csv_cells.column_names(data)
+            check_names(names)
+            cells = csv_cells.cells(data, names, names, empty_is_none=True)
+            return csv_cells.with_quoted(cells, csv_types.quoted_columns(data))
+        table = pq.ParquetFile(pa.BufferReader(data)).read()
+        check_names(column_names(table))
+        return table
+    except (pa.ArrowException, ValueError, OSError):
+        raise no_table(form) from None
+
+
+@dataclass(frozen=True, slots=True)
+class Described:
+    """The names of all columns of a CSV table, its number of rows, and the columns that were read, as texts."""
+
+    names: tuple[str, ...]
+    rows: int
+    some: Table
+
+
+@shows_no_value
+def described(data: bytes, columns: Iterable[str], *, adopted: bool = False) -> Described:
+    """Read the column names and the number of rows of a CSV table, and the values of some columns if they exist.
+
+    Args:
+        adopted: the work has written the table itself. Then all of it is read, to check that it can be read, and an
+            empty cell is a missing value. In a table that was written here, an empty cell is the empty text if a permit
+            asks for values.
+
+    Raises:
+        UnwritableError: the bytes are no such table, or two columns have one name.
+    """
+    try:
+        names = csv_cells.column_names(data)
+        check_names(names)
+        wanted = sorted(set(columns) & set(names))
+        table = csv_cells.cells(data, names, names if adopted else wanted, empty_is_none=adopted)
+        if adopted and len(wanted) == len(names):
+            # The table may be written again.
+            table = csv_cells.with_quoted(table, csv_types.quoted_columns(data))
+        return Described(tuple(names), row_count(table), table.select(wanted))
+    except (pa.ArrowException, ValueError, OSError):
+        raise no_table("csv") from None
+
+
+def _read_within(file: Any, bounds: ReadBounds) -> Table:
+    """Read a Parquet file in batches of rows, because a few bytes of the file may stand for any number of values."""
+    rows = int(file.metadata.num_rows)
+    if bounds.rows is not None and rows != bounds.rows:
+        raise unwritable(
+            "rows_not_as_signed", f"the file says {rows} rows, its record {bounds.rows}", rows=rows
+        )
+    _check_size(rows * len(file.schema_arrow.names) * CELL_BYTES_MIN, bounds)
+    size = 0
+    batches: list[Any] = []
+    for batch in file.iter_batches(batch_size=BATCH_ROWS):
+        size += batch.nbytes
+        _check_size(size, bounds)
+        batches.append(batch)
+    return pa.Table.from_batches(batches, schema=file.schema_arrow)
+
+
+def _check_csv(data: bytes, bounds: ReadBounds) -> None:
+    """Check the size of a CSV table in memory. Short lines count in full: they get as many cells as the first line."""
+    lines = data.count(b"\n") + data.count(b"\r")
+    columns = data.partition(b"\n")[0].count(b",") + 1
+    _check_size(len(data) + lines * columns * CELL_BYTES_MIN, bounds)
+
+
+def _check_size(size: int, bounds: ReadBounds) -> None:
+    if size > bounds.bytes_max:
+        raise unwritable(
+            "table_too_large",
+            f"the table takes more than {bounds.bytes_max} bytes in memory, the bound on what partners make:"
+            " give the IO manager a larger partner_bytes_max if it is wanted",
+            bytes_max=bounds.bytes_max,
+        )
+
+
+def wants_arrow(annotation: object) -> bool:
+    """Whether an input's type asks for an Arrow table."""
+    return annotation is pa.Table
+
+
+def row_count(table: Table) -> int:
+    """Rows of a table."""
+    return int(table.num_rows)
+
+
+def column_names(table: Any) -> list[str]:
+    """The names of a table's columns, in their order."""
+    return [str(name) for name in (table.column_names if isinstance(table, pa.Table) else table.columns)]
+
+
+def no_table(form: Format) -> UnwritableError:
+    hints: dict[Format, str] = {
+        "csv": ": UTF-8, with as many cells in each row as the header has names",
+        "parquet": ': for a CSV file, set `format = "csv"`',
+    }
+    return unwritable("not_a_table", f"the bytes are no {form} table{hints[form]}")
+
+
+def unwritable(code: str, message: str, **parameters: int | str) -> UnwritableError:
+    return UnwritableError(TermForm(code, parameters, message=message))
+
+
+def check_names(names: Sequence[object], *, recorded: bool = True) -> None:
+    """Check that the columns of a table have distinct names that are text.
+
+    Args:
+        recorded: the names are for a record, which cannot hold every name.
+
+    Raises:
+        UnwritableError: the message names the column and what to do.
+    """
+    places: dict[object, int] = {}
+    for place, name in enumerate(names, 1):
+        if problem := _name_problem(name, recorded=recorded):
+            raise unwritable("columns_not_named", f"column {place} {problem}")
+        if name in places:
+            raise unwritable(
+                "columns_not_named",
+                f"columns {places[name]} and {place} are both called {name!r}: rename one of them",
+            )
+        places[name] = place
+    if recorded and len(places) > COLUMNS_MAX:
+        message = (
+            f"the table has {len(places)} columns, and a record can name {COLUMNS_MAX}: write several tables"
+        )
+        raise unwritable("columns_not_named", message)
+
+
+def _name_problem(name: object, *, recorded: bool) -> str:
+    """Why a column cannot have a name; empty if it can."""
+    if not isinstance(name, str):
+        kind = type(name).__name__
+        return f"is called {name!r}, which is no text ({kind}): set df.columns = df.columns.map(str)"
+    if _HALF_LETTER.search(name):
+        return f"is called {name!a}, which has a character that UTF-8 cannot hold: rename it"
+    if recorded and not name:
+        return "has no name: give it one"
+    if recorded and (length := len(column_spelled(name))) > COLUMN_CHARS_MAX:
+        return f"has a name of {length} characters, and a record can hold {COLUMN_CHARS_MAX}: give it a shorter one"
+    return ""
+
+
+def fields_of(kind: Any) -> list[Any]:
+    """The fields inside of a type: one for a list, several for a structure."""
+    if isinstance(kind, pa.BaseExtensionType):
+        kind = kind.storage_type
+    return [kind.field(index) for index in range(kind.num_fields)]
+
+
+def bare_fields(schema: Any) -> list[Any]:
+    """The fields of a schema without metadata, however deep."""
+    return [_bare(field) for field in schema]
+
+
+def _bare(field: Any) -> Any:
+    """A field without metadata and views, however deep: Parquet keeps Arrow's schema whole."""
+    kind = field.type
+    inner = [] if isinstance(kind, pa.BaseExtensionType) else [_bare(each) for each in fields_of(kind)]
+    if pa.types.is_struct(kind):
+        kind = pa.struct(inner)
+    elif pa.types.is_large_list(kind):
+        kind = pa.large_list(inner[0])
+    elif pa.types.is_list(kind):
+        kind = pa.list_(inner[0])
+    elif pa.types.is_fixed_size_list(kind):
+        kind = pa.list_(inner[0], kind.list_size)
+    elif pa.types.is_map(kind):
+        key, item = _bare(kind.key_field), _bare(kind.item_field)
+        kind = pa.map_(key, item, keys_sorted=kind.keys_sorted)
+    elif pa.types.is_dictionary(kind):
+        kind = pa.dictionary(kind.index_type, _bare(pa.field("", kind.value_type)).type, ordered=kind.ordered)
+    elif pa.types.is_string_view(kind):
+        kind = pa.string()
+    elif pa.types.is_binary_view(kind):
+        kind = pa.binary()
+    return pa.field(field.name, kind, field.nullable)

@@ -1,0 +1,232 @@
+"""Large tables, in batches of rows: no more than a part of such a table is in memory.
+
+A table is large from `LARGE_BYTES` on. Smaller tables are handled as a whole, so most of Comity never sees a batch.
+Importing this module imports pandas and pyarrow.
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import chain
+from typing import Any, Final
+
+from comity.steps.tables.arrow import (
+    Table,
+    arrow_table,
+    check_names,
+    is_query,
+    is_reader,
+    pa,
+    pc,
+    shows_no_value,
+    without_views,
+)
+from comity.steps.tables.duckdb_types import is_relation, marked_as, require_whole_in_arrow
+
+LARGE_BYTES: Final = 64 * 1_048_576
+"""Size from which on a table is handled in batches. Handling a table as a whole takes several times its size."""
+BATCH_ROWS: Final = 65_536
+"""Rows of a batch that Comity asks for: a few megabytes of common tables."""
+STEP_ROWS: Final = 16_384
+"""Rows that are measured at once, whatever batches a table comes in. So equal tables are divided in the same way."""
+_BITS: Final = 8
+_REFERENCE_BYTES: Final = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Batches:
+    """A large table: its schema, and its rows as small tables. They can be read once."""
+
+    schema: Any
+    tables: Iterator[Table]
+
+    def replace_schema_metadata(self, metadata: Any) -> Batches:
+        """The same table with other metadata, as Arrow's tables have this method."""
+        return replace(self, schema=self.schema.with_metadata(metadata))
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A value that gives its table in batches.
+
+    Attributes:
+        read: gives the rows of some columns, or of all for None. A reader of Arrow can do this once.
+        again: whether `read` can be called more than once.
+    """
+
+    read: Callable[[Sequence[str] | None], Iterator[Table]]
+    again: bool = True
+
+
+def source_of(value: object) -> Source | None:
+    """The batches of a value; None for a value that is handled as a whole, such as a data frame of pandas.
+
+    Raises:
+        UnwritableError: values of a relation of DuckDB would change in Arrow.
+    """
+    given: Any = value
+    if is_query(value):
+        # Older versions of polars only collect a query as a whole.
+        return _source(_of_query, given) if hasattr(given, "collect_batches") else None
+    if is_relation(value):
+        require_whole_in_arrow(value)
+        return _source(_of_relation, given)
+    if is_reader(value):
+        return replace(_source(_of_reader, given), again=False)
+    return _source(_of_table, given) if isinstance(value, pa.Table) else None
+
+
+def _source(read: Callable[[Any, Sequence[str] | None], Iterator[Table]], value: Any) -> Source:
+    @shows_no_value
+    def following(tables: Iterator[Table]) -> Table | None:
+        return next(tables, None)
+
+    def shown(names: Sequence[str] | None) -> Iterator[Table]:
+        tables = read(value, names)
+        while (table := following(tables)) is not None:
+            yield table
+
+    return Source(shown)
+
+
+def _quoted(names: Sequence[str]) -> str:
+    return ", ".join('"' + name.replace('"', '""') + '"' for name in names)
+
+
+def _of_query(query: Any, names: Sequence[str] | None) -> Iterator[Table]:
+    polars: Any = importlib.import_module("polars")
+    some = query if names is None else query.select(names)
+    frames = some.collect_batches(chunk_size=BATCH_ROWS, maintain_order=True)
+    try:
+        first = next(frames, None)
+    except polars.exceptions.PanicException:
+        # Some versions of polars cannot give every query in batches.
+        first = some.collect()
+        frames = iter(())
+    if first is not None:
+        for frame in chain([first], frames):
+            yield arrow_table(frame)
+
+
+def _of_relation(relation: Any, names: Sequence[str] | None) -> Iterator[Table]:
+    some = relation if names is None else relation.project(_quoted(names))
+    return (marked_as(table, some) for table in _of_reader(pa.RecordBatchReader.from_stream(some), None))
+
+
+def _of_reader(reader: Any, names: Sequence[str] | None) -> Iterator[Table]:
+    check_names(list(reader.schema.names), recorded=False)
+    if not reader.schema.names:
+        return
+    # A table without rows has its columns, too.
+    for batch in chain([reader.schema.empty_table()], reader):
+        table = batch if isinstance(batch, pa.Table) else pa.Table.from_batches([batch])
+        yield without_views(table if names is None else table.select(names))
+
+
+def _of_table(table: Table, names: Sequence[str] | None) -> Iterator[Table]:
+    table = arrow_table(table if names is None else table.select(names))
+    for start in range(0, max(1, table.num_rows), BATCH_ROWS):
+        yield table.slice(start, BATCH_ROWS)
+
+
+def begun(tables: Iterator[Table]) -> tuple[list[Table], Iterator[Table] | None]:
+    """The first batches of a table, until they are large, and the other batches. A small table has None for these."""
+    first: list[Table] = []
+    size = 0
+    for table in tables:
+        first.append(table)
+        size += bytes_of(table)
+        if size >= LARGE_BYTES:
+            return first, tables
+    return first, None
+
+
+def in_batches(table: Table | Batches) -> Batches | None:
+    """A large table in batches; None for a small one."""
+    if isinstance(table, Batches):
+        return table
+    return Batches(table.schema, _of_table(table, None)) if bytes_of(table) >= LARGE_BYTES else None
+
+
+def whole(table: Table | Batches) -> Table:
+    """A table in memory as a whole."""
+    if not isinstance(table, Batches):
+        return table
+    return pa.concat_tables(chain([table.schema.empty_table()], table.tables)).replace_schema_metadata(
+        table.schema.metadata
+    )
+
+
+def returned(value: object) -> Table | Batches:
+    """The table that a step returned, in batches if it is large.
+
+    Raises:
+        UnwritableError: as `arrow_table`.
+    """
+    source = source_of(value)
+    if source is None:
+        return arrow_table(value)
+    first, rest = begun(source.read(None))
+    if rest is None:
+        return pa.concat_tables(first) if first else arrow_table(value)
+    return Batches(first[0].schema, chain(first, rest))
+
+
+@shows_no_value
+def bytes_of(table: Table) -> int:
+    """The size of a table's values, whatever their layout in memory is."""
+    return sum(_bytes_of(column) for column in table.columns)
+
+
+def _bytes_of(column: Any) -> int:
+    kind, types = column.type, pa.types
+    if types.is_dictionary(kind):
+        return len(column) * int(kind.index_type.bit_width) // _BITS
+    if (
+        types.is_string(kind)
+        or types.is_large_string(kind)
+        or types.is_binary(kind)
+        or types.is_large_binary(kind)
+    ):
+        return len(column) * _REFERENCE_BYTES + int(pc.sum(pc.binary_length(column)).as_py() or 0)
+    try:
+        return len(column) * int(kind.bit_width) // _BITS
+    except ValueError:
+        return int(column.nbytes)
+
+
+def groups(tables: Iterable[Table], rows_max: int, bytes_max: int) -> Iterator[Table]:
+    """The rows of a table in groups, which end at `rows_max` rows, or earlier once they have `bytes_max` bytes.
+
+    Equal tables have equal groups, whatever batches they come in.
+    """
+    group: list[Table] = []
+    rows = size = 0
+    for step in steps(tables):
+        group.append(step)
+        rows += step.num_rows
+        size += bytes_of(step)
+        if rows >= rows_max or size >= bytes_max:
+            yield pa.concat_tables(group)
+            group, rows, size = [], 0, 0
+    if group:
+        yield pa.concat_tables(group)
+
+
+def steps(tables: Iterable[Table]) -> Iterator[Table]:
+    """The rows of a table, `STEP_ROWS` at a time."""
+    left: list[Table] = []
+    rows = 0
+    for table in tables:
+        at = 0
+        while table.num_rows - at >= STEP_ROWS - rows:
+            taken = STEP_ROWS - rows
+            yield pa.concat_tables([*left, table.slice(at, taken)])
+            at, left, rows = at + taken, [], 0
+        if at < table.num_rows:
+            left.append(table.slice(at))
+            rows += table.num_rows - at
+    if left:
+        yield pa.concat_tables(left)

@@ -1,0 +1,230 @@
+"""Check the columns of a table: their types, and whether their values belong to one partition.
+
+Importing this module imports pandas and pyarrow.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import re
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Any, Final, TypeAlias
+
+import numpy as np
+
+from comity.steps.tables.arrow import (
+    Table,
+    arrow_table,
+    names_of,
+    pa,
+    pc,
+    pd,
+    shows_no_value,
+    unwritable,
+)
+from comity.steps.tables.data_frames import in_kind, kind_of
+
+Window: TypeAlias = tuple[datetime, datetime]
+"""A time from the first to before the second."""
+
+_WHOLE: Final = re.compile(r"-?(0|[1-9][0-9]*)")
+_PARAMETERS: Final = re.compile(r"\s*[\[(<].*", re.DOTALL)
+
+_FOUND: Final = {
+    word: meaning
+    for meaning, words in {
+        "whole": "int8 int16 int32 int64 uint8 uint16 uint32 uint64",
+        "float": "halffloat float double",
+        "decimal": "decimal32 decimal64 decimal128 decimal256",
+        "truth": "bool",
+        "text": "string",
+        "bytes": "binary fixed_size_binary",
+        "date": "date32 date64",
+        "moment": "timestamp",
+        "clock": "time32 time64",
+        "span": "duration",
+        "list": "list large_list fixed_size_list",
+        "record": "struct map",
+    }.items()
+    for word in words.split()
+}
+"""Types of Arrow, by their meaning."""
+_MEANINGS: Final = {
+    word: meant
+    for meant, words in (
+        (
+            {"whole"},
+            "int integer bigint smallint tinyint hugeint long short byte int8 int16 int32 int64 i8 i16 i32 i64",
+        ),
+        (
+            {"whole"},
+            "uint uinteger ubigint usmallint utinyint uhugeint uint8 uint16 uint32 uint64 u8 u16 u32 u64",
+        ),
+        ({"float"}, "float halffloat double real float4 float8 float16 float32 float64 f32 f64"),
+        ({"whole", "float", "decimal"}, "decimal decimal32 decimal64 decimal128 decimal256 numeric number"),
+        ({"truth"}, "bool boolean"),
+        ({"text"}, "str string text varchar char utf8 large_string large_utf8"),
+        ({"bytes"}, "binary bytes blob bytea varbinary large_binary"),
+        # pandas keeps a date as the moment at which the day begins.
+        ({"date", "moment"}, "date date32 date64 datetime datetime64 timestamp timestamptz"),
+        ({"clock"}, "time time32 time64"),
+        ({"span"}, "duration timedelta timedelta64 interval"),
+        ({"list"}, "list large_list"),
+    )
+    for word in words.split()
+}
+"""Names of types in Arrow, pandas, polars, Python and SQL, with the meanings that a column of such a type can have."""
+
+
+def type_names(schema: Any) -> dict[str, str]:
+    """The type of each column, by its name in Arrow. For a dictionary, this is the type of its values."""
+    return {str(field.name): str(_plain(field.type)) for field in schema}
+
+
+def same_type(found: str, wanted: str) -> bool:
+    """Whether a column of a type, by its name in Arrow, is of the declared type, by its meaning.
+
+    `BIGINT`, `Int64` and `integer` are all whole numbers. A column without values fits each type, and each column fits
+    a type whose name is not known.
+    """
+    meant, meaning = _MEANINGS.get(_word(wanted)), _FOUND.get(_word(found))
+    return meant is None or meaning is None or meaning in meant
+
+
+def _word(name: str) -> str:
+    """The name of a type without its parameters: `timestamp[us]` is a `timestamp`, and `DECIMAL(10, 2)` a `decimal`."""
+    return _PARAMETERS.sub("", name).strip().lower()
+
+
+def _plain(kind: Any) -> Any:
+    """A type without its layout in memory."""
+    if pa.types.is_dictionary(kind):
+        return _plain(kind.value_type)
+    if pa.types.is_large_string(kind):
+        return pa.string()
+    return pa.binary() if pa.types.is_large_binary(kind) else kind
+
+
+@shows_no_value
+def outside_of(table: Table, column: str, wanted: str | Window, *, typed: bool = True) -> int:
+    """Count the rows whose value in a column is not the wanted key, or not a time within the wanted window.
+
+    A missing value counts as outside. Times without a zone count as local times in the window's zone. If an hour comes
+    twice, because the clock goes back, a time in it counts as within either.
+
+    Args:
+        typed: the values have their types. Otherwise they are texts as pandas writes them: `7.0` may be the number 7,
+            and `True` is Arrow's `true`.
+
+    Raises:
+        UnwritableError: times are wanted, and the column does not hold times.
+    """
+    if column not in table.column_names or not table.num_rows:
+        return 0
+    inside = _inside(table.column(column), wanted, typed=typed)
+    return int(table.num_rows - (pc.sum(inside).as_py() or 0))
+
+
+@shows_no_value
+def split(value: Any, belongs: Mapping[str, Mapping[str, str | Window]]) -> dict[str, object]:
+    """Split a table into the tables of several partitions, each of the same kind.
+
+    Args:
+        belongs: for each partition, the key or the window that each column has in its rows.
+
+    Raises:
+        UnwritableError: the table lacks a column, or a row belongs to none of the partitions.
+    """
+    table = value if isinstance(value, pd.DataFrame) else arrow_table(value)
+    columns = sorted({column for each in belongs.values() for column in each})
+    if set(columns) <= names_of(table):
+        is_frame = isinstance(table, pd.DataFrame)
+        named = arrow_table(table[columns].reset_index(drop=True)) if is_frame else table.select(columns)
+    else:
+        named = _computed(arrow_table(value), columns)
+    if named is None:
+        raise unwritable(
+            "partitions_not_mapped",
+            f"the table has no column {', '.join(map(repr, columns))}, which partition_expr names, so it cannot be"
+            f" split into its {len(belongs)} partitions: return it with this column, or return a dict of tables by"
+            " partition",
+        )
+    left = pa.array([True] * named.num_rows, pa.bool_())
+    tables: dict[str, object] = {}
+    for partition, wanted in belongs.items():
+        # A local time in the hour that comes twice goes to the first of the two.
+        rows = left
+        for column, each in wanted.items():
+            rows = pc.and_(rows, _inside(named.column(column), each, typed=True))
+        left = pc.and_not(left, rows)
+        if isinstance(table, pd.DataFrame):
+            tables[partition] = table[rows.to_numpy(zero_copy_only=False)]
+        else:
+            tables[partition] = in_kind(table.filter(rows), kind_of(value))
+    if outside := pc.sum(left).as_py():
+        message = f"rows of no partition of this run, by {', '.join(map(repr, columns))}: {outside}"
+        raise unwritable("staged_rows_of_another_partition", message, rows=outside)
+    return tables
+
+
+def _computed(table: Table, expressions: Sequence[str]) -> Table | None:
+    """The values of SQL expressions, which Dagster's IO managers for databases take; None if DuckDB has no answer."""
+    if importlib.util.find_spec("duckdb") is None:
+        return None
+    duckdb: Any = importlib.import_module("duckdb")
+    with duckdb.connect() as connection:
+        connection.register("returned", table)
+        chosen = ", ".join(f"{each} AS c{position}" for position, each in enumerate(expressions))
+        try:
+            found = connection.sql(f"SELECT {chosen} FROM returned").to_arrow_table()  # noqa: S608  # the project's own
+        except duckdb.Error:
+            return None
+    return found.rename_columns(list(expressions))
+
+
+def _inside(values: Any, wanted: str | Window, *, typed: bool) -> Any:
+    """Whether each value of a column is the wanted key, or a time within the wanted window."""
+    if pa.types.is_null(values.type):
+        return pa.array([False] * len(values), pa.bool_())
+    if pa.types.is_dictionary(values.type):
+        values = values.cast(values.type.value_type)
+    inside = _equals(values, wanted, typed=typed) if isinstance(wanted, str) else _within(values, *wanted)
+    return pc.fill_null(inside, fill_value=False).combine_chunks()
+
+
+def _equals(values: Any, wanted: str, *, typed: bool) -> Any:
+    texts = [wanted]
+    if not typed:
+        texts += [f"{wanted}.0"] if _WHOLE.fullmatch(wanted) else []
+        texts += [wanted.capitalize()] if wanted in ("true", "false") else []
+    return pc.is_in(values.cast(pa.string()), value_set=pa.array(texts))
+
+
+def _within(values: Any, start: datetime, end: datetime) -> Any:
+    if pa.types.is_string(values.type) or pa.types.is_large_string(values.type):
+        values = pa.chunked_array(
+            [pa.Array.from_pandas(pd.to_datetime(values.to_pandas(), format="ISO8601"))]
+        )
+    zone = getattr(values.type, "tz", None)
+    times = values.cast(pa.timestamp("us", tz=zone), safe=False)
+    first, last = start.astimezone(UTC), end.astimezone(UTC)
+    if zone is not None:
+        return _between(times, first, last)
+    begins = start.replace(tzinfo=None)
+    inside = _between(times, begins, end.replace(tzinfo=None))
+    if start.utcoffset() != end.utcoffset():
+        # The clock is changed in this window. If it goes back, the local times of an hour stand for two moments each.
+        near = pc.if_else(_between(times, begins, begins + (last - first)), times, None).to_pandas()
+        for summer in (True, False):
+            moments = near.dt.tz_localize(
+                start.tzinfo, ambiguous=np.full(len(near), summer), nonexistent="NaT"
+            )
+            inside = pc.or_(inside, pa.array(moments.between(first, last, inclusive="left")))
+    return inside
+
+
+def _between(times: Any, start: datetime, end: datetime) -> Any:
+    after = pc.greater_equal(times, pa.scalar(start, times.type))
+    return pc.fill_null(pc.and_(after, pc.less(times, pa.scalar(end, times.type))), fill_value=False)

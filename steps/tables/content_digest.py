@@ -1,0 +1,248 @@
+"""The digest of a value that a store may change in form but not in meaning.
+
+A store that is not Comity's returns a table with other types, or with its rows in another order. So this digest covers
+what the cells mean: 3 equals 3.0, and a missing value equals NaN. docs/spec/table.md section 5 defines it for tables.
+Other values are hashed by their structure. Importing this module imports pandas and pyarrow.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import numbers
+from collections.abc import Iterable, Mapping
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any, Final, Literal, cast
+
+from comity.steps.tables.arrow import Table, is_table, pa, pc, pd
+from comity.steps.tables.digest import np, table_digest
+from comity.steps.tables.formats import UnhashableError
+
+TABLE_CONTENT: Final = "application/vnd.comity.table-content.v1"
+VALUE_CONTENT: Final = "application/vnd.comity.value-content.v1"
+
+WHOLE_MAX: Final = 2**53
+"""From here on a double no longer holds every whole number."""
+_SAFE_BITS: Final = 32
+"""Whole numbers of so many bits are below it."""
+DIGITS_EXACT: Final = 15
+"""Every number with so many digits is the nearest one to some double, and to no other."""
+PARTS_MAX: Final = 1_000_000
+"""Most parts of a value that is no table, for example the entries of its dictionaries. Their digest takes seconds."""
+
+
+@dataclass(frozen=True, slots=True)
+class ContentDigest:
+    """SHA-256 (hex) of what a value means, and the number of bytes that were hashed."""
+
+    digest: str
+    size: int
+    bound_by: Literal["table", "value"]
+    media_type: str
+    rows: int = 0
+    columns: tuple[str, ...] = ()
+
+
+def content_digest(value: object) -> ContentDigest:
+    """The digest of a value as a store returned it.
+
+    Raises:
+        UnhashableError: the value has too many parts, or parts without a lasting form, such as an open file.
+    """
+    try:
+        if is_table(value):
+            return _table_content(value)
+        hashing = _Hashing()
+        hashing.take(value)
+        return ContentDigest(hashing.digest.hexdigest(), hashing.size, "value", VALUE_CONTENT)
+    except UnhashableError:
+        raise
+    except Exception as exc:  # a value's own class may raise anything
+        raise UnhashableError(f"a {type(value).__name__} cannot be hashed: {type(exc).__name__}") from exc
+
+
+def _table_content(value: object) -> ContentDigest:
+    # An index that holds data is kept by some stores. Row numbers are not data.
+    table = pa.Table.from_pandas(value) if isinstance(value, pd.DataFrame) else pa.table(value)
+    found = table_digest(canonical_table(table))
+    return ContentDigest(
+        found.digest, found.size, "table", TABLE_CONTENT, table.num_rows, tuple(map(str, table.column_names))
+    )
+
+
+def canonical_table(table: Table) -> Table:
+    """The table as docs/spec/table.md section 5 hashes it: columns by name, few types, and rows in order."""
+    names: list[str] = []
+    columns: list[Any] = []
+    for name in sorted(map(str, table.column_names)):
+        for column in _canonical_columns(table.column(name)):
+            names.append(name)
+            columns.append(column)
+    # Names can occur twice, so the rows are sorted by the columns' numbers.
+    numbered = pa.Table.from_arrays(columns, names=list(map(str, range(len(columns)))))
+    if columns and table.num_rows > 1:
+        numbered = numbered.take(
+            pc.sort_indices(numbered, [(each, "ascending") for each in numbered.column_names])
+        )
+    return numbered.rename_columns(names)
+
+
+def _canonical_columns(column: Any) -> Iterable[Any]:
+    """One column of a canonical type, or two: doubles, and the exact text of numbers that doubles do not hold."""
+    kind, types = column.type, pa.types
+    if types.is_dictionary(kind):
+        column = column.cast(kind.value_type)
+        kind = column.type
+    if column.null_count == len(column):
+        return (pa.nulls(len(column), pa.float64()),)
+    if types.is_boolean(kind):
+        return (column.cast(pa.int8()).cast(pa.float64()),)
+    if types.is_integer(kind) or types.is_floating(kind) or types.is_decimal(kind):
+        return _numbers(column)
+    if types.is_string(kind) or types.is_large_string(kind) or types.is_string_view(kind):
+        return (column.cast(pa.string()),)
+    if types.is_binary(kind) or types.is_large_binary(kind) or types.is_fixed_size_binary(kind):
+        return (column.cast(pa.binary()),)
+    if types.is_timestamp(kind):
+        return (column.cast(pa.timestamp("us", tz="UTC" if kind.tz else None), safe=False),)
+    if types.is_date(kind):
+        return (column.cast(pa.timestamp("us")),)
+    if types.is_time(kind):
+        return (column.cast(pa.time64("us"), safe=False),)
+    if types.is_duration(kind):
+        return (column.cast(pa.duration("us"), safe=False).cast(pa.int64()),)
+    return (pa.array([None if each is None else _cell(each) for each in column.to_pylist()], pa.binary()),)
+
+
+def _numbers(column: Any) -> Iterable[Any]:
+    kind = column.type
+    doubles = column.cast(pa.float64(), safe=False)
+    exact: Any = None
+    if pa.types.is_floating(kind):
+        # NaN counts as a missing value, and there is one zero.
+        doubles = pc.if_else(pc.is_nan(doubles), None, pc.add(doubles, 0.0))
+    elif pa.types.is_decimal(kind) and kind.precision > DIGITS_EXACT:
+        exact = [None if each is None else _exact_text(each) for each in column.to_pylist()]
+    elif not pa.types.is_decimal(kind) and kind.bit_width > _SAFE_BITS:
+        values = column.fill_null(0).to_numpy()
+        if (values > WHOLE_MAX).any() or (values < -WHOLE_MAX).any():
+            exact = [None if each is None else _exact_text(Decimal(each)) for each in column.to_pylist()]
+    if exact is None or not any(exact):
+        return (doubles,)
+    return doubles, pa.array(exact, pa.string())
+
+
+def _exact_text(number: Decimal) -> str | None:
+    """The digits of a number, if the nearest double stands for another number."""
+    nearest = float(number)
+    if abs(nearest) >= WHOLE_MAX:
+        return None if Decimal(nearest) == number else _digits(number)
+    return None if Decimal(repr(nearest)) == number else _digits(number)
+
+
+def _digits(number: Decimal) -> str:
+    text = f"{number:f}"
+    return text.rstrip("0").rstrip(".") if "." in text else text
+
+
+def _cell(value: object) -> bytes:
+    hashing = _Hashing()
+    hashing.take(value)
+    return hashing.digest.digest()
+
+
+class _Hashing:
+    """Hashes the structure of a value: each part with its kind and its length, so that no two structures are alike."""
+
+    def __init__(self, left: int = PARTS_MAX) -> None:
+        self.digest = hashlib.sha256()
+        self.size = 0
+        self.left = left
+        self._above: list[int] = []
+
+    def take(self, value: object) -> None:
+        """Hash one part.
+
+        Raises:
+            UnhashableError: there are too many parts, or the value contains itself.
+        """
+        self.left -= 1
+        if self.left < 0:
+            raise UnhashableError(f"the value has more than {PARTS_MAX:,} parts")
+        plain = _plain(value)
+        if plain is not None:
+            self._say(*plain)
+            return
+        if id(value) in self._above:
+            raise UnhashableError("the value contains itself")
+        self._above.append(id(value))
+        if isinstance(value, Mapping):
+            entries = cast("Mapping[object, object]", value)
+            self._say("map", b"".join(sorted(map(self._apart, entries.items()))))
+        elif isinstance(value, AbstractSet):
+            members = cast("AbstractSet[object]", value)
+            self._say("set", b"".join(sorted(map(self._apart, members))))
+        elif isinstance(value, (list, tuple)):
+            parts = cast("list[object]", value)
+            self._say("list", str(len(parts)).encode())
+            for part in parts:
+                self.take(part)
+        else:
+            self._object(value)
+        self._above.pop()
+
+    def _object(self, value: object) -> None:
+        """Hash what pickling would keep: the class, and the state."""
+        kind, given, *state = cast("tuple[Any, ...]", value.__reduce_ex__(4))
+        self._say("object", f"{kind.__module__}.{kind.__qualname__}".encode())
+        self.take(given)
+        for part in state[:1]:
+            self.take(part)
+        for more in state[1:3]:
+            self.take(list(more) if more is not None else None)
+
+    def _apart(self, value: object) -> bytes:
+        """The digest of a part whose place in the whole means nothing."""
+        part = _Hashing(self.left)
+        part._above = self._above
+        part.take(value)
+        self.left = part.left
+        self.size += part.size
+        return part.digest.digest()
+
+    def _say(self, kind: str, data: bytes) -> None:
+        for part in (f"{kind} {len(data)}:".encode(), data):
+            self.digest.update(part)
+            self.size += len(part)
+
+
+def _plain(value: object) -> tuple[str, bytes] | None:
+    """The kind and the bytes of a value without parts; None for any other."""
+    if value is None:
+        return "none", b""
+    if isinstance(value, str):
+        return "text", value.encode(errors="surrogatepass")
+    if isinstance(value, (bytes, bytearray, memoryview)):
+        return "bytes", bytes(cast("bytes", value))
+    if isinstance(value, (numbers.Integral, float, np.floating, Decimal)):
+        return _number(value)
+    if is_table(value):
+        return "table", content_digest(value).digest.encode()
+    if isinstance(value, np.ndarray) and cast("Any", value).dtype.kind in "biufcSUmM":
+        array: Any = value
+        return "array", f"{array.dtype.str}{array.shape}".encode() + np.ascontiguousarray(array).tobytes()
+    if isinstance(value, type) or (callable(value) and hasattr(value, "__qualname__")):
+        named: Any = value
+        return "name", f"{named.__module__}.{named.__qualname__}".encode()
+    return None
+
+
+def _number(value: Any) -> tuple[str, bytes]:
+    """A number by its value: 3 and 3.0 are one number. NaN is a missing value."""
+    if isinstance(value, numbers.Integral):
+        value = Decimal(int(value))
+    number = value if isinstance(value, Decimal) else Decimal(repr(float(value)))
+    if number.is_nan():
+        return "none", b""
+    return "number", _digits(number).encode() if number.is_finite() else str(number).encode()

@@ -1,0 +1,423 @@
+"""Bring a CSV file that the work has written itself into one form: UTF-8, commas, and the names in the first row.
+
+Spreadsheets, Windows and people save CSV in many ways, and readers guess differently. Here a file has one safe reading,
+or it is refused:
+
+- One separator divides the rows alike. Each row has a cell for each name.
+- Each column has a name of its own, and the first row is the only one that can have the names (`csv_header`).
+- The numbers of a column are the same under each decimal sign.
+
+If a file has several readings, the message names the setting that decides. A file in the one form stays as it was
+written.
+"""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import csv
+import io
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import chain, dropwhile, islice
+from typing import Any, Final, NoReturn
+
+from comity.steps.tables import csv_cells, csv_types
+from comity.steps.tables.arrow import pc, shows_no_value, unwritable
+from comity.steps.tables.csv_header import (
+    BETWEEN,
+    MINUS,
+    NOTHING,
+    NUMBERS,
+    Lines,
+    Row,
+    doubt,
+    may_be_number,
+)
+from comity.steps.tables.formats import CsvSettings, UnwritableError
+from comity.steps.tables.pandas_types import pandas_frame
+
+SAMPLE_ROWS: Final = 100
+"""Rows from which the separator and the names are recognised. The other rows have to fit them."""
+_DECODED_BYTES: Final = 1_048_576
+_BEGINNING: Final = 100
+_UTF8: Final = "utf-8-sig"
+_SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
+_MARKS: Final = {
+    codecs.BOM_UTF32_LE: "utf-32",
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
+"""Byte-order marks. UTF-32 goes first, because its mark begins with the mark of UTF-16."""
+_OTHERS: Final = {
+    b"par1": 'a Parquet file: set `format = "parquet"`',
+    b"pk\3\4": "an Excel workbook or another ZIP archive: save the table as CSV",
+    b"\xd0\xcf\x11\xe0": "an Excel workbook: save the table as CSV",
+    b"\x1f\x8b": "compressed with gzip: write it without compression",
+    **dict.fromkeys((b"<!doctype", b"<html"), "a web page: look there for the reason"),
+    **dict.fromkeys((b"<?xml", b'{"', b'[{"'), "XML or JSON: write the table as CSV"),
+}
+"""Files of other kinds, by their first bytes in small letters."""
+_UNMARKED: Final = re.compile(rb"[^\0]\0[^\0]\0|\0[^\0]\0[^\0]")
+"""The first letters of a text in UTF-16 without a mark."""
+_ABOVE: Final = re.compile(r'(?:[ \t]*\r?\n|```.*\n|"?sep=(.)"?\r?\n)*', re.IGNORECASE)
+"""Lines above the table: the fence of Markdown, and the separator that Excel names."""
+_ENDS: Final = (["```"], ["\x1a"])
+"""Last lines that are no rows: the end of a fence, and the sign with which DOS ends a file."""
+_RULE: Final = re.compile(r"[\s:+]*(---|===)[\s:+=-]*")
+"""The cells of a ruled line."""
+_NOTE: Final = re.compile(r"\s*[*(\u00a9]|.+:\s")
+"""The beginning of a note below a table."""
+_MARK: Final = re.compile(r"[^\w\s\"'().#-]| +")
+"""Characters that could separate cells besides `_SEPARATORS`."""
+_LOST: Final = "\ufffd"
+"""Replaces bytes that are no letters in the encoding of the file."""
+
+
+@shows_no_value
+def uniform_csv(data: bytes, settings: CsvSettings) -> bytes:
+    """The same table in the one form. A file that already has this form is returned as it is.
+
+    Raises:
+        UnwritableError: the file is not a table, or has several readings. The message names the line and the cure.
+    """
+    # Python's limit is shorter than the longest row. It holds for the whole process.
+    csv.field_size_limit(max(csv.field_size_limit(), csv_cells.ROW_BYTES_MAX))
+    table = _recognised(_File(data, _encoding_of(data, settings)), settings)
+    written = data if table.is_uniform() else _written(table)
+    changed: list[str] = []
+    # Otherwise the decimal sign is a point, because numbers with a comma would need quotes.
+    if table.file.separator != "," or settings.decimal:
+        written, changed = _with_points(table, written, settings.decimal)
+    if written is data or b'"' not in data:
+        return written
+    return csv_types.with_quotes(written, [name for name in _quoted(table, written) if name not in changed])
+
+
+def _refuse(problem: str) -> NoReturn:
+    raise unwritable("not_a_table", f"the CSV file is not a table: {problem}")
+
+
+@dataclass(frozen=True, slots=True)
+class _File:
+    """A file with its encoding and separator. `padded`: spaces are around the separators."""
+
+    data: bytes
+    encoding: str
+    separator: str = ","
+    padded: bool = False
+
+    def text(self) -> io.TextIOWrapper:
+        """The text, with the line ends of the file."""
+        return io.TextIOWrapper(io.BytesIO(self.data), self.encoding, errors="replace", newline="")
+
+    def rows(self, above: int) -> Iterator[tuple[int, Row]]:
+        """The rows below so many lines, each with the number of the line in which it begins.
+
+        A line without any value, such as a ruled one, is an empty row.
+        """
+        bars = self.separator == "|"
+        lines = islice(self.text(), above, None)
+        reader = csv.reader(lines, delimiter=self.separator, skipinitialspace=self.padded, strict=True)
+        line = above + 1
+        try:
+            for row in reader:
+                if not any(map(str.strip, row)) and row != [""]:
+                    row.clear()
+                elif bars or row[0][:1] in "-=`\x1a":
+                    # A table of one column can have a cell of dashes.
+                    if row in _ENDS or ((bars or row[1:]) and _RULE.fullmatch("".join(row))):
+                        row.clear()
+                    elif bars and self.padded:
+                        row = list(map(str.strip, row))  # noqa: PLW2901  # the padding of a table with bars
+                yield line, row
+                line = above + reader.line_num + 1
+        except csv.Error:
+            _refuse(f"line {line}: the quotes of a cell are not closed, or text follows them")
+
+    def sample(self, above: int) -> Lines:
+        """The first rows with a value."""
+        return list(islice((each for each in self.rows(above) if each[1]), SAMPLE_ROWS))
+
+
+@dataclass(frozen=True, slots=True)
+class _Table:
+    """A file with its recognised reading.
+
+    Attributes:
+        above: the number of lines above the names.
+        names: the cells of that line.
+        kept: the columns that have a name or a value, by their positions.
+        units: the row below the names holds units, and is left out.
+        notes: rows of the table look like notes.
+    """
+
+    file: _File
+    above: int
+    names: Row
+    kept: Sequence[int]
+    units: bool
+    notes: bool
+
+    def is_uniform(self) -> bool:
+        """Whether the file has the one form.
+
+        pandas and R write the numbers of rows below a first empty name. Readers call that column `Unnamed: 0`.
+        """
+        width, rows = len(self.names), self.file.rows(0)
+        return (
+            not (self.above or self.file.padded or self.units)
+            and (self.file.encoding, self.file.separator) == (_UTF8, ",")
+            and all(name == name.strip() for name in self.names)
+            and len(self.kept) == width
+            and all(len(row) == width and not self._is_note(row) for _, row in rows if row or width > 1)
+        )
+
+    def rows(self) -> Iterator[tuple[int, Row]]:
+        """The rows below the names that hold a value, with the cells of the kept columns.
+
+        Raises:
+            UnwritableError: a row does not fit the names, or is a note.
+        """
+        last, is_whole = self.kept[-1], len(self.kept) == len(self.names)
+        left_out, is_below_gap = 1 + self.units, False
+        for line, row in self.file.rows(self.above):
+            if not row or (last and row == [""]):
+                is_below_gap = True
+                continue
+            if left_out:
+                left_out -= 1
+            elif len(row) <= last or self._is_note(row, is_below_gap=is_below_gap):
+                self._refuse_row(line, row)
+            elif is_whole and len(row) == len(self.names):
+                yield line, row
+            elif any(cell.strip() for place, cell in enumerate(row) if place not in self.kept):
+                self._refuse_row(line, row)
+            else:
+                yield line, [row[place] for place in self.kept]
+            is_below_gap = False
+
+    def _is_note(self, row: Row, *, is_below_gap: bool = False) -> bool:
+        """Whether a row is a note, which is alone in the first column."""
+        if len(row) == 1 or row[1] or any(map(str.strip, row[1:])):
+            return False
+        return is_below_gap or (not self.notes and _NOTE.match(row[0]) is not None)
+
+    def _refuse_row(self, line: int, row: Row) -> NoReturn:
+        cells = len(row) if len(row) != len(self.names) else len(list(filter(str.strip, row)))
+        separated = _SEPARATORS.get(self.file.separator, repr(self.file.separator))
+        cure = (
+            f"write a cell with {separated} in quotes"
+            if cells > len(self.kept)
+            else "leave out the line if it is a note, or write NA into empty cells"
+        )
+        names = f"line {self.above + 1} has {len(self.kept)} names"
+        _refuse(f"line {line} has {cells} cells, separated by {separated}, and {names}: {cure}")
+
+
+def _encoding_of(data: bytes, settings: CsvSettings) -> str:
+    beginning = data.removeprefix(codecs.BOM_UTF8)[:_BEGINNING].lstrip().lower()
+    if other := next((kind for start, kind in _OTHERS.items() if beginning.startswith(start)), ""):
+        _refuse(f"it is {other}")
+    marked = next((encoding for mark, encoding in _MARKS.items() if data.startswith(mark)), "")
+    if not marked and not settings.encoding and _UNMARKED.match(data):
+        order = "be" if data.startswith(b"\0") else "le"
+        _refuse(f'it seems to be UTF-16 without a byte-order mark: set `encoding = "utf-16-{order}"`')
+    encoding = marked or settings.encoding or _UTF8
+    if codecs.lookup(encoding).name in ("utf-8", _UTF8):
+        return _UTF8
+    if not marked and not data.isascii() and _is_text(data, _UTF8):
+        _refuse(f"its letters are UTF-8, and not {encoding}: leave out `encoding`")
+    return encoding
+
+
+def _is_text(data: bytes, encoding: str) -> bool:
+    """Whether all bytes are letters in an encoding."""
+    decoder = codecs.getincrementaldecoder(encoding)()
+    try:
+        for start in range(0, len(data), _DECODED_BYTES):
+            decoder.decode(data[start : start + _DECODED_BYTES])
+        decoder.decode(b"", final=True)
+    except UnicodeDecodeError:
+        return False
+    return True
+
+
+def _recognised(file: _File, settings: CsvSettings) -> _Table:
+    marked = _ABOVE.match(file.text().read(_BEGINNING))
+    above = settings.header - 1 if settings.header or not marked else marked[0].count("\n")
+    file = _separated(file, above, settings.separator or (marked and marked[1]) or "")
+    if not _is_text(file.data, file.encoding):
+        _refuse_letter(file)
+    rows = file.sample(above)
+    if not rows:
+        _refuse("it is empty: the first row has the names of the columns")
+    first = 0 if settings.header else _fitting(rows)[1].index(True)
+    names = rows[first][1]
+    is_barred = file.separator == "|" and not names[0] and not names[-1]
+    if is_barred or (names[1:] and all(cell.startswith(" ") for cell in names[1:])):
+        file = replace(
+            file,
+            padded=is_barred or any(cell.startswith(" ") for _, row in rows[first + 1 :] for cell in row[1:]),
+        )
+        rows = file.sample(above)
+    line, names = rows[first]
+    problem = doubt(rows[first:], header=bool(settings.header), units=settings.units)
+    if titles := [(above, len(row)) for above, row in rows[:first] if not row[0].startswith("#")]:
+        title, cells = titles[-1]
+        if "to have values" in problem:
+            problem = (
+                f"line {title} has {cells} cells, and line {line} has {len(names)}: give each column a name. In R,"
+                " leave out row names: row.names = FALSE"
+            )
+        problem = problem or f"line {title} does not have the names: set `header = {line}`"
+    if problem:
+        _refuse(problem)
+    below = [row for _, row in rows[first + 1 :]]
+    has_first = not below or any(row[0].strip() for row in below) or len(names) == 1
+    kept = [place for place, name in enumerate(names) if name.strip() or (not place and has_first)]
+    notes = any(_NOTE.match(row[0]) for row in below if any(map(str.strip, row[1:])))
+    return _Table(file, line - 1, names, kept, units=bool(settings.units), notes=notes)
+
+
+def _fitting(rows: Lines) -> tuple[int, list[bool]]:
+    """The number of cells that most rows have, and for each row whether it has a cell for each column with a value."""
+    below = list(dropwhile(lambda each: each[1][0].startswith("#"), rows)) or rows
+    width = Counter(len(row) for _, row in below).most_common(1)[0][0]
+    filled = [
+        max(place for place, cell in enumerate(row) if cell.strip() or not place) + 1 for _, row in rows
+    ]
+    columns = max(last for last, (_, row) in zip(filled, rows, strict=True) if len(row) == width)
+    return width, [last <= columns <= len(row) for last, (_, row) in zip(filled, rows, strict=True)]
+
+
+def _separated(file: _File, above: int, separator: str) -> _File:
+    """The file with the separator that divides most of the first rows alike."""
+    parts: dict[str, float] = {}
+    for each in separator or _SEPARATORS:
+        with contextlib.suppress(UnwritableError):
+            rows = replace(file, separator=each).sample(above)
+            width, fitting = _fitting(rows) if rows else (0, [])
+            if width > 1 and 2 * sum(fitting) > len(rows):
+                parts[each] = sum(fitting) / len(rows)
+    best = [each for each, part in parts.items() if part == max(parts.values())]
+    if len(best) > 1:
+        _refuse(
+            f"{' and '.join(_SEPARATORS[each] for each in best)} both separate its cells: set `separator` to the right"
+            " character"
+        )
+    file = replace(file, separator=separator or "".join(best) or ",")
+    lines = [row[0] for _, row in file.sample(above)] if not best and separator != "," else []
+    for mark in _MARK.findall(lines[0]) if len(lines) > 1 else ():
+        if mark == " " and not any(map(str.isdigit, lines[1])):
+            # Two words are one cell.
+            continue
+        is_other = separator and mark in _SEPARATORS
+        if is_other or len(mark) > 1 or len({line.count(mark) for line in lines}) == 1:
+            cure = "write one character between them" if len(mark) > 1 else f'set `separator = "{mark}"`'
+            _refuse(
+                f'{mark[:1]!r} seems to separate its cells: {cure}, or set `separator = ","` if it is one column'
+            )
+    return file
+
+
+def _refuse_letter(file: _File) -> NoReturn:
+    """Say where the first byte is that is no letter, and how to mend it."""
+    line, row = next((each for each in file.rows(0) if _LOST in "".join(each[1])), (1, [_LOST]))
+    column = next(column for column, cell in enumerate(row, 1) if _LOST in cell)
+    text = file.text().read()
+    if file.encoding != _UTF8:
+        cure = "set `encoding` to the encoding of the file"
+    elif len(text) - len(text.encode("ascii", "ignore")) > 2 * text.count(_LOST):
+        cure = "other letters of the file are UTF-8, so this one is damaged: write the cell again"
+    else:
+        cure = 'set `encoding`, such as `encoding = "cp1252"` for Western European Windows'
+    _refuse(
+        f"line {line}, column {column}: a letter is not {file.encoding.removesuffix('-sig').upper()}: {cure}"
+    )
+
+
+def _written(table: _Table) -> bytes:
+    """The table in the one form."""
+    sink = io.BytesIO()
+    text = io.TextIOWrapper(sink, "utf-8", newline="")
+    needed = csv.writer(text, lineterminator="\n")
+    quoted = csv.writer(text, lineterminator="\n", quoting=csv.QUOTE_ALL)
+    names = [table.names[place].strip() for place in table.kept]
+    for row in chain([names], (row for _, row in table.rows())):
+        # Outside of quotes, \r ends a row. Python's writer does not quote it before 3.13.
+        (quoted if "\r" in "".join(row) else needed).writerow(row)
+    text.flush()
+    return sink.getvalue()
+
+
+def _quoted(table: _Table, data: bytes) -> list[str]:
+    """The columns whose cells are text only by their quotes in the file. `data` is the table in the one form."""
+    names = csv_cells.column_names(data)
+    texts = csv_cells.cells(data, names, names)
+    places = [place for place, column in enumerate(texts.columns) if csv_cells.seems_typed(column)]
+    if not places:
+        return []
+    # With three quotes for each one, the reader gives each cell as it stands in the file.
+    raw = replace(table.file, data=table.file.text().read().replace('"', '"""').encode(), encoding=_UTF8)
+    lines, missing = {line for line, _ in table.rows()}, frozenset(csv_cells.MISSING)
+    quoted, bare = set[int](), set[int]()
+    for row in (row for line, row in raw.rows(table.above) if line in lines):
+        for place, cell in enumerate(row[kept] for kept in table.kept):
+            if cell not in missing:
+                (quoted if cell.startswith('"') else bare).add(place)
+    # The quotes of a file that quotes every cell tell nothing.
+    wanted = (place for place in places if place in quoted - bare)
+    return [names[place] for place in wanted if bare or csv_cells.would_merge(texts.column(place))]
+
+
+def _with_points(table: _Table, data: bytes, decimal: str) -> tuple[bytes, list[str]]:
+    """The table with its numbers as programs write them: a decimal point, and no signs between thousands.
+
+    Also returns the columns that have changed.
+
+    Args:
+        data: the table in the one form.
+        decimal: the decimal sign; "" if it is not known.
+
+    Raises:
+        UnwritableError: the decimal sign is not known, and a column of numbers would change.
+    """
+    names = csv_cells.column_names(data)
+    before = texts = csv_cells.cells(data, names, names)
+    changed: list[str] = []
+    for place, column in enumerate(before.columns):
+        # The first rows settle most columns of texts.
+        if not all(map(may_be_number, column.slice(0, SAMPLE_ROWS).to_pylist())):
+            continue
+        has_signs = pc.any(pc.match_substring_regex(column, f"[.,{BETWEEN}]")).as_py()
+        for sign in (decimal or NUMBERS) if has_signs else ():
+            if not _are_numbers(column, sign):
+                continue
+            plain = pc.utf8_trim_whitespace(column)
+            number = pc.replace_substring_regex(plain, f"[{BETWEEN}{'.' if sign == ',' else ','}]", "")
+            if sign == ",":
+                number = pc.replace_substring(pc.replace_substring(number, ",", "."), MINUS, "-")
+                number = pc.replace_substring_regex(number, r"^([+-]?)\.", r"\10.")
+            changes = pc.and_(pc.match_substring_regex(column, NUMBERS[sign]), pc.not_equal(number, plain))
+            if (first := pc.index(changes, value=True).as_py()) < 0:
+                continue
+            if not decimal:
+                line, _ = next(islice(table.rows(), first, None))
+                _refuse(
+                    f"line {line}, column {table.kept[place] + 1} ({names[place]!r}): the sign in the number may be the"
+                    ' decimal sign or separate thousands: set `decimal = ","`, which reads 1.234 as 1234, or'
+                    ' `decimal = "."`, which reads 1,234 as 1234'
+                )
+            texts = texts.set_column(place, names[place], pc.if_else(changes, number, column))
+            changed.append(names[place])
+    return csv_cells.csv_bytes(pandas_frame(texts)) if changed else data, changed
+
+
+def _are_numbers(column: Any, sign: str) -> bool:
+    """Whether all cells with a value are numbers with this decimal sign."""
+    numbers, nothing = (pc.match_substring_regex(column, each) for each in (NUMBERS[sign], NOTHING))
+    return bool(pc.all(pc.or_(numbers, nothing), min_count=0).as_py())

@@ -1,0 +1,251 @@
+"""The kinds of tables that steps return and ask for: of pandas, of Arrow, of polars, and DuckDB's relations.
+
+The kind of a returned table is kept in the metadata of its schema, so a next step without annotations gets the same
+kind. polars and DuckDB are imported here only for a step that asks for their tables. Importing this module imports
+pandas and pyarrow.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import sys
+import typing
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar, cast
+
+from comity.steps.tables import pandas_types
+from comity.steps.tables.arrow import (
+    Table,
+    arrow_table,
+    is_query,
+    is_reader,
+    pd,
+    shows_no_value,
+    streams_itself,
+    unwritable,
+)
+from comity.steps.tables.pandas_types import KIND, pa, schema_metadata
+from comity.steps.tables.parquet_batches import ParquetTable, query_of, reader_of, relation_of
+
+PANDAS: Final = "pandas.DataFrame"
+ARROW: Final = "pyarrow.Table"
+POLARS: Final = "polars.DataFrame"
+POLARS_QUERY: Final = "polars.LazyFrame"
+RELATION: Final = "duckdb.DuckDBPyRelation"
+READER: Final = "pyarrow.RecordBatchReader"
+AS_STORED: Final = "comity/as_stored"
+"""Metadata of an input that asks for the table as it is stored. pandas would lose types that an agent's SQL needs."""
+
+_CLASSES: Final = (
+    ("polars", "DataFrame", POLARS),
+    ("polars", "LazyFrame", POLARS_QUERY),
+    ("duckdb", "DuckDBPyRelation", RELATION),
+)
+"""Classes of libraries that a step may have imported, with the kinds of their tables."""
+_ON_DEMAND: Final = {
+    POLARS_QUERY: query_of,
+    RELATION: relation_of,
+    READER: reader_of,
+}
+"""Kinds whose rows are read from the file when they are needed."""
+
+T = TypeVar("T")
+
+
+def is_lazy(value: object) -> bool:
+    """Whether a table may compute its rows only when it is read, as DuckDB's relations do."""
+    if is_query(value) or is_reader(value):
+        return True
+    return streams_itself(value) and not isinstance(value, (pd.DataFrame, pa.Table))
+
+
+def kind_of(value: object) -> str:
+    """The kind in which the next step gets a returned table if it asks for none.
+
+    A relation of DuckDB ends with its connection, so the next step gets a pandas data frame.
+    """
+    kind = _kind(type(value))
+    if kind == READER:
+        # A reader gives its rows once, and the next step may need them twice.
+        return ARROW
+    return kind if kind in (ARROW, POLARS, POLARS_QUERY) else PANDAS
+
+
+def marked(table: T, kind: str) -> T:
+    """The table with its kind in the metadata of the schema. A table without a kind is of pandas."""
+    given: Any = table
+    metadata = {key: value for key, value in schema_metadata(given.schema).items() if key != KIND}
+    metadata |= {KIND: kind.encode()} if kind != PANDAS else {}
+    return cast("T", given.replace_schema_metadata(metadata))
+
+
+def of_pandas(table: Table) -> Table:
+    """The table with pandas as its kind, unless it names another one. Files leave out that kind."""
+    return table.replace_schema_metadata({KIND: PANDAS.encode(), **schema_metadata(table.schema)})
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """The tables that an input of a step asks for.
+
+    Attributes:
+        kind: the kind of table that the input's type names, also within `Optional` and `dict`. If it names none, the
+            step gets the kind that was returned.
+        by_partition: whether the type asks for a mapping from partition to table.
+        columns: the columns that the step reads; None for all.
+    """
+
+    kind: str | None
+    by_partition: bool
+    columns: Sequence[str] | None
+
+    @classmethod
+    def of(cls, annotation: object, columns: Sequence[str] | None) -> Wanted:
+        """The tables that a type asks for."""
+        named = list(_named(annotation))
+        kind = next((kind for each in named if (kind := _kind(each)) is not None), None)
+        by_partition = any(isinstance(each, type) and issubclass(each, Mapping) for each in named)
+        return cls(kind, by_partition, columns)
+
+    @property
+    def is_one(self) -> bool:
+        """Whether the type asks for one table, so that several partitions are joined."""
+        return self.kind is not None and not self.by_partition
+
+    def table(self, table: object) -> object:
+        """A table of Arrow or pandas as it is wanted.
+
+        Raises:
+            UnwritableError: the table lacks a wanted column.
+        """
+        some = table if self.columns is None else _chosen(table, self.columns)
+        return in_kind(some, self.kind or _kind_in(table))
+
+    def joined(self, tables: Sequence[object]) -> object:
+        """The tables of several partitions as one, in this order.
+
+        Raises:
+            UnwritableError: a column has different types in them, or one lacks a wanted column.
+        """
+        whole = (table.whole() if isinstance(table, ParquetTable) else arrow_table(table) for table in tables)
+        return self.table(_joined(list(whole)))
+
+
+def _kind_in(table: Any) -> str:
+    """The kind of table that a step has returned, if this process can make such a table."""
+    metadata = {} if isinstance(table, pd.DataFrame) else schema_metadata(table.schema)
+    kind = metadata.get(KIND, b"").decode(errors="replace")
+    known = kind == ARROW or (kind in (POLARS, POLARS_QUERY) and importlib.util.find_spec("polars"))
+    return kind if known else PANDAS
+
+
+@shows_no_value
+def in_kind(table: object, kind: str) -> object:
+    """Convert a table of Arrow or in a file, or a data frame of pandas, to a kind of table."""
+    if kind == AS_STORED:
+        return of_pandas(table) if isinstance(table, pa.Table) else table
+    if isinstance(table, ParquetTable):
+        lazy = _ON_DEMAND[kind](table) if kind in _ON_DEMAND else None
+        if lazy is not None:
+            return lazy
+        table = table.whole()
+    if kind == PANDAS:
+        return table if isinstance(table, pd.DataFrame) else pandas_types.pandas_frame(table)
+    if isinstance(table, pd.DataFrame):
+        table = pa.Table.from_pandas(table, preserve_index=False)
+    table = marked(table, PANDAS)
+    if kind in (ARROW, READER):
+        whole: Any = table
+        return whole if kind == ARROW else whole.to_reader()
+    if kind == RELATION:
+        return importlib.import_module("duckdb").connect().from_arrow(table)
+    frame = _polars_frame(table)
+    return frame.lazy() if kind == POLARS_QUERY else frame
+
+
+@shows_no_value
+def _chosen(table: Any, columns: Sequence[str]) -> Any:
+    """Some columns of a table of Arrow or pandas, in the given order.
+
+    Raises:
+        UnwritableError: the table has no such column.
+    """
+    names = list(table.columns if isinstance(table, (pd.DataFrame, ParquetTable)) else table.column_names)
+    if missing := [name for name in columns if name not in names]:
+        raise unwritable(
+            "column_missing",
+            f"the metadata `columns` of the input names {missing[0]!r}, and the table has no such column",
+            column=str(missing[0]),
+        )
+    return table[list(columns)] if isinstance(table, pd.DataFrame) else table.select(list(columns))
+
+
+@shows_no_value
+def _joined(tables: Sequence[Table]) -> Table:
+    """The tables of several partitions as one, in this order.
+
+    Raises:
+        UnwritableError: a column has different types in them.
+    """
+    if not tables:
+        return pa.table({})
+    try:
+        joined = pa.concat_tables(tables, promote_options="permissive").combine_chunks()
+        for table in tables:
+            for field in table.schema:
+                _require_kept(table.column(field.name), joined.schema.field(field.name).type)
+        return joined
+    except pa.ArrowException:
+        raise unwritable(
+            "partitions_not_mapped",
+            "the types of a column differ between partitions, so they are not one table: annotate the input as a"
+            " dict of tables, and join them there",
+        ) from None
+
+
+def _require_kept(column: Any, kind: Any) -> None:
+    """Check that a column has its values in a type that Arrow chose for several tables.
+
+    Raises:
+        ArrowException: bytes would replace text, or floats would round decimals.
+    """
+    if pa.types.is_decimal(column.type) and pa.types.is_floating(kind):
+        if not column.cast(kind).cast(column.type).equals(column):
+            raise pa.ArrowInvalid("rounded")
+    elif pa.types.is_string(column.type) and pa.types.is_binary(kind):
+        raise pa.ArrowInvalid("not text")
+
+
+def _polars_frame(table: Table) -> Any:
+    polars: Any = importlib.import_module("polars")
+    frame = polars.from_arrow(table)
+    for field in table.schema:
+        if (
+            pa.types.is_dictionary(field.type)
+            and field.type.ordered
+            and pa.types.is_string(field.type.value_type)
+        ):
+            # polars drops the order of Arrow's categories. Its own type with an order is Enum.
+            column = table.column(field.name).unify_dictionaries()
+            values: list[Any] = column.chunk(0).dictionary.to_pylist() if column.num_chunks else []
+            frame = frame.with_columns(polars.col(field.name).cast(polars.Enum(values)))
+    return frame
+
+
+def _named(annotation: object) -> Iterator[object]:
+    """The classes in an annotation, however deep."""
+    yield typing.get_origin(annotation) or annotation
+    for each in typing.get_args(annotation):
+        yield from _named(each)
+
+
+def _kind(kind: object) -> str | None:
+    if not isinstance(kind, type):
+        return None
+    classes = [(pd.DataFrame, PANDAS), (pa.Table, ARROW), (pa.RecordBatchReader, READER)]
+    classes += [
+        (getattr(sys.modules[each], name), said) for each, name, said in _CLASSES if each in sys.modules
+    ]
+    return next((said for each, said in classes if issubclass(kind, each)), None)

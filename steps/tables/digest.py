@@ -1,0 +1,291 @@
+"""The digest of a table that has no file of its own: SHA-256 of its columns in a fixed form.
+
+The rows of a large table come in batches. Its digest is that of the digests of its groups of rows, which other threads
+hash while the rows are written or read.
+
+docs/spec/table.md defines the forms. The digest depends on the content of the table, not on its layout in a database or
+in Arrow. Chunks, slices, dictionaries, compression, and the bytes below a missing value make no difference. Importing
+this module imports pyarrow.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import importlib
+from collections import deque
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any, Final, Self
+
+from comity.node.client import TermForm
+from comity.protocol.encoding import pack
+from comity.steps.tables.arrow import Table, shows_no_value
+from comity.steps.tables.batches import steps
+from comity.steps.tables.formats import UnwritableError
+
+# Neither has types for what is done here: bytes of arrays are looked at as they lie in memory.
+pa: Any = importlib.import_module("pyarrow")
+pc: Any = importlib.import_module("pyarrow.compute")
+np: Any = importlib.import_module("numpy")
+
+TABLE_MEDIA_TYPE: Final = "application/vnd.comity.table.v1"
+FORM: Final = "comity-table-1"
+
+LARGE_TABLE_MEDIA_TYPE: Final = "application/vnd.comity.table.v2"
+LARGE_FORM: Final = "comity-table-2"
+_GROUP_DIGEST_BYTES: Final = 32
+_THREADS: Final = 2
+_WAITING_MAX: Final = 4
+"""Most groups that wait to be hashed. They are in memory meanwhile."""
+
+DECIMAL_BYTES: Final = 16
+_WORDS: Final = 2
+"""Words of eight bytes in a decimal."""
+_MICROSECONDS: Final = "us"
+
+_FIXED: Final = (
+    *((getattr(pa, f"int{bits}")(), f"int{bits}", f"<i{bits // 8}") for bits in (8, 16, 32, 64)),
+    *((getattr(pa, f"uint{bits}")(), f"uint{bits}", f"<u{bits // 8}") for bits in (8, 16, 32, 64)),
+    (pa.float32(), "float", "<f4"),
+    (pa.float64(), "double", "<f8"),
+    (pa.date32(), "date", "<i4"),
+    (pa.time64(_MICROSECONDS), "time", "<i8"),
+    *((pa.timestamp(unit), f"timestamp[{unit}]", "<i8") for unit in ("s", "ms", "us", "ns")),
+    (pa.timestamp(_MICROSECONDS, tz="UTC"), "instant", "<i8"),
+)
+"""Types of a fixed size: the type in Arrow, its name in the form, and numpy's name for its bytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class TableDigest:
+    """SHA-256 of a table's form (hex), the size of the form in bytes, and the media type that names the form."""
+
+    digest: str
+    size: int
+    media_type: str = TABLE_MEDIA_TYPE
+
+
+@shows_no_value
+def plain_table(table: Table) -> Table:
+    """The table in the types that the form has: without dictionaries, views and zones; times in microseconds.
+
+    Raises:
+        UnwritableError: a column is of a type that the form does not have, or its values lose something.
+    """
+    columns = [_plain_column(str(name), table.column(index)) for index, name in enumerate(table.column_names)]
+    return pa.Table.from_arrays(columns, names=[str(name) for name in table.column_names])
+
+
+@shows_no_value
+def table_digest(table: Table) -> TableDigest:
+    """The digest of a table.
+
+    Raises:
+        UnwritableError: a column is of a type that the form does not have.
+    """
+    hashing, size = hashlib.sha256(), 0
+    for part in table_form(table):
+        hashing.update(part)
+        size += len(part)
+    return TableDigest(hashing.hexdigest(), size)
+
+
+def table_form(table: Table) -> Iterator[Any]:
+    """The bytes of a table's form, in parts."""
+    plain = plain_table(table)
+    header: list[Any] = [FORM, int(plain.num_rows), fields_form(plain.schema)]
+    yield pack(header)
+    for column in plain.columns:
+        # One part of a table after the other, so that no more than a column is in memory twice.
+        yield from _column_form(column)
+
+
+def fields_form(schema: Any) -> list[list[str]]:
+    """The names and types of the columns of a plain table, as headers have them."""
+    return [[str(field.name), _type_name(field.type)] for field in schema]
+
+
+def _plain_column(name: str, column: Any) -> Any:
+    kind = column.type
+    wanted = _plain_type(kind)
+    if wanted is None:
+        raise UnwritableError(
+            TermForm(
+                "column_not_writable",
+                {"column": name},
+                message=f"the column {name!r} is of type {kind}, which a database table is not given: cast it to a"
+                " plain type, or make each of its fields a column",
+            )
+        )
+    if kind == wanted:
+        return column
+    try:
+        return column.cast(wanted)
+    except pa.ArrowException:
+        raise UnwritableError(
+            TermForm(
+                "column_not_writable",
+                {"column": name},
+                message=f"values of the column {name!r} lose something as {wanted}: round them first",
+            )
+        ) from None
+
+
+def _plain_type(kind: Any) -> Any:
+    """The form's type for a type of Arrow; None if the form has none."""
+    types = pa.types
+    if types.is_dictionary(kind):
+        return _plain_type(kind.value_type)
+    if types.is_string(kind) or types.is_large_string(kind) or types.is_string_view(kind):
+        return pa.string()
+    if types.is_date(kind):
+        return pa.date32()
+    if types.is_time(kind):
+        return pa.time64(_MICROSECONDS)
+    if types.is_timestamp(kind):
+        # A zone only says how a time is shown, so it is not kept.
+        return kind if kind.tz is None else pa.timestamp(_MICROSECONDS, tz="UTC")
+    if types.is_decimal(kind):
+        return pa.decimal128(kind.precision, kind.scale) if types.is_decimal128(kind) else None
+    if types.is_null(kind):
+        # A database has no column without a type.
+        return pa.int32()
+    binary = types.is_binary(kind) or types.is_large_binary(kind) or types.is_binary_view(kind)
+    if binary or types.is_fixed_size_binary(kind):
+        return pa.binary()
+    fixed = any(kind == each for each, _, _ in _FIXED)
+    return kind if fixed or types.is_boolean(kind) else None
+
+
+def _type_name(kind: Any) -> str:
+    if pa.types.is_boolean(kind):
+        return "bool"
+    if pa.types.is_string(kind):
+        return "text"
+    if pa.types.is_binary(kind):
+        return "bytes"
+    if pa.types.is_decimal(kind):
+        return f"decimal({kind.precision},{kind.scale})"
+    return next(name for each, name, _ in _FIXED if each == kind)
+
+
+def _column_form(column: Any) -> Iterator[Any]:
+    """Yield a bit for each row that says whether it has a value, and then the values."""
+    here = np.concatenate([np.empty(0, dtype=bool), *(_present(chunk) for chunk in column.chunks)])
+    yield np.packbits(here, bitorder="little").tobytes()
+    if pa.types.is_string(column.type) or pa.types.is_binary(column.type):
+        yield from _texts_form(column)
+    elif pa.types.is_boolean(column.type):
+        values = [chunk.fill_null(False).to_numpy(zero_copy_only=False) for chunk in column.chunks]
+        yield np.packbits(np.concatenate([np.empty(0, dtype=bool), *values]), bitorder="little").tobytes()
+    else:
+        for chunk in column.chunks:
+            if len(chunk):
+                yield _bytes_of(_decimals(chunk) if pa.types.is_decimal(chunk.type) else _numbers(chunk))
+
+
+def _present(chunk: Any) -> Any:
+    if not chunk.null_count:
+        return np.ones(len(chunk), dtype=bool)
+    return chunk.is_valid().to_numpy(zero_copy_only=False)
+
+
+def _numbers(chunk: Any) -> Any:
+    """Values of a fixed size. A missing value is zero, and every NaN has the same bytes."""
+    (name,) = (name for each, _, name in _FIXED if each == chunk.type)
+    if pa.types.is_temporal(chunk.type):
+        chunk = chunk.view(pa.int32() if pa.types.is_date(chunk.type) else pa.int64())
+    values = (chunk.fill_null(0) if chunk.null_count else chunk).to_numpy().astype(name, copy=False)
+    if pa.types.is_floating(chunk.type):
+        none = np.isnan(values)
+        if none.any():
+            values = np.where(none, np.array(np.nan, dtype=name), values)
+    return values
+
+
+def _decimals(chunk: Any) -> Any:
+    """Two words for each value, the lower one first."""
+    words = np.frombuffer(chunk.buffers()[1], dtype="<u8")
+    values = words[chunk.offset * _WORDS : (chunk.offset + len(chunk)) * _WORDS].reshape(-1, _WORDS)
+    return np.where(_present(chunk)[:, None], values, 0).astype("<u8") if chunk.null_count else values
+
+
+def _texts_form(column: Any) -> Iterator[Any]:
+    """Yield the end of each text or byte string, counted over the whole column, and then the bytes of all of them."""
+    large = pa.large_string() if pa.types.is_string(column.type) else pa.large_binary()
+    chunks = [chunk.cast(large) for chunk in column.chunks if len(chunk)]
+    empty = "" if pa.types.is_string(column.type) else b""
+    chunks = [chunk.fill_null(empty) if chunk.null_count else chunk for chunk in chunks]
+    before = 0
+    spans: list[tuple[Any, int, int]] = []
+    for chunk in chunks:
+        _, offsets, data = chunk.buffers()
+        ends = np.frombuffer(offsets, dtype="<i8")[chunk.offset : chunk.offset + len(chunk) + 1]
+        first, last = int(ends[0]), int(ends[-1])
+        yield _bytes_of((ends[1:] - first + before).astype("<i8", copy=False))
+        before += last - first
+        spans.append((data, first, last))
+    for data, first, last in spans:
+        if last > first:
+            yield memoryview(data)[first:last]
+
+
+def _bytes_of(values: Any) -> memoryview:
+    return memoryview(np.ascontiguousarray(values)).cast("B")
+
+
+class LargeDigest:
+    """Hashes the rows of a large table that pass through it, within a context."""
+
+    def __init__(self, schema: Any) -> None:
+        self._fields = fields_form(plain_table(schema.empty_table()).schema)
+        self._threads = ThreadPoolExecutor(_THREADS)
+        self._waiting: deque[Future[tuple[bytes, int]]] = deque()
+        self._groups: list[bytes] = []
+        self._size = 0
+        self.rows = 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._threads.shutdown(cancel_futures=True)
+
+    def through(self, tables: Iterable[Table]) -> Iterator[Table]:
+        """The rows in groups, in the types that the form has.
+
+        Raises:
+            UnwritableError: a value cannot be held in these types.
+        """
+        for group in steps(tables):
+            plain = plain_table(group)
+            self.rows += plain.num_rows
+            self._waiting.append(self._threads.submit(_hashed, plain))
+            if len(self._waiting) > _WAITING_MAX:
+                self._take()
+            yield plain
+
+    def result(self) -> TableDigest:
+        """The digest of all rows that have passed."""
+        while self._waiting:
+            self._take()
+        header: list[Any] = [LARGE_FORM, self.rows, self._fields]
+        hashing = hashlib.sha256(pack(header))
+        hashing.update(b"".join(self._groups))
+        return TableDigest(hashing.hexdigest(), self._size, LARGE_TABLE_MEDIA_TYPE)
+
+    def _take(self) -> None:
+        digest, size = self._waiting.popleft().result()
+        self._groups.append(digest)
+        self._size += size
+
+
+def _hashed(group: Table) -> tuple[bytes, int]:
+    """The digest of a group of rows, and the size of its form."""
+    # Processors without instructions for SHA-256 compute BLAKE2b nearly twice as fast.
+    hashing, size = hashlib.blake2b(digest_size=_GROUP_DIGEST_BYTES), 0
+    for part in table_form(group):
+        hashing.update(part)
+        size += len(part)
+    return hashing.digest(), size

@@ -1,0 +1,149 @@
+"""The types of a table that a database has no types for: zones of times, categories, pandas' own types.
+
+The database keeps them as text beside the table: an empty table in the form of Arrow's IPC. They are no part of the
+table's digest. So a type counts only if the column keeps its values under it. Importing this module imports pandas and
+pyarrow.
+"""
+
+from __future__ import annotations
+
+import base64
+import importlib
+from collections.abc import Iterator
+from typing import Any, Final
+
+from comity.steps.tables.arrow import Table, bare_fields, pa, pc, shows_no_value
+from comity.steps.tables.batches import Batches
+from comity.steps.tables.digest import plain_table
+from comity.steps.tables.pandas_types import kept_metadata
+
+ipc: Any = importlib.import_module("pyarrow.ipc")
+
+CATEGORIES_MAX: Final = 10_000
+"""Most categories of a column that are kept. A column with more comes back as its values."""
+TEXT_MAX: Final = 16 * 1_048_576
+"""Longest text that is read."""
+
+
+@shows_no_value
+def types_of(table: Table) -> str:
+    """The types of a table's columns as text, with the kind of table that a step returned."""
+    columns = [_empty(column) for column in table.columns]
+    fields = [pa.field(name, column.type) for name, column in zip(table.column_names, columns, strict=True)]
+    schema = pa.schema(bare_fields(pa.schema(fields)), metadata=kept_metadata(table.schema))
+    sink = pa.BufferOutputStream()
+    with ipc.new_stream(sink, schema) as writer:
+        writer.write_batch(pa.record_batch(columns, schema=schema))
+    return base64.b64encode(sink.getvalue().to_pybytes()).decode("ascii")
+
+
+class SeenTypes:
+    """The types of a large table. The categories of its columns are known when all rows were seen."""
+
+    def __init__(self, schema: Any) -> None:
+        self._empty = schema.empty_table()
+        self._open = [at for at, field in enumerate(schema) if pa.types.is_dictionary(field.type)]
+
+    @shows_no_value
+    def seen(self, table: Table) -> Table:
+        """Note the categories of some rows, and return these rows."""
+        for position in self._open:
+            chunks = [*self._empty.column(position).chunks, *table.column(position).chunks]
+            found = _empty(pa.chunked_array(chunks, table.column(position).type))
+            self._empty = self._empty.set_column(position, table.column_names[position], found)
+        self._open = [at for at in self._open if pa.types.is_dictionary(self._empty.column(at).type)]
+        return table
+
+    def text(self) -> str:
+        """As `types_of`."""
+        return types_of(self._empty)
+
+
+class TypesChangedError(Exception):
+    """Values of a large table do not fit the text that was kept with it."""
+
+
+def typed_batches(schema: Any, tables: Iterator[Table], types: str) -> Batches:
+    """As `typed`, for a large table. With a text that is no types, the table keeps the types of the database.
+
+    Reading the rows raises `TypesChangedError` if they have other types than the text says.
+    """
+    plain = _parsed(types) is None
+    wanted = in_utc(schema.empty_table()) if plain else typed(schema.empty_table(), types)
+
+    def rows() -> Iterator[Table]:
+        for table in tables:
+            found = table if plain else typed(table, types)
+            if not found.schema.equals(wanted.schema):
+                raise TypesChangedError
+            yield found
+
+    return Batches(wanted.schema, rows())
+
+
+@shows_no_value
+def typed(table: Table, types: str) -> Table:
+    """A table as it was before a database kept it, by the text of `types_of`; without a text, times are in UTC."""
+    wanted = _parsed(types)
+    table = in_utc(table)
+    for position, name in enumerate(table.column_names):
+        column = table.column(position)
+        if wanted is not None and name in wanted.schema.names:
+            column = _as(column, wanted.column(name))
+        elif column.type == pa.int32() and column.null_count == len(column):
+            # A database keeps a column without a type as int32.
+            column = pa.chunked_array([pa.nulls(len(column))])
+        table = table.set_column(position, name, column)
+    return table if wanted is None else table.replace_schema_metadata(wanted.schema.metadata)
+
+
+def in_utc(table: Table) -> Table:
+    """The table with its moments in UTC. DuckDB gives them in the zone of the machine that reads them."""
+    for position, field in enumerate(table.schema):
+        if pa.types.is_timestamp(field.type) and field.type.tz is not None:
+            column = table.column(position).cast(pa.timestamp(field.type.unit, tz="UTC"))
+            table = table.set_column(position, field.name, column)
+    return table
+
+
+def _empty(column: Any) -> Any:
+    kind = column.type
+    if not pa.types.is_dictionary(kind):
+        return pa.array([], kind)
+    column = column.unify_dictionaries()
+    categories = column.chunk(0).dictionary if column.num_chunks else pa.array([], kind.value_type)
+    if len(categories) > CATEGORIES_MAX:
+        return pa.array([], kind.value_type)
+    return pa.DictionaryArray.from_arrays(pa.array([], kind.index_type), categories, ordered=kind.ordered)
+
+
+def _parsed(types: str) -> Any:
+    """The empty table in a text; None if there is none."""
+    try:
+        data = base64.b64decode(types[:TEXT_MAX], validate=True)
+        return ipc.open_stream(data).read_next_batch() if data else None
+    except (ValueError, OSError, StopIteration):
+        # Somebody else has changed the text. The values are verified, and have the types of the database.
+        return None
+
+
+def _as(column: Any, empty: Any) -> Any:
+    """The column in the type of an empty one, if it has the same values in it."""
+    kind = empty.type
+    if column.type == kind:
+        return column
+    try:
+        if pa.types.is_null(kind):
+            found = pa.chunked_array([pa.nulls(len(column))])
+        elif pa.types.is_dictionary(kind):
+            indices = pc.index_in(column, value_set=empty.dictionary.cast(column.type))
+            chunks = indices.cast(kind.index_type).combine_chunks()
+            found = pa.chunked_array(
+                [pa.DictionaryArray.from_arrays(chunks, empty.dictionary, ordered=kind.ordered)]
+            )
+        else:
+            found = column.cast(kind)
+        one, other = (plain_table(pa.table({"": each})).column(0) for each in (column, found))
+    except pa.ArrowException:
+        return column
+    return found if one.equals(other) else column

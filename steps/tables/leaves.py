@@ -1,0 +1,79 @@
+"""The leaves of a column of Arrow: the column itself, or the values inside of its lists, structures and maps.
+
+Importing this module imports pandas and pyarrow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import count
+from typing import Any
+
+import numpy as np
+
+from comity.steps.tables.arrow import pa, pc
+
+
+def nesting_of(kind: Any) -> str:
+    """DuckDB's word for a nested type of Arrow; empty for a leaf."""
+    types = pa.types
+    if types.is_struct(kind):
+        return "struct" if kind.num_fields else ""
+    if types.is_map(kind):
+        return "map"
+    if types.is_fixed_size_list(kind):
+        return "array"
+    lists = (types.is_list, types.is_large_list, types.is_list_view, types.is_large_list_view)
+    return "list" if any(is_one(kind) for is_one in lists) else ""
+
+
+def inner_fields(kind: Any) -> list[Any]:
+    """The fields inside of a nested type. Those of a map are its key and its value."""
+    if pa.types.is_map(kind):
+        return [kind.key_field, kind.item_field]
+    return [kind.field(index) for index in range(kind.num_fields)]
+
+
+def leaf_types(kind: Any) -> list[Any]:
+    """The types of the leaves, in the order in which `mapped` numbers them."""
+    return (
+        [leaf for each in inner_fields(kind) for leaf in leaf_types(each.type)]
+        if nesting_of(kind)
+        else [kind]
+    )
+
+
+def mapped(column: Any, change: Callable[[Any, int], Any]) -> Any:
+    """A column of a table with other leaves. `change` gets the values of a leaf and its number, chunk by chunk.
+
+    It gets only values that rows have, and none that lie below a missing row or outside of a slice.
+    """
+    chunks = column.chunks or [pa.nulls(0, column.type)]
+    return pa.chunked_array([_mapped(chunk, change, count()) for chunk in chunks])
+
+
+def _mapped(array: Any, change: Callable[[Any, int], Any], numbers: Iterator[int]) -> Any:
+    kind, nesting = array.type, nesting_of(array.type)
+    if not nesting:
+        return change(array, next(numbers))
+    missing = array.is_null()
+    if nesting == "struct":
+        fields = [_mapped(each, change, numbers) for each in array.flatten()]
+        return pa.StructArray.from_arrays(fields, [each.name for each in kind], mask=missing)
+    if nesting == "map":
+        array = pa.ListArray.from_buffers(
+            pa.list_(kind.field(0)),
+            len(array),
+            array.buffers()[:2],
+            offset=array.offset,
+            children=[array.values],
+        )
+    ends = np.concatenate([[0], np.cumsum(pc.list_value_length(array).fill_null(0).to_numpy())])
+    # A list is missing if its offset is.
+    offsets = pa.array(ends, pa.int32(), mask=np.append(missing.to_numpy(zero_copy_only=False), False))
+    if nesting == "map":
+        keys, items = (_mapped(each, change, numbers) for each in array.flatten().flatten())
+        return pa.MapArray.from_arrays(offsets, keys, items)
+    lists = pa.ListArray.from_arrays(offsets, _mapped(array.flatten(), change, numbers))
+    is_same = nesting == "array" and lists.type.value_type == kind.value_type
+    return array if is_same and lists.values.equals(array.flatten()) else lists

@@ -1,0 +1,188 @@
+"""Facts about a table that pandas knows and Arrow does not: the pandas types of its columns, and its index.
+
+Arrow says that a column holds whole numbers. The metadata that pandas and Arrow share (`pandas` in the schema) say
+whether a step returned them as `int64`, `Int64` or `object`. A file gets only the types that would otherwise be lost
+when it is read. The other entries of the metadata are left out, because they may hold withheld data. Importing this
+module imports pandas and pyarrow.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+from collections.abc import Mapping
+from typing import Any, Final
+
+from comity.node.client import TermForm
+from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.type_marks import ENUM, MARKS, marks_in, with_marks
+
+# pyarrow comes without types. Nothing of it leaves this module but whole tables.
+pa: Any = importlib.import_module("pyarrow")
+pd: Any = importlib.import_module("pandas")
+# Arrow reads periods and intervals as numbers unless pandas has told it of them.
+pa.array(pd.PeriodIndex([], freq="D"))
+
+_NULLABLE: Final = {
+    **{f"{sign}int{bits}": f"{sign.upper()}Int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64)},
+    "float": "Float32",
+    "double": "Float64",
+    "bool": "boolean",
+    "string": "string",
+    "large_string": "string",
+}
+"""The types that pandas has besides those of numpy, by the name of their type in Arrow."""
+KIND: Final = b"comity.table"
+"""The entry of the metadata that names the kind of table that a step has returned, if that is not pandas."""
+_ARROWS: Final = b"comity.arrow_columns"
+"""The entry of the metadata that lists the columns that pandas had kept in types of Arrow, as JSON."""
+_ROWS_MAX: Final = 1_000_000_000
+"""No data frame has more rows, so a larger number in an index is not a row number."""
+
+
+def check_index(index: Any) -> None:
+    """Check that the index of a data frame holds only row numbers, which are not kept.
+
+    After filtering, sorting and joining, the row numbers can be in any order.
+
+    Raises:
+        UnwritableError: the index has names, or holds anything else.
+    """
+    if any(name is not None for name in index.names):
+        raise _index_lost("has names")
+    kind = pd.api.types.infer_dtype(index)
+    if kind not in ("integer", "empty"):
+        raise _index_lost(f"holds values ({kind})")
+    if len(index) and not 0 <= index.min() <= index.max() < _ROWS_MAX:
+        raise _index_lost("holds numbers that are no row numbers")
+
+
+def _index_lost(why: str) -> UnwritableError:
+    message = (
+        f"the index of the table {why}, and only columns are kept: call reset_index() on it, or"
+        " reset_index(drop=True) where the index is not needed"
+    )
+    return UnwritableError(TermForm("index_named", message=message))
+
+
+def without_row_numbers(table: Any) -> Any:
+    """The table of a Parquet file without the row numbers that pandas writes after rows were filtered or sorted."""
+    said: dict[str, Any] = table.schema.pandas_metadata or {}
+    index: list[Any] = said.get("index_columns", [])
+    unnamed = [name for name in index if isinstance(name, str) and name.startswith("__index_level_")]
+    return table.drop_columns(
+        [name for name in unnamed if pa.types.is_integer(table.schema.field(name).type)]
+    )
+
+
+def table_of(frame: Any) -> Any:
+    """A data frame as an Arrow table without its index. The metadata list the columns of Arrow's own types."""
+    table = pa.Table.from_pandas(dense(frame), preserve_index=False)
+    arrows = [name for name, kind in frame.dtypes.items() if isinstance(kind, pd.ArrowDtype)]
+    table = table.replace_schema_metadata({**table.schema.metadata, _ARROWS: json.dumps(arrows)})
+    return with_marks(table, {name: [ENUM] for name, kind in frame.dtypes.items() if _has_own_order(kind)})
+
+
+def _has_own_order(kind: Any) -> bool:
+    """Whether pandas sorts texts by their categories and not by the alphabet, although Arrow is told of no order."""
+    if not isinstance(kind, pd.CategoricalDtype) or kind.ordered:
+        return False
+    return bool(kind.categories.inferred_type == "string" and not kind.categories.is_monotonic_increasing)
+
+
+def dense(frame: Any) -> Any:
+    """The data frame without sparse columns. Arrow has no sparse columns; the values stay the same."""
+    sparse = [name for name, kind in frame.dtypes.items() if isinstance(kind, pd.SparseDtype)]
+    return frame.astype({name: frame[name].dtype.subtype for name in sparse}) if sparse else frame
+
+
+def schema_metadata(schema: Any) -> dict[bytes, bytes]:
+    """The metadata of a schema; empty if there is none."""
+    metadata: dict[bytes, bytes] | None = schema.metadata
+    return metadata or {}
+
+
+def kept_metadata(schema: Any) -> dict[str, str] | None:
+    """The metadata of a schema, reduced to the kind of table and to types that Arrow lacks; None if empty."""
+    entries = _entries(schema.pandas_metadata)
+    known = [(field, entries[field.name]) for field in schema if field.name in entries]
+    columns = [_entry(field, entry["numpy_type"]) for field, entry in known if _is_own(entry, field)]
+    listed = json.loads(schema_metadata(schema).get(_ARROWS, b"[]"))
+    arrows = [name for name in schema.names if name in listed]
+    kind = {KIND.decode(): schema.metadata[KIND].decode()} if KIND in schema_metadata(schema) else {}
+    said = _metadata({}, columns) if columns else {}
+    if marks := {name: each for name, each in marks_in(schema.metadata).items() if name in schema.names}:
+        said[MARKS.decode()] = json.dumps(marks, sort_keys=True)
+    return {**kind, **({_ARROWS.decode(): json.dumps(arrows)} if arrows else {}), **said} or None
+
+
+def pandas_frame(table: Any) -> Any:
+    """An Arrow table as a pandas data frame, with the types that its metadata name.
+
+    Without such a type, whole numbers get numpy's type. If values are missing, they get pandas' own type, because numpy
+    has no missing whole number, and large numbers would be rounded as floats.
+    """
+    said: dict[str, Any] = table.schema.pandas_metadata or {}
+    entries = _entries(said)
+    arrows = set(json.loads(schema_metadata(table.schema).get(_ARROWS, b"[]")))
+    kept: dict[int, Any] = {}
+    for position, (field, column) in enumerate(zip(table.schema, table.columns, strict=True)):
+        entry = entries.get(field.name, _entry(field, ""))
+        if field.name in arrows or _is_arrows(entry) or _is_finer(column):
+            kept[position] = pd.arrays.ArrowExtensionArray(column)
+            table = table.set_column(position, field.name, pa.nulls(len(column)))
+            entries.pop(field.name, None)
+        elif pa.types.is_integer(field.type) and column.null_count and not _is_own(entry, field):
+            entries[field.name] = {**entry, "numpy_type": _NULLABLE[str(field.type)]}
+    if entries or kept:
+        table = table.replace_schema_metadata(_metadata(said, list(entries.values())))
+    # Whole numbers in lists and structures have no column that could get a type.
+    frame = table.to_pandas(integer_object_nulls=True)
+    for position, column in kept.items():
+        frame.isetitem(position, column)
+    return frame
+
+
+def _is_arrows(entry: Mapping[str, Any]) -> bool:
+    """Whether pandas kept a column in a type of Arrow (`ArrowDtype`)."""
+    return str(entry["numpy_type"]).endswith("[pyarrow]")
+
+
+def _is_finer(column: Any) -> bool:
+    """Whether a column has times of day with nanoseconds, which Python's times do not have."""
+    if not (pa.types.is_time64(column.type) and column.type.unit == "ns"):
+        return False
+    whole = column.cast(pa.time64("us"), safe=False).cast(column.type)
+    return not whole.equals(column)
+
+
+def _is_own(entry: Mapping[str, Any], field: Any) -> bool:
+    """Whether a column has a type that only pandas has. If the column was cast, its entry may be out of date."""
+    return bool(entry["numpy_type"] == _NULLABLE.get(str(field.type)))
+
+
+def _entries(said: Mapping[str, Any] | None) -> dict[str, dict[str, Any]]:
+    """The entry of each column in pandas' metadata, by the column's name in Arrow."""
+    return {entry.get("field_name", entry["name"]): entry for entry in (said or {}).get("columns", [])}
+
+
+def _entry(field: Any, kind: str) -> dict[str, Any]:
+    return {
+        "name": field.name,
+        "field_name": field.name,
+        "pandas_type": str(field.type),
+        "numpy_type": kind,
+        "metadata": None,
+    }
+
+
+def _metadata(said: Mapping[str, Any], columns: list[dict[str, Any]]) -> dict[str, str]:
+    return {"pandas": json.dumps({"index_columns": [], "column_indexes": [], **said, "columns": columns})}
+
+
+def without_attributes(table: Any) -> Any:
+    """A table without the `attrs` of the data frame that it was made from. They may hold any of its values."""
+    metadata = {key: value for key, value in schema_metadata(table.schema).items() if key != b"PANDAS_ATTRS"}
+    if (described := table.schema.pandas_metadata) is not None:
+        metadata[b"pandas"] = json.dumps({**described, "attributes": {}}).encode()
+    return table.replace_schema_metadata(metadata or None)

@@ -1,0 +1,181 @@
+"""Tables in Parquet files. Large ones are written and read in batches, and are never in memory as a whole.
+
+A step can ask for a table whose rows are read on demand: of polars, DuckDB or Arrow. polars and DuckDB are imported
+here only for such a step.
+
+A table gets the same bytes as from `arrow.table_bytes`, unless its rows are so wide that a row group would be too
+large.
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from typing import Any, BinaryIO, Final
+
+from comity.steps.tables.arrow import (
+    ROW_GROUP_ROWS,
+    Table,
+    bare_fields,
+    no_table,
+    pa,
+    pq,
+    shows_no_value,
+    unwritable,
+)
+from comity.steps.tables.batches import BATCH_ROWS, Batches, groups
+from comity.steps.tables.open_file import OpenFile
+from comity.steps.tables.pandas_types import kept_metadata
+
+GROUP_BYTES: Final = 128 * 1_048_576
+"""Size at which a row group ends early. It is in memory while it is written."""
+COPY_ROWS: Final = 131_072
+COPY_BYTES: Final = 32 * 1_048_576
+"""The same for a copy that only this process reads."""
+
+
+def write_parquet(table: Batches, file: BinaryIO) -> None:
+    """Write a large table into a file.
+
+    Raises:
+        UnwritableError: the format cannot hold a column.
+        OSError: the disk refuses.
+    """
+    schema = pa.schema(bare_fields(table.schema), metadata=kept_metadata(table.schema))
+    try:
+        with pq.ParquetWriter(file, schema, compression="zstd", version="2.6") as writer:
+            # A table without rows has one group, too.
+            first = next(found := groups(table.tables, ROW_GROUP_ROWS, GROUP_BYTES), schema.empty_table())
+            for group in chain([first], found):
+                writer.write_table(_plain(group, schema), row_group_size=ROW_GROUP_ROWS)
+    except pa.ArrowException:
+        kinds = ", ".join(f"{field.name} {field.type}" for field in table.schema)
+        raise unwritable("column_not_writable", f"no parquet file can hold all of {kinds}") from None
+
+
+def write_copy(table: Batches, file: BinaryIO) -> None:
+    """Write a large table as quickly as possible, for readers of this process.
+
+    Raises:
+        OSError: the disk refuses.
+    """
+    with pq.ParquetWriter(file, table.schema, compression="none", use_dictionary=False) as writer:
+        for group in groups(table.tables, COPY_ROWS, COPY_BYTES):
+            writer.write_table(group)
+
+
+@shows_no_value
+def _plain(group: Table, schema: Any) -> Table:
+    columns = [column.cast(field.type) for column, field in zip(group.columns, schema, strict=True)]
+    return pa.Table.from_arrays(columns, schema=schema).combine_chunks()
+
+
+@dataclass(frozen=True, slots=True)
+class ParquetTable:
+    """A table in an open Parquet file, or in the bytes of a small one. Its rows are read on demand."""
+
+    file: OpenFile | bytes
+    chosen: tuple[str, ...] | None = None
+    """The columns that the table has, in this order; None for all that are in the file."""
+
+    @property
+    def schema(self) -> Any:
+        """The schema of the columns."""
+        found = self._parquet().schema_arrow
+        if self.chosen is None:
+            return found
+        return pa.schema([found.field(name) for name in self.chosen], metadata=found.metadata)
+
+    @property
+    def columns(self) -> list[str]:
+        """The names of the columns, in their order."""
+        return [str(name) for name in self.schema.names]
+
+    def __len__(self) -> int:
+        return int(self._parquet().metadata.num_rows)
+
+    def select(self, names: Sequence[str]) -> ParquetTable:
+        """The table with some columns, in this order."""
+        return ParquetTable(self.file, tuple(names))
+
+    def view(self) -> Any:
+        """The file from its beginning, for one more reader."""
+        return pa.BufferReader(self.file) if isinstance(self.file, bytes) else self.file.view()
+
+    def rows_of(self, names: Sequence[str]) -> Iterator[Table]:
+        """The rows of some columns, in batches."""
+        return self.select(names).tables()
+
+    def tables(self) -> Iterator[Table]:
+        """The rows in batches.
+
+        Raises:
+            UnwritableError: the file is no Parquet table, or was changed.
+        """
+        batches = self._parquet().iter_batches(batch_size=BATCH_ROWS, columns=self.chosen)
+        while (batch := _following(batches)) is not None:
+            yield self._ordered(pa.Table.from_batches([batch]))
+
+    @shows_no_value
+    def whole(self) -> Table:
+        """All rows, in memory."""
+        return self._ordered(self._parquet().read(columns=self.chosen))
+
+    def _ordered(self, table: Table) -> Table:
+        """The columns as they were chosen. Arrow reads them in the order of the file."""
+        return table if self.chosen is None else table.select(list(self.chosen))
+
+    def _parquet(self) -> Any:
+        try:
+            return pq.ParquetFile(self.view(), pre_buffer=False)
+        except (pa.ArrowException, OSError, ValueError):
+            raise no_table("parquet") from None
+
+
+@shows_no_value
+def _following(batches: Iterator[Any]) -> Any:
+    return next(batches, None)
+
+
+def reader_of(table: ParquetTable) -> Any:
+    """The table as a `RecordBatchReader` of Arrow."""
+    return pa.RecordBatchReader.from_batches(
+        table.schema, (batch for part in table.tables() for batch in part.to_batches())
+    )
+
+
+def relation_of(table: ParquetTable) -> Any:
+    """The table as a relation of DuckDB, which reads the columns and rows that a query needs."""
+    dataset: Any = importlib.import_module("pyarrow.dataset")
+    form = dataset.ParquetFileFormat()
+    fragment = form.make_fragment(table.view())
+    found = dataset.FileSystemDataset([fragment], table.schema, form)
+    return importlib.import_module("duckdb").connect().from_arrow(found)
+
+
+def query_of(table: ParquetTable) -> Any:
+    """The table as a `LazyFrame` of polars, which reads the columns that a query needs. None if polars cannot do so."""
+    polars: Any = importlib.import_module("polars")
+    kinds = [field.type for field in table.schema]
+    if any(map(pa.types.is_dictionary, kinds)) or not hasattr(polars.LazyFrame, "collect_batches"):
+        # The categories of a column are only known from all rows.
+        return None
+    names = table.columns
+
+    def read(columns: Sequence[str] | None, where: Any, rows: int | None, _: int | None) -> Iterator[Any]:
+        # polars asks for no column if it counts rows, and a frame without columns has none.
+        chosen = names if columns is None else list(columns)
+        for part in table.select(chosen or names[:1]).tables():
+            frame = polars.from_arrow(part)
+            if rows is not None:
+                frame = frame.head(rows)
+                rows -= frame.height
+            yield (frame if where is None else frame.filter(where)).select(chosen or names[:1])
+            if rows == 0:
+                return
+
+    plugins: Any = importlib.import_module("polars.io.plugins")
+    schema = polars.from_arrow(table.schema.empty_table()).schema
+    return plugins.register_io_source(read, schema=schema)

@@ -1,0 +1,536 @@
+"""Replace values of a table, and leave out rows by a list or a flag, as its permit asks. No error shows a value.
+
+Each function works on the distinct values of a column, so a database can do the same by a join. Importing this module
+imports pandas and pyarrow.
+
+Spec: docs/spec/policy.md section 6.6.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import math
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from datetime import UTC, date, datetime, time
+from decimal import Decimal, InvalidOperation
+from typing import Any, Final
+
+import numpy as np
+
+from comity.node.client import PermittedOutput, TermForm, WithheldForm
+from comity.node.client.earlier_values import KEYS_DIFFER, Replaced, cure, list_term, pseudonyms_in
+from comity.node.client.subject_index import plain_spelling, subject_text
+from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
+from comity.protocol.column_classes import stems
+from comity.protocol.errors import DecodeError
+from comity.protocol.values import (
+    COARSER,
+    CONDITIONS,
+    FIXED,
+    ONLY_LISTED,
+    PSEUDONYM,
+    SHARED,
+    WITHOUT_FLAGGED,
+    Change,
+    changes_of,
+)
+from comity.steps.tables.arrow import Table, pa, pc, shows_no_value, unwritable
+from comity.steps.tables.formats import UnwritableError
+
+PSEUDONYM_BYTES: Final = 16
+_PSEUDONYM: Final = re.compile(r"p_[0-9a-f]{32}")
+_DATE: Final = re.compile(r"([0-9]{4})(?:-(0[1-9]|1[0-2])(?:-[0-3][0-9](?:[T ].*)?)?)?")
+_ZONED: Final = re.compile(r"[0-9-]{10}[T ][0-9:.]+[+-][0-9:]+")
+_UNMARKED: Final = frozenset({"", "0", "f", "false", "n", "no"})
+_YEARS: Final = range(1, 10_000)
+_TOGETHER: Final = 8_192
+"""Texts that are hashed at a time. So many stay in the cache of the processor."""
+_BLOCK: Final = 64
+"""Bytes of a block of SHA-256."""
+
+
+def changes_in(terms: Iterable[TermForm]) -> list[Change]:
+    """The conditions and replacements among the obligations of a permit.
+
+    Raises:
+        UnwritableError: `obligation_invalid`.
+    """
+    try:
+        return changes_of((term.code, term.parameters) for term in terms)
+    except DecodeError as exc:
+        raise unwritable("obligation_invalid", str(exc)) from exc
+
+
+def for_table(changes: Iterable[Change], names: Sequence[str], *, is_listed: bool) -> Iterator[Change]:
+    """The changes with the names that a table gives to their columns.
+
+    Args:
+        is_listed: whether the permit lists the columns. Then a column cannot get through under another name.
+
+    Raises:
+        UnwritableError: `obligation_column_missing`, `obligation_column_invalid`.
+    """
+    changes = list(changes)
+    for change in changes:
+        same = [name for name in names if name.casefold() == change.column.casefold()]
+        if change.code not in CONDITIONS and not is_listed:
+            _require_no_twin(
+                change, names, {each.column.casefold() for each in changes if each.code not in CONDITIONS}
+            )
+        if not same and (change.code in CONDITIONS or not is_listed):
+            said = f"the permit asks for {change.code} of {change.column!r}, and the table has no such column"
+            raise unwritable("obligation_column_missing", said, column=change.column)
+        yield from (Change(change.code, name, change.how, change.amount) for name in same)
+
+
+def _require_no_twin(change: Change, names: Sequence[str], replaced_names: set[str]) -> None:
+    """A join keeps a column of both tables under two names. The real value beside a pseudonym would undo it."""
+    for name in names:
+        if name.casefold() not in replaced_names and change.column.casefold() in stems(name.casefold()):
+            raise _unfit(
+                change,
+                f"the column {name!r} may be a copy of it, as a join makes it, and would keep the real values."
+                " Drop or rename that column, or name it in the rule",
+            )
+
+
+class Changing:
+    """Changes the batches of one table. `withheld` has the rows that were left out of all batches so far.
+
+    Args:
+        grouped: columns that are replaced even if the permit withholds them, because rows are counted by them.
+    """
+
+    def __init__(self, permitted: PermittedOutput, names: Sequence[str], grouped: Iterable[str] = ()) -> None:
+        found = for_table(changes_in(permitted.obligations), names, is_listed=bool(permitted.columns))
+        needed = {*permitted.allowed(names), *grouped}
+        self.changes = [each for each in found if each.code in CONDITIONS or each.column in needed]
+        self.conditions = [each for each in self.changes if each.code in CONDITIONS]
+        self._values = (permitted.values or PermitValues()).of(permitted.asset)
+        self._tests = {each: row_test(each, self._values) for each in self.conditions}
+        self._taken = Counter[tuple[str, str]]()
+
+    @property
+    def withheld(self) -> list[WithheldForm]:
+        return [WithheldForm(code, column, rows, []) for (code, column), rows in self._taken.items() if rows]
+
+    @shows_no_value
+    def __call__(self, table: Table) -> Table:
+        """The batch without the rows that conditions leave out, and with the columns that it has replaced."""
+        for change, stays in self._tests.items():
+            before = table.num_rows
+            table = table.filter(_by_distinct(table.column(change.column), change, stays))
+            self._taken[change.code, change.column] += before - table.num_rows
+        for change in self.changes:
+            if change.code not in CONDITIONS and change.column in table.column_names:
+                column = _replaced_column(table.column(change.column), change, self._values)
+                table = _with_column(table, change.column, column)
+        return table
+
+
+def _with_column(table: Table, name: str, column: Any) -> Table:
+    """The table with other values in a column. If their type is another, pandas must not bring back the old one."""
+    described = table.schema.pandas_metadata
+    if described is not None and column.type != table.column(name).type:
+        columns = [each for each in described.get("columns", ()) if each.get("field_name") != name]
+        pandas = json.dumps({**described, "columns": columns})
+        table = table.replace_schema_metadata({**table.schema.metadata, b"pandas": pandas})
+    return table.set_column(table.column_names.index(name), name, column)
+
+
+def _plain(column: Any) -> Any:
+    return column.cast(column.type.value_type) if pa.types.is_dictionary(column.type) else column
+
+
+def _by_distinct(column: Any, change: Change, function: Callable[[Any], Any]) -> Any:
+    """The result of a function of distinct values, for each row."""
+    column = _plain(column)
+    if pa.types.is_null(column.type) or pa.types.is_string_view(column.type):
+        column = column.cast(pa.string())
+    if isinstance(column.type, pa.BaseExtensionType) and column.type.extension_name == "arrow.uuid":
+        column = pa.chunked_array([[value and str(value) for value in column.to_pylist()]], pa.string())
+    try:
+        encoded = column.combine_chunks().dictionary_encode(null_encoding="encode")
+    except pa.ArrowException:
+        raise _unfit(change, f"its type is {column.type}") from None
+    return function(encoded.dictionary).take(encoded.indices)
+
+
+def _replaced_column(column: Any, change: Change, values: PermitValues) -> Any:
+    if change.code == FIXED:
+        return pa.repeat(fixed_value(_plain(column).type, change), len(column))
+    return _by_distinct(column, change, lambda distinct: replaced(distinct, change, values))
+
+
+def fixed_value(kind: Any, change: Change) -> Any:
+    """The value that every row gets, in the type of its column.
+
+    Raises:
+        UnwritableError: `obligation_column_invalid`.
+    """
+    if not change.how:
+        return pa.scalar(None, kind)
+    if _is_text(kind) or pa.types.is_null(kind):
+        return pa.scalar(str(change.amount))
+    if isinstance(change.amount, int) and _is_number(kind):
+        try:
+            return pa.array([Decimal(change.amount) if pa.types.is_decimal(kind) else change.amount], kind)[0]
+        except (pa.ArrowException, OverflowError):
+            pass
+    raise _unfit(change, f"its type {kind} cannot hold {change.amount}")
+
+
+def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:
+    """An array with the pseudonym or the coarser value for each value of an array.
+
+    Raises:
+        UnwritableError: `obligation_column_invalid`, or `obligation_unmet` without the key.
+    """
+    is_cut = any(
+        (each.code, each.column) == (COARSER, change.column.casefold()) for each in values.replaced()
+    )
+    if is_cut and change.how == "first" and pa.types.is_integer(distinct.type):
+        # A file without types gives the beginnings of texts back as numbers.
+        distinct = distinct.cast(pa.string())
+    kind = distinct.type
+    require_fit(kind, change)
+    if change.code == PSEUDONYM:
+        parts = (distinct.slice(first, _TOGETHER) for first in range(0, len(distinct) or 1, _TOGETHER))
+        return pa.concat_arrays(
+            [_with_pseudonyms(_canonical(part, change), change, values) for part in parts]
+        )
+    if change.how == "first":
+        return pc.utf8_slice_codeunits(distinct.cast(pa.string()), 0, change.amount)
+    if change.how == "to":
+        periods = [_period(value, change) for value in distinct.to_pylist()]
+        return pa.array(periods, pa.int64() if change.amount == "year" else pa.string())
+    found = [_rounded(value, change) for value in distinct.to_pylist()]
+    try:
+        return pa.array(found, kind)
+    except (pa.ArrowException, OverflowError):
+        raise _unfit(change, f"a rounded value does not fit into its type {kind}") from None
+
+
+def _with_pseudonyms(texts: list[bytes | None], change: Change, values: PermitValues) -> Any:
+    """The pseudonym of each text. A text that is a pseudonym of the same key stays as it is."""
+    kept = None
+    if values.earlier and pc.any(hidden := _are_pseudonyms(texts)).as_py() and stays(change, values):
+        kept = pc.if_else(hidden, pa.array(texts, pa.binary()).cast(pa.string()), None)
+        texts = [None if is_kept else text for text, is_kept in zip(texts, hidden.to_pylist(), strict=True)]
+    key = values.keys.get(str(change.amount))
+    if any(texts):
+        _require_not_chosen(change, values)
+        if key is None:
+            raise unwritable("obligation_unmet", "the node has given no key for the pseudonyms")
+    new = _pseudonyms(texts, key or b"")
+    return new if kept is None else pc.coalesce(kept, new)
+
+
+def stays(change: Change, values: PermitValues) -> bool:
+    """Whether the pseudonyms that a column has already meet an obligation. Otherwise they are replaced like any value.
+
+    Raises:
+        UnwritableError: `pseudonyms_differ`: the result would join nothing, and a table has to be made again.
+    """
+    before = pseudonyms_in(values.replaced(), change.column)
+    others = [each for each in before if not (each.stays and each.kind == change.amount)]
+    if not others:
+        # An agent knows the values that it has written.
+        return bool(before or values.by_agent())
+    for each in others:
+        is_rule = each.stays and change.amount == SHARED
+        is_unclear = len(others) < len(before) or each.column != change.column.casefold()
+        if values.by_agent() or (each.is_own and (each.is_stale or is_rule or is_unclear)):
+            how = (
+                each.cure
+                or f"give the rule for {each.asset} `key={change.amount}`, and make {each.remade()} again"
+            )
+            said = (
+                f"the permit asks for pseudonyms in the column {change.column!r}, which has pseudonyms of another key"
+                f" from {each.via}. Pseudonyms of these would join nothing: {how}"
+            )
+            raise unwritable(KEYS_DIFFER, said, column=change.column)
+    return False
+
+
+def _require_not_chosen(change: Change, values: PermitValues) -> None:
+    if asset := values.by_agent():
+        raise chosen_by_agent(change, f"an agent has chosen its values, in {asset}")
+
+
+def chosen_by_agent(change: Change, why: str) -> UnwritableError:
+    shown = "who is behind a pseudonym" if change.code == PSEUDONYM else "who is in the list"
+    return _unfit(change, f"{why}. The result could show {shown}")
+
+
+def _are_pseudonyms(texts: Sequence[bytes | None]) -> Any:
+    return pc.match_substring_regex(pa.array(texts, pa.binary()), f"^{_PSEUDONYM.pattern}$").fill_null(False)
+
+
+def is_pseudonym(text: bytes) -> bool:
+    return text.startswith(b"p_") and _PSEUDONYM.fullmatch(text.decode()) is not None
+
+
+def has_pseudonyms(column: Any) -> bool:
+    """Whether a column has a text in the form of a pseudonym."""
+    if not _is_text((column := _plain(column)).type):
+        return False
+    return bool(
+        pc.any(pc.match_substring_regex(column.cast(pa.large_string()), f"^{_PSEUDONYM.pattern}$")).as_py()
+    )
+
+
+@shows_no_value
+def texts_in(column: Any, change: Change) -> set[bytes]:
+    """The canonical texts of the values of a column, without the missing value.
+
+    Raises:
+        UnwritableError: `obligation_column_invalid`.
+    """
+    found: set[bytes] = set()
+
+    def noted(distinct: Any) -> Any:
+        found.update(filter(None, _canonical(distinct, change)))
+        return pa.nulls(len(distinct))
+
+    _by_distinct(column, change, noted)
+    return found
+
+
+def require_fit(kind: Any, change: Change) -> None:
+    """Check that a column of a type can get a pseudonym or a coarser value.
+
+    Raises:
+        UnwritableError: `obligation_column_invalid`.
+    """
+    is_day = pa.types.is_date(kind) or pa.types.is_timestamp(kind)
+    # pandas keeps whole numbers as floats if one is missing, and dates as timestamps.
+    fits = {
+        "key": is_day or _is_number(kind),
+        "to": is_day or (change.amount == "year" and _is_number(kind)),
+        "step": _is_number(kind),
+    }
+    if not (_is_text(kind) or pa.types.is_null(kind) or fits.get(change.how)):
+        hint = ", and a number has lost its leading zeros: make it a text" if change.how == "first" else ""
+        raise _unfit(change, f"its type is {kind}{hint if _is_number(kind) else ''}")
+
+
+def _is_text(kind: Any) -> bool:
+    return bool(pa.types.is_string(kind) or pa.types.is_large_string(kind) or pa.types.is_string_view(kind))
+
+
+def _is_number(kind: Any) -> bool:
+    return bool(pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind))
+
+
+def _canonical(distinct: Any, change: Change) -> list[bytes | None]:
+    """The text of each value, as an index of subjects has it. A missing value has none, or the empty text."""
+    if pa.types.is_integer(distinct.type):
+        distinct = distinct.cast(pa.string())
+    if _is_text(distinct.type) and pc.all(pc.match_substring_regex(distinct, "^[!-*,/-~-]*$")).as_py():
+        # Most identifiers are canonical already.
+        texts: list[bytes | None] = distinct.cast(pa.large_binary()).to_numpy(zero_copy_only=False).tolist()
+        return texts
+    return [_text_of(value, change).encode() for value in distinct.to_pylist()]
+
+
+def _text_of(value: object, change: Change) -> str:
+    if isinstance(value, datetime):
+        value = value.date() if value.tzinfo is None and value.time() == time() else value
+    text = value.isoformat() if type(value) is date else subject_text(value)
+    if text is None:
+        raise _unfit(change, "it has a value that is not a text, a whole number, a UUID or a date")
+    return text
+
+
+def _hashes(texts: Iterable[bytes | None], key: bytes, size: int) -> bytes:
+    """The beginning of the HMAC-SHA256 of each text. The two blocks of the key are hashed once, for all texts."""
+    inner, outer = (
+        hashlib.sha256(bytes(each ^ pad for each in key.ljust(_BLOCK, b"\0"))).copy for pad in (0x36, 0x5C)
+    )
+    found: list[bytes] = []
+    for text in texts:
+        first, second = inner(), outer()
+        first.update(text or b"")
+        second.update(first.digest())
+        found.append(second.digest())
+    return np.frombuffer(b"".join(found), "uint8").reshape(-1, 32)[:, :size].tobytes()
+
+
+def _pseudonyms(texts: Sequence[bytes | None], key: bytes) -> Any:
+    digits = pa.py_buffer(_hashes(texts, key, PSEUDONYM_BYTES).hex().encode())
+    hashed = pa.Array.from_buffers(pa.binary(2 * PSEUDONYM_BYTES), len(texts), [None, digits]).cast(
+        pa.string()
+    )
+    is_there = pa.array(list(map(bool, texts)), pa.bool_())
+    return pc.if_else(is_there, pc.binary_join_element_wise("p_", hashed, ""), None)
+
+
+def _period(value: object, change: Change) -> int | str | None:
+    """The year of a date as a number, or its month as a text. A time with a zone counts in UTC."""
+    if isinstance(value, str) and _ZONED.fullmatch(value.strip()):
+        with contextlib.suppress(ValueError):
+            value = datetime.fromisoformat(value.strip())
+    if isinstance(value, date):
+        day = value.astimezone(UTC) if isinstance(value, datetime) and value.tzinfo is not None else value
+        return day.year if change.amount == "year" else f"{day.year:04}-{day.month:02}"
+    text = subject_text(value)
+    if text == "":
+        return None
+    if change.amount == "year" and text is not None and text.isdecimal() and int(text) in _YEARS:
+        return int(text)
+    found = _DATE.fullmatch(text or "")
+    if found is None or found[2] is None:
+        raise _unfit(change, "it has a value that is not a date like 1984-03-12")
+    return int(found[1]) if change.amount == "year" else f"{found[1]}-{found[2]}"
+
+
+def _rounded(value: Any, change: Change) -> object:
+    """A number, rounded down to a multiple of the step. A text stays a text."""
+    step = int(change.amount)
+    if not isinstance(value, str):
+        return (
+            type(value)(math.floor(value) // step * step)
+            if value is not None and math.isfinite(value)
+            else value
+        )
+    try:
+        number = Decimal(value) if value.strip() else None
+    except InvalidOperation:
+        number = Decimal("NaN")
+    if number is not None and not (number.is_finite() and math.isfinite(number)):
+        raise _unfit(change, "it has a value that is not a number")
+    return None if number is None else str(math.floor(number) // step * step)
+
+
+def row_test(change: Change, values: PermitValues) -> Callable[[Any], Any]:
+    """A function that says for each value of an array whether a row with it stays.
+
+    Raises:
+        UnwritableError: `obligation_unmet` without the list.
+    """
+    if change.code == WITHOUT_FLAGGED:
+        return lambda distinct: pa.array(list(map(_is_unmarked, distinct.to_pylist())), pa.bool_())
+    given = values.lists.get(str(change.amount))
+    if given is None:
+        raise unwritable("obligation_unmet", f"the node has not given the list {change.amount}")
+
+    is_only, name = change.code == ONLY_LISTED, change.column.casefold()
+    coarse = (each for each in values.replaced() if each.code != PSEUDONYM and each.column == name)
+    for each in coarse if given.hashes else ():
+        if is_only or list_term(change.code, change.amount) not in each.lists:
+            raise _unfit(change, f"{each.asset} has replaced its values by {each.code}: {_apply_first(each)}")
+    entries = _entries(given.hashes if is_only else given.hashes + given.spellings)
+
+    def is_listed(texts: Sequence[bytes | None]) -> Any:
+        return pc.is_in(_entries(_hashes(texts, given.key, LISTED_BYTES)), value_set=entries)
+
+    def test(distinct: Any) -> Any:
+        texts = _canonical(distinct, change)
+        hidden = _are_pseudonyms(texts)
+        if pc.any(hidden).as_py() and _was_applied(change, given, values):
+            texts = [None if is_met else text for text, is_met in zip(texts, hidden.to_pylist(), strict=True)]
+        elif given.has_pseudonyms and any(texts) and not pc.any(hidden).as_py():
+            raise _unfit(
+                change, "the list holds pseudonyms, and the column does not: make the list of real values"
+            )
+        else:
+            hidden = pa.repeat(value=False, size=len(texts))
+        if any(texts):
+            _require_not_chosen(change, values)
+        listed = is_listed(texts)
+        if not is_only and not pa.types.is_integer(distinct.type):
+            plain = [text and plain_spelling(text.decode()).encode() for text in texts]
+            listed, texts = (listed if plain == texts else pc.or_(listed, is_listed(plain))), plain
+        is_there = pa.array(list(map(bool, texts)), pa.bool_())
+        return pc.or_(hidden, pc.and_(is_there, listed if is_only else pc.invert(listed)))
+
+    return test
+
+
+def _was_applied(change: Change, given: ListedValues, values: PermitValues) -> bool:
+    """Whether the pseudonyms of a column have met this version of a list. Otherwise they are looked up in it.
+
+    Raises:
+        UnwritableError: they have not, and the list has real values, or pseudonyms of another key.
+    """
+    term, before = list_term(change.code, change.amount), pseudonyms_in(values.replaced(), change.column)
+    lacking = [each for each in before if term not in each.lists]
+    if before and not lacking:
+        return True
+    if given.hashes and not given.has_pseudonyms:
+        how = _apply_first(lacking[0]) if lacking else "apply the list before the pseudonym"
+        raise _unfit(change, f"it holds pseudonyms, and the list does not: {how}")
+    for each in before if given.pseudonyms else ():
+        if not any(map(each.joins, given.pseudonyms)):
+            said = (
+                f"the list {change.amount} and the column {change.column!r} have pseudonyms of different keys, so"
+                f" nobody would be found: {cure(each, given.pseudonyms[0])}"
+            )
+            raise unwritable(KEYS_DIFFER, said, column=change.column)
+    return False
+
+
+def _apply_first(one: Replaced) -> str:
+    before = "the pseudonym" if one.code == PSEUDONYM else "that"
+    unseen = (
+        ". That does not help after an asset that keeps older rows, stores its table itself, or has rows that are not"
+        " counted. That asset has to return a table which its IO manager replaces (in dbt: be built anew), or the"
+        " list rule must not cover what comes after it"
+    )
+    older = "" if one.via in ("", one.asset) else unseen
+    return f"apply the list before {before}, in its newest version: make {one.remade()} again{older}"
+
+
+def _entries(hashes: bytes) -> Any:
+    return pa.Array.from_buffers(
+        pa.binary(LISTED_BYTES), len(hashes) // LISTED_BYTES, [None, pa.py_buffer(hashes)]
+    )
+
+
+def _is_unmarked(value: object) -> bool:
+    text = subject_text(int(value) if isinstance(value, bool) else value)
+    return text is not None and text.lower() in _UNMARKED
+
+
+@shows_no_value
+def require_replaced(table: Table, changes: Iterable[Change]) -> None:
+    """Check that the columns of a written table have the form of their replacements.
+
+    Raises:
+        UnwritableError: one has other values.
+    """
+    for change in changes:
+        column = table.column(change.column)
+
+        def is_done(distinct: Any, change: Change = change) -> Any:
+            texts = [subject_text(value) for value in distinct.to_pylist()]
+            if change.code == COARSER:
+                again = [
+                    subject_text(value) for value in replaced(distinct, change, PermitValues()).to_pylist()
+                ]
+                return pa.array([one == other for one, other in zip(texts, again, strict=True)], pa.bool_())
+            if change.code == FIXED:
+                return pa.array([text == str(change.amount) for text in texts], pa.bool_())
+            return pa.array(
+                [text == "" or bool(_PSEUDONYM.fullmatch(text or "")) for text in texts], pa.bool_()
+            )
+
+        if change.code == PSEUDONYM and _is_text(column.type):
+            done = pc.match_substring_regex(column.cast(pa.large_string()), f"^({_PSEUDONYM.pattern})?$")
+        else:
+            done = None if column.null_count == len(column) else _by_distinct(column, change, is_done)
+        if done is not None and pc.all(done).as_py() is False:
+            said = (
+                f"what was written has values in {change.column!r} that its permit replaces, by {change.code}"
+            )
+            raise unwritable("staged_values_not_permitted", said, column=change.column)
+
+
+def _unfit(change: Change, why: str) -> UnwritableError:
+    said = f"the permit asks for {change.code} of the column {change.column!r}, but {why}"
+    return unwritable("obligation_column_invalid", said, column=change.column)

@@ -1,0 +1,519 @@
+"""Remove from a table what its permit withholds: columns, groups that are too small, and numbers that are too low.
+
+No byte of what is left carries withheld data: schema metadata does not, and neither do the unused values of a
+dictionary. A large table is restricted batch by batch. Obligations about groups need the size of each group before the
+first row is written. So the columns that they refer to are read before the table is. Importing this module imports
+pandas and pyarrow.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from typing import Any, Final
+
+from comity.node.client import PermittedOutput, TermForm, WithheldForm
+from comity.protocol.values import CONDITIONS, VALUE_OBLIGATIONS
+from comity.steps.tables.arrow import (
+    Table,
+    arrow_table,
+    check_names,
+    fields_of,
+    is_query,
+    pa,
+    pc,
+    pd,
+    shows_no_value,
+    unwritable,
+)
+from comity.steps.tables.batches import Batches, begun, source_of
+from comity.steps.tables.pandas_types import without_attributes
+from comity.steps.tables.replacing import Changing, changes_in
+
+ROUNDS_MAX: Final = 64
+"""Most passes over all obligations. Passes are repeated until none removes a row."""
+GROUPS_TOGETHER: Final = 1_048_576
+"""Groups of single batches that are held at least, before they are added up."""
+VALUES_MAX: Final = 10_000
+"""Most values that the report of one obligation names. The report stays in the node's own store."""
+
+MIN_GROUP_ROWS: Final = "min_group_rows"
+"""Obligation: every group of rows that share a value of `column` has at least `rows` rows."""
+MIN_COUNT: Final = "min_count"
+"""Obligation: every row has a number of at least `least` in `column`, for example the number of persons it is about."""
+_LEAST: Final = {MIN_GROUP_ROWS: "rows", MIN_COUNT: "least"}
+"""The parameter of each obligation that is a number."""
+
+
+@dataclass(frozen=True, order=True, slots=True)
+class Obliged:
+    """An obligation that this version can meet."""
+
+    code: str
+    column: str
+    least: int
+
+
+@dataclass(frozen=True, slots=True)
+class Restricted:
+    """The table that may be written, and the columns and rows that were removed from it.
+
+    Attributes:
+        withheld: each row is counted once, for the first obligation that removes it.
+    """
+
+    table: Table
+    columns_withheld: tuple[str, ...]
+    withheld: tuple[WithheldForm, ...]
+
+    @property
+    def rows_withheld(self) -> int:
+        return sum(each.rows for each in self.withheld)
+
+
+@shows_no_value
+def restrict(value: object, permitted: PermittedOutput) -> Restricted:
+    """Remove from a table what its permit withholds. Rows go first, because obligations may use withheld columns.
+
+    Raises:
+        UnwritableError: the value is not a table, an obligation is unknown or cannot be met, no permitted column is
+            left, or a column nests fields that the permit cannot name.
+    """
+    obligations, names = all_obliged(permitted.obligations), None
+    if isinstance(value, pd.DataFrame) and (permitted.columns or not permitted.all_columns):
+        # Drop withheld columns first. If Arrow cannot write such a column, that is no reason to refuse.
+        frame: Any = value
+        check_names(list(frame.columns), recorded=False)
+        wanted = {*permitted.allowed(frame.columns), *(each.column for each in obligations)}
+        tested = {
+            each.column.casefold() for each in changes_in(permitted.obligations) if each.code in CONDITIONS
+        }
+        names = list(frame.columns)
+        dropped = [name for name in names if name not in wanted and name.casefold() not in tested]
+        value = frame.drop(columns=dropped)
+    else:
+        dropped = []
+    table = arrow_table(value)
+    require_columns(table.column_names, obligations)
+    changing = Changing(permitted, names or table.column_names, (each.column for each in obligations))
+    table = changing(table)
+    groups = counted([table], obligations)
+    table, gone = within_columns(groups.kept(table), permitted, dropped=bool(dropped))
+    check_names(table.column_names)
+    return Restricted(table, tuple(sorted(dropped + gone)), (*changing.withheld, *groups.withheld))
+
+
+def restricted(value: object, permitted: PermittedOutput) -> Restricted:
+    """As `restrict`, but a large table comes back in batches, if its value can give batches.
+
+    Raises:
+        UnwritableError: as `restrict`.
+    """
+    source = source_of(value)
+    if source is None:
+        return restrict(value, permitted)
+    first, rest = begun(source.read(None))
+    if rest is None:
+        # A query would run again if it were asked again.
+        lazy = is_query(value) or not source.again
+        return restrict(pa.concat_tables(first) if lazy and first else value, permitted)
+    obligations = all_obliged(permitted.obligations)
+    changing = Changing(permitted, first[0].column_names, (each.column for each in obligations))
+    counting = sorted(
+        {*(each.column for each in obligations), *(each.column for each in changing.conditions)}
+    )
+    if any(map(_is_ordered, first[0].schema)) or (counting and not source.again):
+        # The categories of an ordered column are only known from all rows, and a reader gives its rows once.
+        return restrict(pa.concat_tables(chain(first, rest)), permitted)
+    if not counting:
+        return _restricted(map(changing, chain(first, rest)), permitted, Groups([]))
+    require_columns(first[0].column_names, obligations)
+    del first, rest
+    groups = counted(map(changing, source.read(counting)), obligations)
+    groups.withheld[:0] = changing.withheld
+    return _restricted(map(changing, source.read(None)), permitted, groups)
+
+
+def _is_ordered(column: Any) -> bool:
+    return bool(pa.types.is_dictionary(column.type) and column.type.ordered)
+
+
+def _restricted(tables: Iterable[Table], permitted: PermittedOutput, groups: Groups) -> Restricted:
+    rest = iter(tables)
+    head = next(rest)
+    example, gone = within_columns(head.slice(0, 0), permitted)
+    check_names(example.column_names)
+
+    def allowed() -> Iterator[Table]:
+        again = Groups(groups.obligations)
+        for table in chain([head], rest):
+            kept = groups.kept(table)
+            again.add(kept)
+            yield within_columns(kept, permitted)[0]
+        again.settle()
+        if again.withheld:
+            raise unwritable(
+                "staged_rows_not_permitted",
+                "the table had other rows when it was read for the second time, so its groups are not known: collect it"
+                " before you return it",
+            )
+
+    return Restricted(Batches(example.schema, allowed()), tuple(sorted(gone)), tuple(groups.withheld))
+
+
+def within_columns(
+    table: Table, permitted: PermittedOutput, *, dropped: bool = False
+) -> tuple[Table, list[str]]:
+    """The permitted columns of a table, without unused values, and the names of the others.
+
+    Args:
+        dropped: whether columns were removed from the table before.
+
+    Raises:
+        UnwritableError: as `restrict`.
+    """
+    gone: list[str] = []
+    if permitted.columns or not permitted.all_columns:
+        names = permitted.allowed(table.column_names)
+        gone = [name for name in table.column_names if name not in names]
+        if not names:
+            raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
+        table = table.select(names)
+        if permitted.mode == "restrict" and not permitted.all_columns:
+            _check_flat(table)
+    if permitted.mode == "restrict" or permitted.obligations or dropped or gone:
+        table = without_attributes(_without_unused_values(table))
+    return table, gone
+
+
+def require_known(obligations: Iterable[TermForm]) -> None:
+    """Check that this version can meet the obligations of a permit.
+
+    Raises:
+        UnwritableError: `obligation_unknown`, `obligation_invalid`.
+    """
+    terms = list(obligations)
+    all_obliged(terms)
+    changes_in(terms)
+
+
+def all_obliged(terms: Iterable[TermForm]) -> list[Obliged]:
+    """The obligations of a permit about groups and counts. For one column, the largest number counts.
+
+    `replacing.changes_in` has the others.
+
+    Raises:
+        UnwritableError: `obligation_unknown`, `obligation_invalid`.
+    """
+    largest = {
+        (each.code, each.column): each
+        for each in sorted(obliged(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
+    }
+    return sorted(largest.values())
+
+
+def obliged(term: TermForm) -> Obliged:
+    number = _LEAST.get(term.code)
+    if number is None:
+        raise unwritable(
+            "obligation_unknown",
+            f"the permit asks for {term.code}, which this version cannot do",
+            obligation=term.code,
+        )
+    column, least = term.parameters.get("column"), term.parameters.get(number)
+    if set(term.parameters) != {"column", number} or not isinstance(column, str):
+        raise unwritable("obligation_invalid", f"{term.code} takes a column and `{number}`")
+    if not isinstance(least, int) or isinstance(least, bool) or least < 1:
+        raise unwritable("obligation_invalid", f"{term.code} has {number}={least!r}, not one or more")
+    return Obliged(term.code, column, least)
+
+
+def require_columns(names: Iterable[str], obligations: Iterable[Obliged]) -> None:
+    """Check that a table has the columns that obligations refer to.
+
+    Raises:
+        UnwritableError: it lacks one.
+    """
+    here = set(names)
+    for each in obligations:
+        if each.column not in here:
+            alike = next((name for name in sorted(here) if name.casefold() == each.column.casefold()), None)
+            hint = f": the policy has to name {alike!r}" if alike is not None else ""
+            raise unwritable(
+                "obligation_column_missing",
+                f"the permit asks for {each.code} of {each.column!r}, and the table has no such column{hint}",
+                column=each.column,
+            )
+
+
+def counted(tables: Iterable[Table], obligations: Sequence[Obliged]) -> Groups:
+    """The groups of a table that has the columns of the obligations."""
+    groups = Groups(obligations)
+    for table in tables:
+        groups.add(table)
+    groups.settle()
+    return groups
+
+
+class Groups:
+    """The rows of each group of a table, and the groups that may stay. A large table comes in several batches.
+
+    Attributes:
+        rows: the number of all rows.
+        withheld: a report of the rows that each obligation removes.
+    """
+
+    def __init__(self, obligations: Sequence[Obliged]) -> None:
+        self.obligations = obligations
+        self.rows = 0
+        self.withheld: list[WithheldForm] = []
+        self._low: dict[str, WithheldForm] = {}
+        self._counts: list[Table] = []
+        self._counted_max = GROUPS_TOGETHER
+        # By column, the values whose rows stay. A column of which all rows stay is missing.
+        self._allowed: dict[str, Any] = {}
+
+    @shows_no_value
+    def add(self, table: Table) -> None:
+        """Count the rows of a batch."""
+        import numpy as np
+
+        self.rows += table.num_rows
+        for each in self._of(MIN_COUNT):
+            low, named = _too_low(table, each)
+            if low.any():
+                before = self._low.get(each.column, WithheldForm(MIN_COUNT, each.column, 0, []))
+                names = sorted({*before.values, *named})[:VALUES_MAX]
+                rows = before.rows + int(low.sum())
+                self._low[each.column] = WithheldForm(MIN_COUNT, each.column, rows, names)
+                table = table.filter(pa.array(~low))
+        columns = self._columns
+        if not columns:
+            return
+        values = [_group_values(table.column(column)) for column in columns]
+        ones = pa.array(np.ones(table.num_rows, dtype="int64"))
+        names = list(map(str, range(len(columns) + 1)))
+        self._counts.append(_summed(pa.table([*values, ones], names=names)))
+        if sum(each.num_rows for each in self._counts) > self._counted_max:
+            self._counts = [_summed(pa.concat_tables(self._counts))]
+            self._counted_max = GROUPS_TOGETHER + 2 * self._counts[0].num_rows
+
+    @shows_no_value
+    def settle(self) -> None:
+        """Decide which groups may stay, when all rows are counted."""
+        import numpy as np
+
+        self.withheld = list(self._low.values())
+        if not self._counts:
+            return
+        table = self._counts[0] if len(self._counts) == 1 else _summed(pa.concat_tables(self._counts))
+        table = table.rename_columns([*self._columns, ""])
+        kept = np.ones(table.num_rows, dtype=bool)
+        rows = table.column(len(self._columns)).to_numpy()
+        self.withheld += _keep_large_groups(table, self.obligations, kept, rows)
+        if not kept.all():
+            stay = table.filter(pa.array(kept))
+            self._allowed = {column: pc.unique(stay.column(column)) for column in self._columns}
+
+    @shows_no_value
+    def kept(self, table: Table) -> Table:
+        """The rows of a batch that may stay."""
+        table = self._high_enough(table)
+        for column, values in self._allowed.items():
+            table = table.filter(pc.is_in(_group_values(table.column(column)), value_set=values))
+        return table
+
+    def _high_enough(self, table: Table) -> Table:
+        for each in self._of(MIN_COUNT):
+            low, _ = _too_low(table, each)
+            table = table.filter(pa.array(~low)) if low.any() else table
+        return table
+
+    @property
+    def _columns(self) -> list[str]:
+        return sorted({each.column for each in self._of(MIN_GROUP_ROWS)})
+
+    def _of(self, code: str) -> list[Obliged]:
+        return [each for each in self.obligations if each.code == code]
+
+
+def _summed(table: Table) -> Table:
+    """The rows of each group: the last column of the table is added up by all others."""
+    *keys, rows = table.column_names
+    try:
+        found = table.group_by(keys).aggregate([(rows, "sum")])
+    except pa.ArrowException:
+        kinds = " and ".join(f"a {table.schema.field(key).type}" for key in keys)
+        raise unwritable("obligation_column_invalid", f"rows cannot be grouped by {kinds}") from None
+    return found.select([*keys, f"{rows}_sum"]).rename_columns([*keys, rows])
+
+
+def _too_low(table: Table, each: Obliged) -> tuple[Any, list[str]]:
+    """A mask of the rows whose number is too low, and these numbers. A missing number is no proof that it is enough."""
+    numbers = _numbers(table.column(each.column), each.column)
+    low = ~(numbers >= each.least)
+    return low, sorted({_text(value) for value in numbers[low].tolist()})[:VALUES_MAX]
+
+
+def _keep_large_groups(
+    table: Table, obligations: Iterable[Obliged], kept: Any, rows: Any
+) -> list[WithheldForm]:
+    """Clear the rows of small groups in a mask, and report them.
+
+    Removing a row for one column may make a group of another column too small. So passes are repeated until no row is
+    removed.
+
+    Args:
+        rows: how many rows each row of the table stands for.
+    """
+    import numpy as np
+
+    groups = [
+        (each.column, each.least, *_group_codes(table.column(each.column)))
+        for each in obligations
+        if each.code == MIN_GROUP_ROWS
+    ]
+    taken: dict[str, Any] = {column: np.zeros_like(kept) for column, _, _, _ in groups}
+    for _ in range(ROUNDS_MAX):
+        before = int(kept.sum())
+        for column, least, codes, values in groups:
+            here = kept & (codes >= 0)
+            counts = np.bincount(codes[here], weights=rows[here], minlength=len(values) or 1)
+            small = kept & ((codes < 0) | (counts[np.maximum(codes, 0)] < least))
+            taken[column] |= small
+            kept &= ~small
+        if int(kept.sum()) == before:
+            break
+    else:
+        raise unwritable("obligation_unmet", "the obligations of the permit take out rows without end")
+    return [
+        WithheldForm(
+            MIN_GROUP_ROWS, column, int(rows[taken[column]].sum()), _named(codes[taken[column]], values)
+        )
+        for column, _, codes, values in groups
+        if taken[column].any()
+    ]
+
+
+def _numbers(column: Any, name: str) -> Any:
+    """A column's numbers; NaN for a missing one. Cells of CSV are texts."""
+    try:
+        array = column.combine_chunks()
+        if pa.types.is_dictionary(array.type):
+            array = array.cast(array.type.value_type)
+        return array.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
+    except pa.ArrowException:
+        raise unwritable(
+            "obligation_column_invalid",
+            f"column {name!r} has values that are not numbers, so the permit's least number cannot be checked:"
+            " make it a column of numbers",
+        ) from None
+
+
+def _group_codes(column: Any) -> tuple[Any, list[str]]:
+    """A column's groups: the index of each row's value, -1 for none, and the values."""
+    array = _group_values(column).combine_chunks()
+    if pa.types.is_null(array.type):
+        return array.is_null().to_numpy(zero_copy_only=False).astype("int64") * -1, []
+    try:
+        encoded = array.dictionary_encode()
+    except pa.ArrowException:
+        raise unwritable("obligation_column_invalid", f"rows cannot be grouped by a {array.type}") from None
+    codes = encoded.indices.fill_null(-1).to_numpy(zero_copy_only=False).astype("int64")
+    return codes, [_text(value) for value in encoded.dictionary.to_pylist()]
+
+
+def _group_values(column: Any) -> Any:
+    """The values by which rows are grouped. A row without a value is in no group."""
+    if pa.types.is_dictionary(column.type):
+        column = column.cast(column.type.value_type)
+    if pa.types.is_floating(column.type):
+        # NaN counts as a missing value: it equals nothing, so it forms no group.
+        column = pc.if_else(pc.is_nan(column), None, column)
+    return column
+
+
+def _named(codes: Any, values: list[str]) -> list[str]:
+    names: set[str] = {values[code] if code >= 0 else "null" for code in codes.tolist()}
+    return sorted(names)[:VALUES_MAX]
+
+
+def _text(value: object) -> str:
+    """A value for people: a whole number has no fraction, although missing values made it a float."""
+    if isinstance(value, float) and math.isnan(value):
+        return "null"
+    return str(int(value)) if isinstance(value, float) and value.is_integer() else str(value)
+
+
+def _without_unused_values(table: Table) -> Table:
+    """The table with dictionaries that hold only used values: the other values could reveal withheld data."""
+    for position, field in enumerate(table.schema):
+        if _nests_extension(field.type):
+            # An extension type may keep data besides its values. Neither its parameters nor its storage can be reduced.
+            raise unwritable(
+                "column_not_restrictable",
+                f"column {field.name!r} has an extension type, which may hold withheld values: cast it to a"
+                " plain type",
+                column=field.name,
+            )
+        if pa.types.is_dictionary(field.type) and not _nests_dictionary(field.type.value_type):
+            column = _compacted(table.column(position))
+            table = table.set_column(position, pa.field(field.name, column.type, field.nullable), column)
+        elif _nests_dictionary(field.type):
+            raise unwritable(
+                "column_not_restrictable",
+                f"column {field.name!r} nests a dictionary, which may hold withheld values",
+                column=field.name,
+            )
+    return table
+
+
+def _compacted(column: Any) -> Any:
+    """A dictionary column with the same values, order and flags, without the unused ones."""
+    import numpy as np
+
+    array = column.unify_dictionaries().combine_chunks()
+    used = np.unique(array.indices.drop_null().to_numpy(zero_copy_only=False))
+    position = np.zeros(len(array.dictionary) + 1, dtype="int64")
+    position[used] = np.arange(len(used))
+    codes = array.indices.fill_null(0).to_numpy(zero_copy_only=False)
+    indices = pa.array(
+        position[codes], type=array.type.index_type, mask=array.indices.is_null().to_numpy(False)
+    )
+    return pa.DictionaryArray.from_arrays(
+        indices, array.dictionary.take(pa.array(used)), ordered=array.type.ordered
+    )
+
+
+def _nests_dictionary(kind: Any) -> bool:
+    if pa.types.is_dictionary(kind):
+        return True
+    return any(_nests_dictionary(field.type) for field in fields_of(kind))
+
+
+def _nests_extension(kind: Any) -> bool:
+    if isinstance(kind, pa.BaseExtensionType):
+        return True
+    if pa.types.is_dictionary(kind):
+        return _nests_extension(kind.value_type)
+    return any(_nests_extension(field.type) for field in fields_of(kind))
+
+
+def _check_flat(table: Table) -> None:
+    """Refuse columns with named fields. A permit names only columns, and a field might have to be withheld."""
+    for field in table.schema:
+        if _nests_fields(field.type):
+            raise unwritable(
+                "column_not_restrictable",
+                f"column {field.name!r} holds fields of its own, which a permit for columns cannot withhold:"
+                " make each a column",
+                column=field.name,
+            )
+
+
+def _nests_fields(kind: Any) -> bool:
+    # A map is a list of structures to Arrow. Its keys are values, and may name anything.
+    named = pa.types.is_struct(kind) or pa.types.is_union(kind)
+    return named or any(_nests_fields(field.type) for field in fields_of(kind))

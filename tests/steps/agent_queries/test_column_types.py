@@ -1,0 +1,269 @@
+"""An agent's SQL gets each type as plain DuckDB does, or the column is named."""
+
+from __future__ import annotations
+
+import uuid
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pytest
+
+from agents import POLICY, RULES, agent, put, serving
+from comity.node.client import PermittedOutput, ReadAnswer, TermForm
+from comity.node.client.runner_forms import Opened
+from comity.node.client.value_forms import PermitValues
+from comity.steps.agent_queries.column_types import ColumnTypes, result_in
+from comity.steps.agent_queries.sandbox import RESULT, Sandbox
+from comity.steps.agent_queries.sources import Wanted, sources_at, table_in
+from comity.steps.storage.files import read_file
+from comity.steps.storage.loaded_content import value_content
+from comity.steps.tables.arrow import arrow_table, table_bytes
+from comity.steps.tables.data_frames import kind_of, marked
+from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet
+from comity.steps.tables.restriction import restricted
+from studies import studies
+
+ALL = PermittedOutput("a.example/t", "", "execute", [], True, [])
+RISKS = ["low", "medium", "high"]
+WAITS = [timedelta(hours=26, microseconds=1), None, timedelta(hours=-1)]
+ID = uuid.UUID(int=4711)
+SHOWN = "SELECT typeof(x), x::VARCHAR FROM t ORDER BY x"
+
+
+class Extract:
+    """The partitions of a table `t`, in an extract."""
+
+    def __init__(self, folder: Path, *partitions: object, permitted: PermittedOutput = ALL) -> None:
+        self.folder, self.files = folder / str(uuid.uuid4()), []
+        self.folder.mkdir()
+        types = ColumnTypes(permitted)
+        for each in map(types.taken, partitions):
+            self.files.append(str(self.folder / f"{len(self.files)}.parquet"))
+            kept = restricted(reader_of(each) if isinstance(each, ParquetTable) else each, permitted)
+            with Path(self.files[-1]).open("xb") as file:
+                write_parquet(types.written(kept.table), file)
+        types.finish(self.files)
+        self.sandbox = Sandbox(self.folder, 200, 1)
+
+    def answer(self, sql: str, **job: Any) -> dict[str, Any]:
+        return self.sandbox.answer(sql, [[["t"], self.files]], **job)
+
+    def rows(self, sql: str) -> list[tuple[Any, ...]]:
+        rows = self.answer(sql, rows=100)["rows"]
+        return [tuple(each["cell"] if isinstance(each, dict) else each for each in row) for row in rows]
+
+    def made(self, sql: str) -> pa.Table:
+        self.answer(sql, keep=True)
+        return restricted(result_in(ParquetTable((self.folder / RESULT).read_bytes())), ALL).table
+
+
+def stored(value: object) -> ParquetTable:
+    """A value as Comity's IO manager keeps it."""
+    return ParquetTable(table_bytes(marked(arrow_table(value), kind_of(value)), "parquet"))
+
+
+@pytest.fixture(scope="module")
+def plain() -> duckdb.DuckDBPyConnection:
+    return duckdb.connect().execute("SET TimeZone = 'UTC'")
+
+
+TABLES = {
+    "durations": pd.DataFrame({"x": pd.to_timedelta(WAITS)}),
+    "ordered": pd.DataFrame({"x": pd.Categorical(["high", None, "low", "medium"], RISKS, ordered=True)}),
+    "own order": pd.DataFrame({"x": pd.Categorical(["high", "it's"], ["it's", "high"])}),
+    "zone": pd.DataFrame(
+        {"x": pd.to_datetime(["2026-07-01 08:00"]).tz_localize("Europe/Berlin").as_unit("us")}
+    ),
+    "unsigned": pd.DataFrame({"x": pd.array([2**64 - 1, None], "UInt64")}),
+    "uuid": pd.DataFrame({"x": [ID, None]}),
+    "polars": pl.DataFrame({"x": [{"waits": WAITS, "day": date(2026, 1, 2)}, None]}),
+    **{
+        str(kind): pa.table({"x": pa.array([None, *values, None], kind).slice(1)})
+        for kind, values in (
+            (pa.duration("us"), WAITS),
+            (pa.duration("s"), [timedelta(days=4_000)]),
+            (pa.map_(pa.string(), pa.duration("ms")), [[("a", timedelta(1)), ("b", None)], []]),
+            (pa.list_(pa.duration("s"), 1), [[timedelta(1)]]),
+            (pa.decimal128(38, 10), [Decimal("1.0000000001")]),
+            (pa.timestamp("ms"), [datetime.fromisoformat("2026-01-02 03:04:05.006")]),
+            (pa.timestamp("ns"), [1]),
+            (pa.time32("s"), [time(1)]),
+            (pa.date64(), [date(2026, 1, 2)]),
+            (pa.binary(2), [b"\0a"]),
+        )
+    },
+}
+
+
+@pytest.mark.parametrize("table", TABLES.values(), ids=TABLES)
+def test_a_table_is_queried_as_by_plain_duckdb(tmp_path: Path, plain: Any, table: Any) -> None:
+    expected = plain.register("t", table).sql(SHOWN).fetchall()
+    assert Extract(tmp_path, table).rows(SHOWN) == expected
+    assert Extract(tmp_path, stored(table)).rows(SHOWN) == expected
+
+
+VALUES = {
+    "30::HUGEINT": pa.int64(),
+    "[1::HUGEINT << 100, NULL]": pa.list_(pa.decimal128(38, 0)),
+    f"'{ID}'::UUID": pa.string(),
+    "'{\"a\": 1}'::JSON": pa.string(),
+    "-INTERVAL '1 day 1 microsecond'": pa.duration("us"),
+    "INTERVAL '1 month 2 days'": pa.string(),
+    "'low'::ENUM('low')": pa.dictionary(pa.int32(), pa.string(), ordered=True),
+    "['low'::ENUM('low')]": None,
+    "{a: MAP {'k': 1::HUGEINT}, b: 1.5}": None,
+}
+LOST_IN_ARROW = {"'01:00:00+02'::TIMETZ": pa.string(), "'101'::BIT": pa.string()}
+
+
+@pytest.mark.parametrize(("value", "kind"), (VALUES | LOST_IN_ARROW).items(), ids=str)
+def test_types_of_duckdb_outlast_make_and_a_store(tmp_path: Path, plain: Any, value: str, kind: Any) -> None:
+    sql = f"SELECT unnest([{value}, NULL]) AS x"
+    expected = plain.sql(f"WITH t AS ({sql}) {SHOWN}").fetchall()
+    made = Extract(tmp_path, pa.table({"n": [1]})).made(sql)
+    assert kind in (None, made.schema.field("x").type)
+    assert Extract(tmp_path, ParquetTable(table_bytes(made, "parquet"))).rows(SHOWN) == expected
+    if value in VALUES:
+        table = plain.sql(sql)
+        assert Extract(tmp_path, table if "INTERVAL" in value else stored(table)).rows(SHOWN) == expected
+
+
+def test_make_keeps_arrays_as_lists_and_names_a_union(tmp_path: Path) -> None:
+    extract = Extract(tmp_path, pa.table({"n": [1]}))
+    assert extract.made("SELECT unnest([[1, 2]::INT[2], NULL]) AS x")["x"].to_pylist() == [[1, 2], None]
+    with pytest.raises(ValueError, match="the column 'x' is of type UNION"):
+        extract.made("SELECT union_value(a := 1) AS x")
+
+
+def test_periods_and_bins_are_texts_in_their_order(tmp_path: Path) -> None:
+    months = pd.PeriodIndex(["2026-02", None, "2026-01"], freq="M")
+    frame = pd.DataFrame({"month": months, "age": pd.cut([100, 7, 20], [5, 18, 99, 120])})
+    assert Extract(tmp_path, frame).rows("FROM t ORDER BY age") == [
+        (None, "(5, 18]"),
+        ("2026-01", "(18, 99]"),
+        ("2026-02", "(99, 120]"),
+    ]
+    assert Extract(tmp_path, stored(frame[["month"]])).rows("SELECT min(month) FROM t") == [("2026-01",)]
+
+
+@pytest.mark.parametrize(
+    "column",
+    [
+        pa.array([Decimal(10**50)], pa.decimal256(60, 0)),
+        pa.UnionArray.from_sparse(pa.array([0], pa.int8()), [pa.array([1])]),
+    ],
+    ids=["decimal", "union"],
+)
+def test_a_column_that_cannot_arrive_is_named_and_others_are_served(tmp_path: Path, column: Any) -> None:
+    extract = Extract(tmp_path, pa.table({"odd": column, "n": [7]}))
+    assert extract.rows("SELECT n FROM t") == [(7,)]
+    with pytest.raises(duckdb.Error, match="the column 'odd' cannot be queried: its type is"):
+        extract.rows("FROM t")
+
+
+@pytest.mark.parametrize("kind", [pl.Object, pl.Int128])
+def test_a_type_that_only_polars_has_is_named(kind: Any) -> None:
+    with pytest.raises(UnwritableError, match="the column 'odd' is of type"):
+        arrow_table(pl.DataFrame({"odd": pl.Series([1], dtype=kind)}))
+
+
+def risks(*values: str, order: list[str] = RISKS) -> pd.DataFrame:
+    return pd.DataFrame({"x": pd.Categorical(values, order, ordered=True), "name": "Ada"})
+
+
+def test_partitions_share_one_order_of_categories_or_the_column_is_named(tmp_path: Path) -> None:
+    without_name = PermittedOutput("a.example/t", "", "restrict", ["x"], False, [])
+    extract = Extract(tmp_path, risks("high"), risks(), risks("low"), permitted=without_name)
+    assert extract.rows("SELECT min(x), max(x) FROM t") == [("low", "high")]
+    with pytest.raises(duckdb.Error, match=r"'x' cannot be queried: .* one order"):
+        Extract(tmp_path, risks("high", "low"), risks("low", order=RISKS[::-1])).rows("FROM t")
+
+
+@pytest.mark.parametrize("test", ["x >= 'medium'", "x > 'low'", "x = 'medium'", "x IN ('medium', 'low')"])
+def test_a_category_without_rows_changes_no_comparison(tmp_path: Path, plain: Any, test: str) -> None:
+    table, sql = risks("high", "low"), f"SELECT x FROM t WHERE {test} ORDER BY x"
+    assert Extract(tmp_path, table).rows(sql) == plain.register("t", table).sql(sql).fetchall()
+
+
+def test_no_type_names_a_category_of_rows_that_were_left_out(tmp_path: Path) -> None:
+    flagged = [TermForm("without_flagged", {"column": "gone"})]
+    table = risks(*RISKS).assign(gone=[False, True, False])
+    extract = Extract(
+        tmp_path, table, permitted=PermittedOutput("a.example/t", "", "restrict", [], True, flagged)
+    )
+    assert extract.rows("SELECT DISTINCT enum_range(x) FROM t") == [("[low, high]",)]
+    assert extract.answer("SELECT [x] AS x FROM t", rows=1)["columns"] == [("x", "ENUM[]")]
+    assert extract.made("SELECT x FROM t WHERE x = 'low'")["x"].combine_chunks().dictionary.to_pylist() == [
+        "low"
+    ]
+
+
+def test_a_pseudonym_of_a_uuid_is_a_text(tmp_path: Path, plain: Any) -> None:
+    terms, values = [TermForm("pseudonym", {"column": "x", "key": "own"})], PermitValues({"own": bytes(32)})
+    permitted = PermittedOutput("a.example/t", "", "restrict", [], True, terms, values=values)
+    extract = Extract(tmp_path, stored(plain.sql("SELECT uuid() AS x, uuid() AS y")), permitted=permitted)
+    assert extract.rows("SELECT x[:2], typeof(y) FROM t") == [("p_", "UUID")]
+
+
+@pytest.mark.parametrize(("listed", "served"), [(["id", "n"], ["id", "n"]), (["n"], ["n"]), ([], ["n"])])
+def test_a_named_index_is_a_column_if_the_permit_lists_it(tmp_path: Path, listed: Any, served: Any) -> None:
+    frame = pd.DataFrame({"id": [4711], "n": [7]}).set_index("id")
+    extract = Extract(
+        tmp_path, frame, permitted=PermittedOutput("a.example/t", "", "execute", listed, True, [])
+    )
+    assert [name for name, _ in extract.answer("FROM t", rows=1)["columns"]] == served
+
+
+def test_a_csv_file_has_the_types_that_its_quotes_tell(tmp_path: Path) -> None:
+    table = pa.table(
+        {
+            "code": ["250.1", "250.10"],
+            "day": ["2026-01-02", None],
+            "paid": [Decimal("1.10"), None],
+            "wait": WAITS[:2],
+            "ok": [True, None],
+            "id": pa.array([2**64 - 1, None], pa.uint64()),
+        }
+    )
+    (tmp_path / "own.csv").write_bytes(table_bytes(table, "csv"))
+    (tmp_path / "other.csv").write_text(f"day,phone,ward,long\n2026-01-02,+4922147800,007,{10**30}\n")
+    for name, kinds in (
+        ("own", ["VARCHAR", "VARCHAR", "DECIMAL(3,2)", "INTERVAL", "BOOLEAN", "UBIGINT"]),
+        ("other", ["DATE", "VARCHAR", "VARCHAR", "VARCHAR"]),
+    ):
+        extract = Extract(tmp_path, table_in(read_file(tmp_path / f"{name}.csv")))
+        assert [kind for _, kind in extract.answer("FROM t", rows=1)["columns"]] == kinds
+
+
+def test_a_table_of_duckdb_is_found_under_an_alias_and_keeps_its_types(tmp_path: Path) -> None:
+    with duckdb.connect(tmp_path / "dbt.duckdb") as database:
+        database.execute("CREATE VIEW a_broken AS SELECT error('no') AS n, 1 AS risk, 1 AS bits")
+        database.execute("CREATE TABLE another AS SELECT 1 AS n, 1 AS risk, 1 AS bits")
+        database.execute(
+            "CREATE TABLE its_alias AS SELECT 30::HUGEINT AS n, '1'::BIT AS bits,"
+            " unnest(['low', 'high'])::ENUM('low', 'high') AS risk"
+        )
+        recorded = value_content(database.table("its_alias")).digest
+    asset = Opened("a.example/model", "model", True, [""], [], ["n", "bits", "risk"])
+    wanted = Wanted(asset, "", "staged", lambda digest, _: ReadAnswer(digest == recorded))
+    extract = Extract(tmp_path, sources_at([str(tmp_path / "dbt.duckdb")])[0].read(wanted))
+    assert extract.rows("SELECT max(n) // 7, max(risk) FROM t") == [(4, "high")]
+    with pytest.raises(duckdb.Error, match="the column 'bits' cannot be queried: its type is BIT"):
+        extract.rows("SELECT bits FROM t")
+
+
+def test_an_agent_reads_what_it_has_made_in_the_same_types() -> None:
+    with studies() as here:
+        member = serving(here)
+        here.found("own", [member], POLICY, RULES)
+        put(member, "beds", {"beds": [10, 20], "waited": [timedelta(hours=1), timedelta(hours=2)]})
+        one = agent(member)
+        one.call("make", sql="SELECT sum(beds) AS beds, avg(waited) AS waited FROM beds", asset="drafts/sums")
+        assert one.rows("SELECT beds // 7, waited FROM drafts.sums") == [(4, "01:30:00")]

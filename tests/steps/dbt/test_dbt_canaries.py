@@ -1,0 +1,144 @@
+"""The private names of dbt that a governed run needs: a test fails if one has moved, or has other parameters."""
+
+from __future__ import annotations
+
+import inspect
+from importlib.metadata import version
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from comity.protocol.errors import ConfigError
+from comity.steps.dbt import internals
+
+
+def test_this_dbt_has_every_name_with_its_parameters() -> None:
+    internals.check_dbt()
+
+
+@pytest.mark.parametrize(
+    ("use", "problem"),
+    [
+        ("ModelRunner.no_such_method", "no_such_method"),
+        ("ModelRunner.execute(self, node, manifest)", "it has no parameter 'node'"),
+        ("ModelRunner.execute(self, model)", "it also requires the parameter 'manifest'"),
+    ],
+)
+def test_another_dbt_is_named_with_the_versions_that_fit(
+    use: str, problem: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(internals.NEEDED, "dbt.task.run", (use,))
+    with pytest.raises(ConfigError) as refused:
+        internals.check_dbt()
+    said = str(refused.value)
+    assert f"dbt-core {version('dbt-core')} does not fit" in said
+    assert problem in said
+    assert "Install dbt-core 1.9 to 1.12" in said
+
+
+def replace_again(monkeypatch: pytest.MonkeyPatch, said: list[str]) -> None:
+    """Replace the methods of dbt as they are, and restore them after the test."""
+    from dbt.graph.selector import NodeSelector
+    from dbt.task import run
+    from dbt.task.test import TestRunner
+
+    for owner, name in (
+        (NodeSelector, "get_selected"),
+        (TestRunner, "execute"),
+        (run.ModelRunner, "_execute_model"),
+        (run.MicrobatchBatchRunner, "_execute_model"),
+        (run.MicrobatchModelRunner, "execute"),
+    ):
+        monkeypatch.setattr(owner, name, getattr(owner, name))
+    internals.hold_models(Heard(said))
+
+
+def test_a_model_is_held_whatever_else_dbt_passes(monkeypatch: pytest.MonkeyPatch) -> None:
+    from dbt.task.run import ModelRunner
+
+    def newer(
+        self: Any, hook_ctx: Any, context_config: Any, model: Any, context: Any, macro: Any, manifest: Any
+    ) -> Any:
+        """As dbt 1.12 builds a model."""
+        said.append(model.unique_id)
+        return manifest
+
+    said: list[str] = []
+    monkeypatch.setattr(ModelRunner, "_execute_model", newer)
+    replace_again(monkeypatch, said)
+    runner, node = SimpleNamespace(adapter=None), SimpleNamespace(unique_id="model.a.b")
+    assert ModelRunner._execute_model(runner, None, None, node, {}, None, "manifest") == "manifest"
+    assert said == ["before", "model.a.b", "after"]
+
+
+def test_the_second_view_of_a_latest_version_replaces_no_other_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    from dbt.task.run import ModelRunner
+    from dbt_common.exceptions import DbtRuntimeError
+
+    def pointer(self: Any, model: Any, manifest: Any, context: Any) -> str:
+        """As dbt 1.12 names the view."""
+        return "Visits"
+
+    monkeypatch.setattr(ModelRunner, "_latest_version_pointer_identifier", pointer, raising=False)
+    replace_again(monkeypatch, [])
+
+    def node(name: str, alias: str) -> SimpleNamespace:
+        place = {"database": "shop", "schema": "main", "alias": alias}
+        return SimpleNamespace(
+            name=name, unique_id=f"model.a.{name}", is_relational=True, is_ephemeral_model=False, **place
+        )
+
+    latest = node("visits.v2", "visits_v2")
+    for alias in ("visits_v1", "visits"):
+        nodes = {each.unique_id: each for each in (latest, node("visits.v1", alias))}
+        given = (None, latest, SimpleNamespace(nodes=nodes), {})
+        if alias == "visits":
+            with pytest.raises(DbtRuntimeError, match=r"would replace model\.a\.visits\.v1"):
+                ModelRunner._latest_version_pointer_identifier(*given)
+        else:
+            assert ModelRunner._latest_version_pointer_identifier(*given) == "Visits"
+
+
+class Heard:
+    """Writes down when a model is held."""
+
+    left_out: frozenset[str] = frozenset()
+
+    def __init__(self, said: list[str]) -> None:
+        self.said = said
+
+    def before(self, model: internals.Model) -> None:
+        self.said.append("before")
+
+    def after(self, model: internals.Model, *, built: bool = True) -> None:
+        self.said.append("after")
+
+    def explain(self, model: internals.Model, error: Exception) -> str:
+        return ""
+
+
+def test_every_kind_of_model_is_built_by_the_methods_that_are_replaced() -> None:
+    from dbt.task.build import BuildTask
+    from dbt.task.run import ModelRunner
+    from dbt.task.seed import SeedRunner
+    from dbt.task.snapshot import SnapshotRunner
+
+    for runner in (SeedRunner, SnapshotRunner):
+        assert runner._execute_model is ModelRunner._execute_model
+        assert runner.execute is ModelRunner.execute
+    assert {SeedRunner, SnapshotRunner, ModelRunner} <= set(BuildTask.RUNNER_MAP.values())
+
+
+def test_every_task_selects_through_the_method_that_is_replaced() -> None:
+    from dbt.graph.selector import NodeSelector, ResourceTypeSelector
+
+    assert ResourceTypeSelector.get_selected is NodeSelector.get_selected
+    assert "self.get_selected(" in inspect.getsource(NodeSelector.get_graph_queue)
+
+
+def test_a_result_is_reported_after_the_model_was_held() -> None:
+    from dbt.task.base import BaseRunner
+
+    source = inspect.getsource(BaseRunner.run_with_hooks)
+    assert source.index("self.safe_run(") < source.index("self.after_execute(")

@@ -1,0 +1,48 @@
+"""The columns that the settings of a model name, as the database reads them."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from comity.steps.dbt.internals import Model
+
+
+class Settings(dict[str, Any]):
+    materialized = "incremental"
+
+
+def keys(database: str, **settings: Any) -> set[str]:
+    adapter = SimpleNamespace(type=lambda: database)
+    return Model(adapter, SimpleNamespace(unique_id="model.a.b", config=Settings(settings)), {}).keys
+
+
+@pytest.mark.parametrize("database", ["duckdb", "postgres"])
+@pytest.mark.parametrize(
+    ("key", "expected"),
+    [
+        (None, ""),
+        ("PATIENT", "patient"),
+        (["Day", "patient"], "day patient"),
+        ('"patient"', "patient"),
+        ("patient || '-''day' || ward", "patient ward"),
+        ('"a ""b"""', 'a "b"'),
+        ("Ärzte", "Ärzte"),
+    ],
+)
+def test_keys_are_read_as_sql(database: str, key: Any, expected: str) -> None:
+    found = keys(database, unique_key=key)
+    assert found == ({'a "b"'} if '"b"' in expected else set(expected.split()))
+
+
+def test_a_quoted_name_is_another_name_in_postgresql_alone() -> None:
+    assert keys("postgres", unique_key='"PATIENT"') == {"PATIENT"}
+    assert keys("duckdb", unique_key='"PATIENT"') == {"patient"}
+    assert keys("postgres", unique_key="p" * 70) == {"p" * 63}
+
+
+def test_conditions_by_which_rows_are_found_name_columns_too() -> None:
+    found = keys("postgres", incremental_predicates=["DBT_INTERNAL_DEST.Day > current_date - 7"])
+    assert "day" in found

@@ -1,0 +1,48 @@
+"""The plan of a run of dbt, and the lines about what was built."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from comity.node.client import TermForm
+from comity.steps.dbt.__main__ import main
+from comity.steps.dbt.plan import Built, ModelPlan, Plan, Results, read_plan, write_plan
+
+PLAN = Plan(
+    {"model.a.b": ModelPlan("x/b", ["id"], [TermForm("min_count", {"least": 3})])}, ["model.a.c"], "results"
+)
+BUILT = Built("model.a.b", "00", 1, "", 1, ["id"], "table", [], 0)
+
+
+def test_a_plan_is_read_as_it_was_written(tmp_path: Path) -> None:
+    write_plan(tmp_path / "plan", PLAN)
+    assert read_plan(tmp_path / "plan") == PLAN
+
+
+def test_the_last_line_of_a_model_counts_and_each_line_is_read_once(tmp_path: Path) -> None:
+    path = tmp_path / "results"
+    results = Results(path)
+    assert results.so_far() == {}
+    last = replace(BUILT, rows=2)
+    first, second = (msgspec.json.encode(each) + b"\n" for each in (BUILT, last))
+    # dbt is still writing the second line.
+    path.write_bytes(first + second[:9])
+    assert results.so_far() == {"model.a.b": BUILT}
+    path.write_bytes(b"-" * len(first) + second)
+    assert results.so_far() == {"model.a.b": last}
+
+
+@pytest.mark.parametrize("text", [None, "", "{", "[]", '{"models": {}}'])
+def test_a_bad_plan_ends_the_process_before_dbt_starts(tmp_path: Path, text: str | None) -> None:
+    if text is not None:
+        (tmp_path / "plan").write_text(text)
+    with pytest.raises(SystemExit) as ended:
+        main([str(tmp_path / "plan"), "build"])
+    # As an error in dbt's log, which `dagster-dbt` shows.
+    said = msgspec.json.decode(str(ended.value))["info"]
+    assert said["level"] == "error"
+    assert "plan is not a plan for dbt" in said["msg"]

@@ -1,0 +1,375 @@
+"""A project of dbt in DuckDB and in PostgreSQL, built twice under permits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import duckdb
+import pandas as pd
+import psycopg2
+import pytest
+
+from comity.node.client import TermForm
+from comity.steps.dbt.plan import ModelPlan
+from comity.steps.storage.loaded_content import value_content
+from dbt_projects import GovernedRun, write_project
+from postgresql import postgresql
+
+# One worker imports dbt for all tests of this group.
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("dbt")]
+
+VISITS = """
+select n as id, case when n = 12 then 9 else n % 3 end as region, 'p' || n as name, n * 1.5 as amount
+from generate_series(1, 12) as g(n)
+"""
+MODELS = {
+    "visits": "{{ config(materialized='table') }}" + VISITS,
+    "unasked": "select 1 as id",
+    "named": 'select id, region as "the ""region""", name from {{ ref(\'visits\') }} -- ends with a comment',
+    "reads_named": "select id, name from {{ ref('named') }}",
+    "grouped": "{{ config(materialized='table') }} select * from {{ ref('visits') }}",
+    "counted": "{{ config(alias='tally', schema='apart') }} select * from {{ ref('visits') }}",
+    "unknown": "select * from {{ ref('visits') }}",
+    "below_unknown": "select * from {{ ref('unknown') }}",
+    "secret": "select 1 as id",
+    "below_secret": "select * from {{ ref('secret') }}",
+    "promised": "{{ config(materialized='table', contract={'enforced': true}) }} select 1 as id, 'p' as name",
+    "strict": "{{ config(materialized='table', contract={'enforced': true}) }} select 1 as id, 'p' as name",
+    "passing": "{{ config(materialized='ephemeral') }} select 1 as id",
+    "below_passing": "select * from {{ ref('passing') }}",
+    "prepared": """{{ config(materialized='table', pre_hook='create temporary table made as select 3 as id, 4 as n') }}
+        select * from made""",
+    "hooked": """{{ config(materialized='table', post_hook='alter table {{ this }} add extra integer default 7') }}
+        select 1 as id""",
+    "growing": """{{ config(materialized='incremental', unique_key='id', indexes=[{'columns': ['id']}]) }}
+        select {{ 2 if is_incremental() else 1 }} as id, 'p' as name""",
+    "reads_growing": "select * from {{ ref('growing') }}",
+    "shaped": """{{ config(materialized='incremental') }}
+        {% if is_incremental() %} select 2 as id, 'p' as name
+        {% else %} select 1 as id, cast(null as varchar) as name {% endif %}""",
+    "keyed": """{{ config(materialized='incremental', unique_key=['N', 'ID']) }} select 1 as id, 2 as n""",
+    "since": """{{ config(materialized='incremental') }} select 1 as id, 2 as day
+        {% if is_incremental() %} where 1 > (select coalesce(max(day), 0) from {{ this }}) {% endif %}""",
+    "unseen": """{{ config(materialized='incremental') }} select * from (select 1 as id, 2 as day) as found
+        {% if is_incremental() %} where day not in (select day from {{ this }}) {% endif %}""",
+    "refreshed": """{{ config(materialized='materialized_view' if target.type == 'postgres' else 'view') }}
+        select 1 as id, 'p' as name""",
+    "spelled": 'select 1 as "Id", 2 as name',
+    "daily": """{{ config(materialized='incremental', incremental_strategy='microbatch', event_time='made',
+            batch_size='day', begin='2026-01-01', unique_key='made' if target.type == 'postgres' else none) }}
+        select cast('{{ model.batch.event_time_start if model.batch }}' as timestamp) as made, 'p' as name""",
+}
+FILES = {
+    **{f"models/{name}.sql": text for name, text in MODELS.items()},
+    "models/schema.yml": """
+models:
+- {name: named, columns: [{name: id, data_tests: [unique]}, {name: name, data_tests: [unique]}]}
+- {name: promised, columns: [{name: id, data_type: integer}, {name: name, data_type: text}]}
+- name: strict
+  columns: [{name: id, data_type: integer}, {name: name, data_type: text, constraints: [{type: not_null}]}]
+- {name: secret, columns: [{name: id, data_tests: [not_null]}]}
+- {name: visits, columns: [{name: id, data_tests: [unique]}]}
+""",
+    "seeds/codes.csv": "Code,label\n1,one\n2,two\n",
+    "seeds/codes_in_part.csv": "code,label\n1,one\n",
+    "snapshots/history.yml": """
+snapshots:
+- {name: history, relation: ref('visits'), config: {unique_key: id, strategy: check, check_cols: all}}
+""",
+}
+PROGRAM = "def model(dbt, session):\n    return session.sql('select 1 as id, 2 as extra')\n"
+"""A model in Python, which PostgreSQL does not have."""
+
+
+def permit(*columns: str, **obligation: dict[str, Any]) -> ModelPlan:
+    return ModelPlan(
+        "clinic/it", list(columns), [TermForm(code, terms) for code, terms in obligation.items()]
+    )
+
+
+FIRST = {
+    "model.shop.visits": permit(),
+    "model.shop.named": permit("id", 'the "region"'),
+    "model.shop.reads_named": permit(),
+    "model.shop.grouped": permit("id", "amount", min_group_rows={"column": "region", "rows": 4}),
+    "model.shop.counted": permit(min_count={"column": "amount", "least": 6}),
+    "model.shop.unknown": permit(only_on_sundays={}),
+    "model.shop.below_unknown": permit(),
+    "model.shop.prepared": permit("id"),
+    "model.shop.promised": permit("id"),
+    "model.shop.strict": permit("id"),
+    "model.shop.program": permit("id"),
+    "model.shop.hooked": permit("id"),
+    "model.shop.growing": permit(),
+    "model.shop.reads_growing": permit(),
+    "model.shop.shaped": permit(),
+    "model.shop.keyed": permit(),
+    "model.shop.since": permit(),
+    "model.shop.refreshed": permit(),
+    "model.shop.unseen": permit(),
+    "model.shop.spelled": permit("id", "name"),
+    "model.shop.daily": permit("made"),
+    "seed.shop.codes": permit("code", "label"),
+    "seed.shop.codes_in_part": permit("code"),
+    "snapshot.shop.history": permit("id", "region"),
+}
+SECOND = {
+    "model.shop.growing": permit("id"),
+    "model.shop.shaped": permit("id"),
+    "model.shop.keyed": permit("n"),
+    "model.shop.since": permit("id"),
+    "model.shop.refreshed": permit("id"),
+    "model.shop.unseen": permit("id"),
+    "snapshot.shop.history": permit("id", "region"),
+}
+
+
+@dataclass
+class Warehouse:
+    """Two runs of the project, and the tables that they left."""
+
+    kind: str
+    schema: str
+    first: GovernedRun
+    second: GovernedRun
+    connection: Any
+
+    def rows(self, sql: str) -> list[tuple[Any, ...]]:
+        cursor = self.connection.cursor()
+        cursor.execute(sql)
+        return [tuple(row) for row in cursor.fetchall()]
+
+    def columns(self, table: str) -> list[str]:
+        cursor = self.connection.cursor()
+        cursor.execute(f"select * from {table} limit 0")
+        return [column[0] for column in cursor.description]
+
+
+@contextmanager
+def database(kind: str, folder: Any) -> Iterator[tuple[dict[str, Any], Any]]:
+    """The target for dbt, and a function that connects to it."""
+    if kind == "duckdb":
+        path = str(folder / "shop.duckdb")
+        yield {"type": "duckdb", "path": path, "threads": 4}, lambda: duckdb.connect(path)
+        return
+    with postgresql("UTC") as url:
+        host = url.partition("host=")[2]
+        target = {
+            "type": "postgres",
+            "host": host,
+            "port": 5432,
+            "user": "comity",
+            "password": "-",
+            "dbname": "postgres",
+        }
+        yield (
+            {**target, "schema": "main", "threads": 4},
+            lambda: psycopg2.connect(host=host, user="comity", dbname="postgres"),
+        )
+
+
+@pytest.fixture(scope="module", params=["duckdb", "postgres"])
+def warehouse(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Warehouse]:
+    folder = tmp_path_factory.mktemp("shop")
+    with database(request.param, folder) as (target, connect):
+        program = {"models/program.py": PROGRAM} if request.param == "duckdb" else {}
+        project = write_project(folder, target, FILES | program)
+        days = ("--event-time-start", "2026-01-01", "--event-time-end", "2026-01-04")
+        first = GovernedRun(
+            project, "build", *days, models=FIRST, left_out=("model.shop.secret", "model.shop.passing")
+        )
+        connection = connect()
+        if request.param == "postgres":
+            with connection, connection.cursor() as cursor:
+                cursor.execute(
+                    "create role reader; grant select on main.growing, main.reads_growing to reader;"
+                    "alter default privileges in schema main grant select on tables to reader, public"
+                )
+        connection.close()
+        selected = [name.rpartition(".")[2] for name in SECOND]
+        second = GovernedRun(project, "build", "--select", *selected, models=SECOND)
+        connection = connect()
+        yield Warehouse(request.param, "main", first, second, connection)
+        connection.close()
+
+
+def test_a_model_that_is_permitted_whole_has_the_digest_that_pandas_loads(warehouse: Warehouse) -> None:
+    built = warehouse.first.built["model.shop.visits"]
+    cursor = warehouse.connection.cursor()
+    cursor.execute("select * from main.visits")
+    names = [column[0] for column in cursor.description]
+    frame = pd.DataFrame.from_records(cursor.fetchall(), columns=names, coerce_float=True)
+    expected = value_content(frame)
+    assert (built.digest, built.rows, built.bound_by) == (expected.digest, 12, "table")
+    assert built.columns == ["id", "region", "name", "amount"]
+    assert built.problem is None
+
+
+def test_a_model_has_the_name_that_openlineage_gives_it(warehouse: Warehouse) -> None:
+    place = warehouse.first.built["model.shop.visits"].dataset
+    cursor = warehouse.connection.cursor()
+    cursor.execute("select current_database()")
+    assert place.name == f"{cursor.fetchone()[0]}.main.visits"
+    if hasattr(cursor, "sql"):
+        (path,) = cursor.execute("select path from duckdb_databases() where not internal").fetchone()
+        assert place.namespace == f"duckdb://{path}"
+    else:
+        server = warehouse.connection.info
+        assert place.namespace == f"postgres://{server.host}:{server.port}"
+
+
+def test_withheld_columns_are_never_built(warehouse: Warehouse) -> None:
+    built = warehouse.first.built["model.shop.named"]
+    assert warehouse.columns("main.named") == built.columns == ["id", 'the "region"']
+    assert built.columns_withheld == ["name"]
+    assert warehouse.columns("main.prepared") == ["id"]
+
+
+def test_a_model_that_reads_a_withheld_column_names_the_permit_that_withholds_it(
+    warehouse: Warehouse,
+) -> None:
+    status, message = warehouse.first.results["model.shop.reads_named"]
+    assert status == "error"
+    assert "the permit of clinic/it withholds 'name'" in message
+
+
+def test_a_test_of_a_withheld_column_is_a_warning(warehouse: Warehouse) -> None:
+    found = {name.rpartition(".")[0]: said for name, said in warehouse.first.results.items()}
+    assert found["test.shop.unique_named_id"][0] == "pass"
+    assert found["test.shop.unique_named_name"][0] == "warn"
+
+
+def test_a_contract_keeps_the_shape_without_withheld_values(warehouse: Warehouse) -> None:
+    assert warehouse.rows("select id, name from main.promised") == [(1, None)]
+    assert warehouse.first.built["model.shop.promised"].columns == ["id"]
+    status, message = warehouse.first.results["model.shop.strict"]
+    assert status == "error"
+    assert "the permit of clinic/it withholds 'name'" in message
+
+
+def test_a_python_model_whose_columns_are_unknown_is_not_built(warehouse: Warehouse) -> None:
+    if warehouse.kind == "duckdb":
+        refused = warehouse.first.built["model.shop.program"].problem
+        assert refused.code == "restriction_not_enforceable"
+        assert "Declare its columns" in refused.message
+    assert not warehouse.rows("select 1 from information_schema.tables where table_name = 'program'")
+
+
+def test_small_groups_and_low_numbers_are_never_built(warehouse: Warehouse) -> None:
+    grouped, counted = (warehouse.first.built[f"model.shop.{name}"] for name in ("grouped", "counted"))
+    assert warehouse.columns("main.grouped") == ["id", "amount"]
+    assert sorted(warehouse.rows("select id from main.grouped")) == [(n,) for n in range(1, 12) if n % 3]
+    assert (grouped.rows, grouped.rows_withheld) == (8, 4)
+    assert warehouse.rows("select min(amount), count(*) from main_apart.tally") == [(6, 9)]
+    assert (counted.rows, counted.rows_withheld) == (9, 3)
+
+
+def test_an_unknown_obligation_refuses_the_model_and_skips_those_below(warehouse: Warehouse) -> None:
+    assert warehouse.first.built["model.shop.unknown"].problem.code == "restriction_not_enforceable"
+    status, message = warehouse.first.results["model.shop.unknown"]
+    assert status == "error"
+    assert "only_on_sundays" in message
+    assert warehouse.first.results["model.shop.below_unknown"][0] == "skipped"
+    assert "model.shop.below_unknown" not in warehouse.first.built
+
+
+def test_models_that_are_left_out_take_everything_below_them_along(warehouse: Warehouse) -> None:
+    names = " ".join(warehouse.first.results)
+    assert "secret" not in names
+    assert "passing" not in names
+    assert "unique_visits_id" in names
+
+
+def test_a_model_that_nobody_has_asked_for_is_not_built(warehouse: Warehouse) -> None:
+    status, message = warehouse.first.results["model.shop.unasked"]
+    assert status == "error"
+    assert "context=context" in message
+    assert not warehouse.rows("select 1 from information_schema.tables where table_name = 'unasked'")
+
+
+def test_seeds_are_built_whole_or_not_at_all(warehouse: Warehouse) -> None:
+    assert warehouse.first.built["seed.shop.codes"].rows == 2
+    refused = warehouse.first.built["seed.shop.codes_in_part"].problem
+    assert refused.code == "restriction_not_enforceable"
+    assert not warehouse.rows("select 1 from information_schema.tables where table_name = 'codes_in_part'")
+
+
+def test_columns_of_a_hook_are_taken_out_of_reach(warehouse: Warehouse) -> None:
+    problem = warehouse.first.built["model.shop.hooked"].problem
+    assert problem.code == "staged_column_not_permitted"
+    assert "hooked__comity_withheld" in problem.message
+    assert warehouse.rows("select id, extra from main.hooked__comity_withheld") == [(1, 7)]
+    assert warehouse.rows("select id, extra from main.hooked") == [(1, None)]
+
+
+def test_a_table_that_is_kept_keeps_its_shape_without_withheld_values(warehouse: Warehouse) -> None:
+    assert sorted(warehouse.rows("select id, name from main.shaped")) == [(1, None), (2, None)]
+    built = warehouse.second.built["model.shop.shaped"]
+    assert (built.columns, built.columns_withheld, built.rows) == (["id"], ["name"], 2)
+
+
+def test_a_key_is_known_in_any_letters(warehouse: Warehouse) -> None:
+    problem = warehouse.second.built["model.shop.keyed"].problem
+    assert "withholds the column 'id', by which dbt finds its rows again" in problem.message
+    assert warehouse.rows("select id, n from main.keyed") == [(1, 2)]
+
+
+def test_a_model_that_computes_with_a_withheld_column_of_its_own_table_is_refused(
+    warehouse: Warehouse,
+) -> None:
+    for name in ("since", "unseen"):
+        problem = warehouse.second.built[f"model.shop.{name}"].problem
+        assert "withholds the column 'day', which its query reads from its own table" in problem.message
+        assert warehouse.rows(f"select id, day from main.{name}") == [(1, 2)]
+
+
+def test_columns_are_compared_as_the_database_does(warehouse: Warehouse) -> None:
+    built = warehouse.first.built["model.shop.spelled"]
+    if warehouse.kind == "duckdb":
+        assert warehouse.columns("main.spelled") == ["Id", "name"]
+        assert (built.columns, built.columns_withheld) == (["id", "name"], [])
+    else:
+        assert warehouse.columns("main.spelled") == built.columns == ["name"]
+        assert built.columns_withheld == ["Id"]
+
+
+def test_older_excess_is_taken_out_of_reach_and_kept(warehouse: Warehouse) -> None:
+    built = warehouse.second.built["model.shop.growing"]
+    assert "growing__comity_withheld" in built.set_aside
+    assert warehouse.second.results["model.shop.growing"][0] == "success"
+    assert warehouse.rows("select id, name from main.growing__comity_withheld") == [(1, "p")]
+    assert sorted(warehouse.rows("select id, name from main.growing")) == [(1, None), (2, None)]
+    # Views keep their readers, and show what is permitted.
+    assert sorted(warehouse.rows("select id, name from main.reads_growing")) == [(1, None), (2, None)]
+    if warehouse.kind == "postgres":
+        readable = "select has_table_privilege('reader', 'main.{}', 'select')"
+        assert warehouse.rows(readable.format("growing__comity_withheld")) == [(False,)]
+        assert warehouse.rows(readable.format("growing")) == [(True,)]
+        assert warehouse.rows(readable.format("reads_growing")) == [(True,)]
+
+
+def test_a_materialized_view_that_dbt_only_refreshes_is_refused(warehouse: Warehouse) -> None:
+    status, message = warehouse.second.results["model.shop.refreshed"]
+    if warehouse.kind == "duckdb":
+        assert warehouse.columns("main.refreshed") == ["id"]
+    else:
+        assert status == "error"
+        assert "--full-refresh" in message
+
+
+def test_a_snapshot_keeps_the_columns_of_dbt(warehouse: Warehouse) -> None:
+    assert warehouse.columns("main.history")[:2] == ["id", "region"]
+    assert "dbt_valid_from" in warehouse.columns("main.history")
+    for run in (warehouse.first, warehouse.second):
+        built = run.built["snapshot.shop.history"]
+        assert (built.columns, built.rows, built.problem) == (["id", "region"], 12, None)
+
+
+def test_batches_are_narrowed_one_by_one(warehouse: Warehouse) -> None:
+    built = warehouse.first.built["model.shop.daily"]
+    assert (built.columns, built.columns_withheld, built.rows) == (["made"], ["name"], 3)

@@ -1,0 +1,135 @@
+"""Models that are refused, or lose a part of their older table, although their new query is permitted."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import duckdb
+import pytest
+from dbt_common.exceptions import DbtRuntimeError
+
+from comity.steps.dbt.held_models import HeldModels
+from comity.steps.dbt.internals import Model
+from comity.steps.dbt.plan import ModelPlan, Plan
+
+
+class Settings(dict[str, Any]):
+    def __init__(self, materialized: str, **settings: str) -> None:
+        super().__init__(settings)
+        self.materialized = materialized
+
+
+class Relation:
+    """The table or view `main.b`, or a copy of it."""
+
+    database, schema = "memory", "main"
+
+    def __init__(self, kind: str, identifier: str = "b") -> None:
+        self.type, self.identifier = kind, identifier
+
+    def incorporate(self, path: dict[str, str]) -> Relation:
+        return Relation(self.type, path["identifier"])
+
+    def __str__(self) -> str:
+        return f"{self.schema}.{self.identifier}"
+
+
+class Warehouse:
+    """A database in memory that has an older `main.b`, as an adapter of dbt shows it."""
+
+    def __init__(self, database: duckdb.DuckDBPyConnection, folder: Path) -> None:
+        self.database, self.folder = database, folder
+        database.execute("create table b as select 1 as id, 'p' as name")
+
+    def query(self, sql: str) -> tuple[None, Any]:
+        try:
+            return None, self.database.execute(sql)
+        except duckdb.Error as exc:
+            raise DbtRuntimeError(str(exc)) from exc
+
+    def build(
+        self, sql: str, config: Settings, *, permitted: str = "id", kind: str = "duckdb", anew: bool = False
+    ) -> None:
+        """Let a new query be held to a permit for one column, as before dbt builds the model."""
+        relation = Relation("table" if config.materialized == "incremental" else config.materialized)
+        connections = SimpleNamespace(
+            add_select_query=self.query,
+            get_thread_connection=lambda: SimpleNamespace(transaction_open=True, handle=self.database),
+            commit=lambda: None,
+        )
+        adapter = SimpleNamespace(
+            type=lambda: kind,
+            config=None,
+            quote=lambda name: f'"{name}"',
+            connections=connections,
+            get_relation=lambda *place: relation if place[-1] == "b" else None,
+            cache_added=lambda _: None,
+            Relation=SimpleNamespace(create_from=lambda *_: relation),
+        )
+        node = SimpleNamespace(
+            unique_id="model.a.b",
+            resource_type="model",
+            language="sql",
+            compiled_code=sql,
+            config=config,
+            contract=SimpleNamespace(enforced=False),
+            database="memory",
+            schema="main",
+            alias="b",
+        )
+        context = {"pre_hooks": [], "should_full_refresh": lambda: anew, "model": {}}
+        plan = Plan({"model.a.b": ModelPlan("north/b", [permitted], [])}, [], str(self.folder / "results"))
+        HeldModels(plan).before(Model(adapter, node, context))
+        self.narrowed = node.compiled_code
+
+
+@pytest.fixture
+def warehouse(tmp_path: Path) -> Iterator[Warehouse]:
+    with duckdb.connect() as database:
+        yield Warehouse(database, tmp_path)
+
+
+def test_a_materialized_view_that_dbt_only_refreshes_is_refused(warehouse: Warehouse) -> None:
+    view = Settings("materialized_view")
+    warehouse.build("select 1 as id", view, kind="postgres", anew=True)
+    with pytest.raises(DbtRuntimeError, match=r"the column 'name'.* Run it with --full-refresh"):
+        warehouse.build("select 1 as id", view, kind="postgres")
+
+
+def test_a_withheld_key_is_known_in_any_letters(warehouse: Warehouse) -> None:
+    with pytest.raises(DbtRuntimeError, match="withholds the column 'ID', by which dbt finds its rows again"):
+        warehouse.build(
+            'select 1 as "ID", 2 as name', Settings("incremental", unique_key="Id"), permitted="name"
+        )
+
+
+def test_a_query_that_computes_with_a_withheld_column_of_its_own_table_is_refused(
+    warehouse: Warehouse,
+) -> None:
+    sql = "select 2 as id, 'q' as name where 3 > (select count({}) from main.b)"
+    warehouse.build(sql.format("id"), Settings("incremental"))
+    with pytest.raises(
+        DbtRuntimeError, match="withholds the column 'name', which its query reads from its own"
+    ):
+        warehouse.build(sql.format("name"), Settings("incremental"))
+
+
+def test_an_older_table_stays_in_its_place_without_withheld_values(warehouse: Warehouse) -> None:
+    warehouse.database.execute("create index by_id on b (id)")
+    warehouse.build("select 2 as id", Settings("incremental"))
+    found = warehouse.database.execute("select b.*, c.* from b, b__comity_withheld as c").fetchall()
+    assert found == [(1, None, 1, "p")]
+    assert warehouse.database.execute("select table_name from duckdb_indexes()").fetchall() == [("b",)]
+
+
+def test_a_model_of_another_database_is_refused_before_it_is_built(warehouse: Warehouse) -> None:
+    with pytest.raises(DbtRuntimeError, match="cannot check the tables of dbt's adapter snowflake"):
+        warehouse.build("select 1 as id", Settings("table"), kind="snowflake")
+
+
+def test_the_type_of_an_emptied_column_lists_no_values(warehouse: Warehouse) -> None:
+    warehouse.build("select 1 as id, 'Ada'::enum('Ada') as name", Settings("table", indexes="name"))
+    assert warehouse.database.sql(warehouse.narrowed).types == ["INTEGER", "VARCHAR"]

@@ -1,0 +1,180 @@
+"""The kernel's reports, played by a folder with recorded answers, and the operator's programs."""
+
+from __future__ import annotations
+
+import os
+import select
+import shutil
+import struct
+from pathlib import Path
+
+import pytest
+
+import made_evidence
+from comity.attestation.evidence.verdict import Given
+from comity.attestation.evidence.verifying import verify
+from comity.protocol.errors import ConfigError
+from comity.protocol.evidence import QUOTED_BYTES_MAX
+from comity.steps.evidence import devices
+from comity.steps.evidence.devices import KernelReports, Program, device_of
+from comity.steps.evidence.tpm import Tpm
+
+NONCE, T = bytes(range(32)), 1_750_377_600
+
+
+class Kernel:
+    """Fills each new entry of its folder, as configfs does, and keeps what was written to `inblob`."""
+
+    def __init__(self, folder, monkeypatch):
+        self.folder, self.log, self.files, self.asked = folder / "report", folder / "CCEL", {}, []
+        self.folder.mkdir()
+        make = os.mkdir
+
+        def mkdir(path, mode):
+            make(path, mode)
+            for name, content in self.files.items():
+                Path(path, name).write_bytes(content)
+
+        def rmdir(entry):
+            self.asked += [file.read_bytes() for name in ("privlevel", "inblob") for file in entry.glob(name)]
+            shutil.rmtree(entry)
+
+        monkeypatch.setattr(os, "mkdir", mkdir)
+        monkeypatch.setattr(Path, "rmdir", rmdir)
+        monkeypatch.setattr(devices, "EVENT_LOG", self.log)
+
+    def quote(self, kind, report, **files):
+        provider = {"snp": b"sev_guest\n", "tdx": b"tdx_guest\n"}[kind]
+        self.files = {"provider": provider, "generation": b"1\n", "outblob": report, **files}
+        try:
+            return device_of(f"{kind}:{self.folder}").quote(NONCE)
+        finally:
+            assert list(self.folder.iterdir()) == []
+
+
+@pytest.fixture
+def kernel(tmp_path, monkeypatch):
+    return Kernel(tmp_path, monkeypatch)
+
+
+def test_a_value_names_its_device():
+    assert device_of("tpm2") == Tpm(Path("/dev/tpmrm0"))
+    assert device_of("tpm2:a:b\n") == Tpm(Path("a:b"))
+    assert device_of("snp") == KernelReports("snp", Path("/sys/kernel/config/tsm/report"))
+    assert device_of("tdx:here") == KernelReports("tdx", Path("here"))
+    for kind in ("nitro", "snp_vtpm"):
+        assert device_of(f"{kind}:my program") == Program(kind, "my program")
+    assert device_of("nitro:absent").identity() == device_of("snp:absent").identity() == (b"", b"")
+    for text in ("", "tpm", "tpm2:", "snp:", "nitro", "snp_vtpm:"):
+        with pytest.raises(ConfigError, match="names no device"):
+            device_of(text)
+
+
+def test_a_guest_below_an_svsm_asks_for_its_own_level(kernel):
+    assert kernel.quote("snp", b"report", privlevel_floor=b"2\n", generation=b"2\n").report == b"report"
+    assert kernel.asked[0] == b"2"
+
+
+def test_a_user_without_root_is_sent_to_a_program(tmp_path):
+    with pytest.raises(ConfigError, match=r"root.*tdx:PROGRAM"):
+        device_of(f"tdx:{tmp_path / 'absent'}").quote(NONCE)
+    assert device_of(f"tdx:{__file__}") == Program("tdx", __file__)
+
+
+def test_a_recorded_snp_report_comes_with_its_certificates(kernel, vectors):
+    report, *files = (
+        (vectors / "snp" / name).read_bytes()
+        for name in ("milan2_report.bin", "milan2_vcek.der", "milan_cert_chain.pem")
+    )
+    rows = [(120, len(files[0])), (120 + len(files[0]), len(files[1])), (120, 10**6)]
+    table = b"".join(struct.pack("<16sII", b"guid", *row) for row in rows) + bytes(24)
+    table += struct.pack("<16sII", b"after the end", 120, 1) + b"".join(files)
+    quoted = kernel.quote("snp", report, auxblob=table)
+    assert kernel.asked == [NONCE + bytes(32)]
+    assert quoted.certificates == tuple(files)
+    assert verify("snp", quoted, Given(T)).tier == 3
+    assert kernel.quote("snp", report).certificates == ()
+
+
+def test_a_recorded_tdx_quote_needs_no_log(kernel, vectors):
+    quoted = kernel.quote("tdx", (vectors / "tdx/dcap_quote.dat").read_bytes())
+    collateral = (vectors / "tdx/dcap_quote_collateral.json").read_bytes()
+    assert (quoted.event_log, verify("tdx", quoted, Given(T, None, (collateral,))).tier) == (b"", 3)
+
+
+@pytest.mark.parametrize("padding", [b"\xff", b"\0"])
+def test_the_log_loses_its_padding_and_nothing_else(kernel, padding):
+    def log_of(size):
+        event = struct.pack("<IIIH48sI", 1, 4, 1, 0xC, bytes(48), size) + padding * size
+        return made_evidence.event_log(made_evidence.BOOT_EVENTS) + event
+
+    for written, read in (
+        (log_of(4).ljust(262_144, padding), log_of(4)),
+        (log_of(4), log_of(4)),
+        (log_of(4)[:-1], b""),
+        (log_of(QUOTED_BYTES_MAX - 2000), b""),
+        (b"junk", b""),
+    ):
+        kernel.log.write_bytes(written)
+        assert kernel.quote("tdx", bytes(5000)).event_log == read
+
+
+@pytest.mark.parametrize(
+    ("files", "said"),
+    [
+        ({"provider": b"tdx_guest\n"}, "its provider is 'tdx_guest'"),
+        ({"generation": b"2\n"}, "Another process wrote"),
+        ({"outblob": b""}, "is empty"),
+        ({"outblob": bytes(QUOTED_BYTES_MAX)}, "more than 65536 bytes"),
+    ],
+)
+def test_a_wrong_answer_of_the_kernel_is_explained(kernel, files, said):
+    with pytest.raises(ConfigError, match=said):
+        kernel.quote("snp", b"report", **files)
+
+
+def test_a_machine_without_reports_is_told_what_it_needs(tmp_path):
+    with pytest.raises(ConfigError, match=r"No such file.*the module tdx_guest"):
+        device_of(f"tdx:{tmp_path}/absent").quote(NONCE)
+
+
+def program(folder, script):
+    path = folder / "my program; true"
+    path.write_text(f"#!/bin/sh\n{script}\n")
+    path.chmod(0o700)
+    return device_of(f"nitro:{path}")
+
+
+def test_a_program_gets_the_nonce_and_prints_the_evidence(tmp_path):
+    assert program(tmp_path, 'printf "$# $1"').quote(NONCE).report == f"1 {NONCE.hex()}".encode()
+
+
+@pytest.mark.parametrize(
+    ("script", "said"),
+    [
+        ("echo half; exit 3", "it exited with 3"),
+        ("true", "is empty"),
+        ("yes", "more than 65536 bytes"),
+        ("exec >&-; sleep 60", "in time"),
+    ],
+)
+def test_a_failing_program_is_explained(tmp_path, monkeypatch, script, said):
+    monkeypatch.setattr(devices, "PROGRAM_S", 0.2 if "time" in said else 30)
+    with pytest.raises(ConfigError, match=said):
+        program(tmp_path, script).quote(NONCE)
+
+
+def test_a_missing_program_is_named(tmp_path):
+    with pytest.raises(ConfigError, match=r"absent of COMITY_ATTESTER gave no evidence: No such file"):
+        device_of(f"snp_vtpm:{tmp_path}/absent").quote(NONCE)
+
+
+def test_a_slow_program_ends_with_its_children(tmp_path, monkeypatch):
+    monkeypatch.setattr(devices, "PROGRAM_S", 0.3)
+    os.mkfifo(tmp_path / "pipe")
+    held = os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK)
+    with pytest.raises(ConfigError, match="in time"):
+        program(tmp_path, f"sleep 60 3>{tmp_path}/pipe & wait").quote(NONCE)
+    select.select([held], [], [], 5)
+    assert os.read(held, 1) == b""  # While a writer lives, this raises.
+    os.close(held)

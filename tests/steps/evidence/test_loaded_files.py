@@ -1,0 +1,154 @@
+"""The files that a process has loaded are measured again after the work."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import importlib
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import dagster as dg
+import pandas as pd
+import pytest
+import trio
+
+from api_calls import solo
+from comity.dagster_bridge import govern
+from comity.protocol.errors import ConfigError
+from comity.steps.evidence import measurement
+from comity.steps.evidence.loaded_files import LoadedFiles
+from comity.steps.evidence.measurement import CodeMeasurement, measure_context
+from dagster_runs import failure
+
+pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+
+
+def install(site: Path, name: str, text: str) -> Path:
+    digest = base64.urlsafe_b64encode(hashlib.sha256(text.encode()).digest()).decode().rstrip("=")
+    (site / f"{name}-1.dist-info").mkdir(parents=True, exist_ok=True)
+    (site / f"{name}-1.dist-info" / "RECORD").write_text(f"{name}.py,sha256={digest},{len(text)}\n")
+    (site / f"{name}.py").write_text(text)
+    return site / f"{name}.py"
+
+
+@pytest.fixture
+def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Path]]:
+    """A package and a library that are loaded, and a package that is not."""
+    found = {name: install(tmp_path / "site-packages", name, "a = 1\n") for name in ("a_package", "a_later")}
+    found["a_library"] = tmp_path / "a_library.py"
+    found["a_library"].write_text("a = 1\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    for name in ("a_package", "a_library"):
+        importlib.import_module(name)
+    measurement.own_distributions.cache_clear()
+    measurement.own_distributions()
+    yield found
+    measurement.own_distributions.cache_clear()
+    for name in found:
+        sys.modules.pop(name, None)
+
+
+@pytest.mark.parametrize("name", ["a_package", "a_library"])
+@pytest.mark.parametrize("change", ["edited", "backdated", "removed", "touched", "linked"])
+def test_only_other_bytes_are_a_change(files: dict[str, Path], name: str, change: str) -> None:
+    loaded, path = LoadedFiles(), files[name]
+    before = path.stat()
+    if change in ("edited", "backdated"):
+        path.write_text("a = 2\n")
+    if change == "backdated":
+        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    {"removed": path.unlink, "touched": path.touch, "linked": lambda: os.link(path, f"{path}.2")}.get(
+        change, str
+    )()
+    assert loaded.changed() == ("" if change in ("touched", "linked") else str(path))
+
+
+def test_a_package_counts_once_it_is_loaded_and_an_installer_cannot_cover_a_change(
+    files: dict[str, Path],
+) -> None:
+    unused, used = LoadedFiles(), LoadedFiles()
+    install(files["a_later"].parent, "a_later", "a = 2\n")
+    assert unused.changed() == ""
+    importlib.import_module("a_later")
+    assert used.changed() == str(files["a_later"])
+
+
+async def test_the_result_of_a_step_is_discarded(files: dict[str, Path], place: Path) -> None:
+    def run(home: Path, text: str) -> dg.ExecuteInProcessResult:
+        @dg.asset(key=["plain", "table"])
+        def table() -> pd.DataFrame:
+            files["a_package"].write_text(text)
+            return pd.DataFrame({"n": [1]})
+
+        govern(dg.Definitions([table]), home=home, purpose="survival_study", code_root=Path(__file__).parent)
+        store = dg.FilesystemIOManager(base_dir=str(place / "tables"))
+        return dg.materialize([table], resources={"io_manager": store}, raise_on_error=False)
+
+    async with solo(place) as house:
+        changed = await trio.to_thread.run_sync(run, house.home.path, "a = 2\n")
+        assert "a_package.py, which the process has loaded, was changed" in str(
+            failure(changed, "plain__table")
+        )
+        assert not (place / "tables" / "plain" / "table").exists()
+        assert (await trio.to_thread.run_sync(run, house.home.path, "a = 1\n")).success
+
+
+def measured(root: Path) -> str:
+    root.mkdir(parents=True, exist_ok=True)
+    measurement._lock_of.cache_clear()
+    return measure_context(CodeMeasurement(root, "00" * 32, 0)).lock
+
+
+def test_the_nearest_lock_file_of_the_project_is_measured(tmp_path: Path) -> None:
+    root = tmp_path / "repository" / "pipelines" / "src" / "study"
+    (tmp_path / "uv.lock").write_text("of another project\n")
+    (tmp_path / "repository" / ".git").mkdir(parents=True)
+    assert measured(root) == ""
+    (tmp_path / "repository" / "requirements.txt").write_bytes(b"a==1\r\n")
+    assert measured(root) == hashlib.sha256(b"a==1\n").hexdigest()
+    for name in ("requirements.txt", "uv.lock"):
+        (tmp_path / "repository" / "pipelines" / name).write_text(name)
+        assert measured(root) == hashlib.sha256(name.encode()).hexdigest()
+
+
+def test_an_image_is_named_by_its_digest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    code = CodeMeasurement(tmp_path, "00" * 32, 0)
+    monkeypatch.setenv("DAGSTER_CURRENT_IMAGE", "study:latest")
+    assert measure_context(code).image == ""
+    monkeypatch.setenv("COMITY_IMAGE", f"study@sha256:{'ab' * 32}")
+    assert measure_context(code).image == "ab" * 32
+    monkeypatch.setenv("COMITY_IMAGE", "study:latest")
+    with pytest.raises(ConfigError, match="A tag can move"):
+        measure_context(code)
+
+
+def test_a_package_that_was_edited_in_place_is_another_measurement(tmp_path: Path) -> None:
+    def measured_now() -> tuple[str, int]:
+        found = measurement.measure_distributions([str(tmp_path)])
+        return found.digest, found.count
+
+    def write(text: str, later_s: int) -> None:
+        path.write_text(text)
+        os.utime(path, (0, (tmp_path / "tool-1.dist-info" / "RECORD").stat().st_mtime + later_s))
+
+    path = install(tmp_path, "tool", "a = 1\n")
+    installed = measured_now()
+    write("a = 1\n", 5)
+    assert measured_now() == installed, "it was only copied or touched"
+    seen = {installed}
+    for text, later_s in (("a = 2\n", 5), ("a = 3\n", 5), ("a = 10\n", -5)):
+        write(text, later_s)
+        seen.add(measured_now())
+    assert (len(seen), {count for _, count in seen}) == (4, {1})
+    # A second distribution owns the file, too, as in dbt.
+    install(tmp_path, "other", "a = 4\n")
+    record = tmp_path / "other-1.dist-info" / "RECORD"
+    record.write_text(record.read_text().replace("other.py", "tool.py"))
+    write("a = 1\n", 5)
+    both = measured_now()
+    write("a = 4\n", 5)
+    assert measured_now() == both

@@ -1,0 +1,264 @@
+"""What a process measures of itself, computed a second time from the spec."""
+
+from __future__ import annotations
+
+import hashlib
+import importlib
+import os
+import re
+import sys
+from pathlib import Path
+from types import ModuleType
+
+import msgpack
+import pytest
+
+from comity.protocol.errors import ConfigError
+from comity.steps.evidence import measurement
+from comity.steps.evidence.measurement import (
+    code_root,
+    measure_code,
+    measure_context,
+    measure_distributions,
+)
+
+
+def project(folder: Path) -> Path:
+    """A package with what is code and what is not."""
+    root = folder / "pipeline"
+    for name, text in {
+        "__init__.py": "",
+        "assets/__init__.py": "a = 1\n",
+        "assets/b.py": "b = 2\n",
+        "readme.md": "no code",
+        "__pycache__/b.py": "left over",
+        ".git/hook.py": "hidden",
+        "env/pyvenv.cfg": "",
+        "env/lib/x.py": "an environment",
+    }.items():
+        path = root / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+    return root
+
+
+def test_code_is_the_list_of_python_files_and_their_digests(tmp_path: Path) -> None:
+    root = project(tmp_path)
+    found = measure_code(root)
+    files = [["__init__.py", b""], ["assets/__init__.py", b"a = 1\n"], ["assets/b.py", b"b = 2\n"]]
+    listed = [[name, hashlib.sha256(data).digest()] for name, data in files]
+    expected = hashlib.sha256(msgpack.packb({"domain": "comity code v1", "files": listed})).hexdigest()
+    assert (found.digest, found.files) == (expected, 3)
+
+
+def test_the_example_of_the_spec_is_right(tmp_path: Path) -> None:
+    text = (Path(__file__).parents[3] / "docs" / "spec" / "evidence.md").read_text(encoding="utf-8")
+    root = tmp_path / "location"
+    (root / "assets").mkdir(parents=True)
+    (root / "__init__.py").write_text("")
+    (root / "assets" / "patients.py").write_text("a = 1\n")
+    (root / "env").mkdir()
+    (root / "env" / "pyvenv.cfg").write_text("")
+    (root / "env" / "other.py").write_text("x = 1\n")
+    found = measure_code(root)
+    assert f"    {found.digest}\n" in text
+    spelled = "".join(re.findall(r"^    ([0-9a-f]+)$", text, re.MULTILINE)[:-1])
+    assert hashlib.sha256(bytes.fromhex(spelled)).hexdigest() == found.digest
+
+
+@pytest.mark.parametrize("change", ["content", "name", "more", "less"])
+def test_any_change_of_code_changes_the_measurement(tmp_path: Path, change: str) -> None:
+    root = project(tmp_path)
+    before = measure_code(root)
+    file = root / "assets" / "b.py"
+    if change == "content":
+        file.write_text("b = 3\n")
+    elif change == "name":
+        file.rename(root / "assets" / "c.py")
+    elif change == "more":
+        (root / "c.py").write_text("")
+    else:
+        file.unlink()
+    assert measure_code(root).digest != before.digest
+
+
+@pytest.fixture
+def loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A project whose definitions this process has loaded. They import another file only when a step runs."""
+    files = {
+        "definitions_of_it.py": "import cleaning_of_it\n\ndef step():\n    from steps import fitting\n",
+        "cleaning_of_it.py": "",
+        "steps/__init__.py": "",
+        "steps/fitting.py": "import curves\n",
+        "steps/curves.py": "",
+        "steps/scratch.py": "",
+        "tests/test_it.py": "import curves\n",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "cleaning_of_it", raising=False)
+    importlib.import_module("cleaning_of_it")
+    return tmp_path
+
+
+def test_only_files_that_may_run_are_code(loaded: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    main = loaded / "definitions_of_it.py"
+    found = measure_code(loaded, main=main)
+    assert found.files == 5
+    (loaded / "notes.py").write_text("import curves\n")
+    (loaded / "steps" / "scratch.py").unlink()
+    (loaded / "tests" / "test_it.py").write_text("x = 1\n")
+    again = measure_code(loaded, main=main)
+    assert (again, found.changed()) == (found, "")
+    # Evidence names all files, as the spec says.
+    assert (measure_context(found).code_files, measure_context(again).code_files) == (7, 7)
+    assert measure_context(found).code != measure_context(again).code
+    # The process does not read these again, but the next one does.
+    main.write_text("import cleaning_of_it, notes\n")
+    assert found.changed() == ""
+    assert measure_code(loaded, main=main) != found
+    (loaded / "steps" / "curves.py").write_text("x = 1\n")
+    assert (found.changed(), found.changed(ran=True)) == ("steps/curves.py", "")
+    monkeypatch.setitem(sys.modules, "steps.curves", ModuleType("steps.curves"))
+    sys.modules["steps.curves"].__file__ = str(loaded / "steps" / "curves.py")
+    assert found.changed(ran=True) == "steps/curves.py"
+
+
+@pytest.mark.parametrize(
+    ("said", "counts"),
+    [
+        ("import importlib; importlib.import_module(NAME)", "steps/scratch.py"),
+        ("from subprocess import run; run(['python', 'steps/scratch.py'])", "steps/scratch.py"),
+        ("import subprocess", "definitions_of_it.py"),
+    ],
+)
+def test_files_that_run_in_other_ways_are_code(loaded: Path, said: str, counts: str) -> None:
+    main = loaded / "definitions_of_it.py"
+    main.write_text(said)
+    found = measure_code(loaded, main=main)
+    (loaded / counts).write_text("changed = 1\n")
+    assert found.changed() == found.changed(ran=True) == counts
+    assert measure_code(loaded, main=main) != found
+
+
+def test_the_cells_of_a_notebook_say_which_files_they_use(loaded: Path) -> None:
+    found = measure_code(loaded, ["from steps import fitting"])
+    (loaded / "steps" / "scratch.py").write_text("x = 1\n")
+    assert measure_code(loaded, ["from steps import fitting"]) == found
+    (loaded / "steps" / "curves.py").write_text("x = 1\n")
+    assert measure_code(loaded, ["from steps import fitting"]) != found
+
+
+def test_what_is_no_code_changes_nothing(tmp_path: Path) -> None:
+    root = project(tmp_path)
+    before = measure_code(root)
+    (root / "readme.md").write_text("other")
+    (root / "env" / "lib" / "x.py").write_text("other")
+    assert measure_code(root) == before
+
+
+def test_models_of_dbt_are_code_and_its_results_are_none(tmp_path: Path) -> None:
+    for name in (
+        "dbt/dbt_project.yml",
+        "dbt/models/a.sql",
+        "dbt/target/manifest.json",
+        "other/b.sql",
+        "other/manifest.json",
+    ):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(name)
+    (tmp_path / "dbt/target/a.sql").write_text("compiled")
+    (tmp_path / "other/c.py").write_text("c = 1")
+    assert measure_code(tmp_path).files == 3
+    before = measure_code(tmp_path).digest
+    (tmp_path / "dbt/target/a.sql").write_text("compiled again")
+    assert measure_code(tmp_path).digest == before
+    (tmp_path / "dbt/models/a.sql").write_text("select 1")
+    assert measure_code(tmp_path).digest != before
+
+
+def test_the_root_is_the_topmost_package(tmp_path: Path) -> None:
+    root = project(tmp_path)
+    assert code_root(root / "assets" / "b.py") == root
+    assert code_root(root / "__init__.py") == root
+    alone = tmp_path / "definitions.py"
+    assert code_root(alone) == tmp_path
+
+
+def test_a_root_that_is_no_project_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    root = project(tmp_path)
+    with pytest.raises(ConfigError, match="not a directory"):
+        measure_code(root / "readme.md")
+    monkeypatch.setattr(measurement, "FILES_MAX", 2)
+    with pytest.raises(ConfigError, match="code_root="):
+        measure_code(root)
+
+
+def test_a_file_larger_than_any_memory_is_not_read_whole(tmp_path: Path) -> None:
+    with (tmp_path / "data.py").open("wb") as file:
+        file.truncate(2**42)
+    with pytest.raises(ConfigError, match="code_root="):
+        measure_code(tmp_path)
+
+
+def test_only_regular_files_are_code(tmp_path: Path) -> None:
+    """Emacs makes such a link beside each file that somebody edits."""
+    root = project(tmp_path)
+    before = measure_code(root)
+    (root / ".#b.py").symlink_to("somebody@machine.123:456")
+    assert measure_code(root) == before
+    os.mkfifo(root / "pipe.py")
+    assert measure_code(root) == before
+
+
+def distribution(folder: Path, name: str, record: str | None) -> None:
+    info = folder / f"{name}.dist-info"
+    info.mkdir(parents=True)
+    if record is not None:
+        (info / "RECORD").write_text(record)
+
+
+RECORD = """\
+tool/__init__.py,sha256=AAA,3
+tool/__pycache__/__init__.cpython-311.pyc,,
+Some_Tool-1.0.dist-info/METADATA,sha256=BBB,5
+Some_Tool-1.0.dist-info/RECORD,,
+Some_Tool-1.0.dist-info/INSTALLER,sha256=CCC,4
+../../../bin/tool,sha256=DDD,200
+"""
+
+
+def test_distributions_are_names_versions_and_what_their_packages_recorded(tmp_path: Path) -> None:
+    distribution(tmp_path, "Some_Tool-1.0", RECORD)
+    distribution(tmp_path, "bare-2.0", None)
+    rows = "Some_Tool-1.0.dist-info/METADATA,sha256=BBB\ntool/__init__.py,sha256=AAA\n"
+    listed = [["bare", "2.0", b""], ["some-tool", "1.0", hashlib.sha256(rows.encode()).digest()]]
+    packed = msgpack.packb({"distributions": listed, "domain": "comity distributions v1"})
+    found = measure_distributions([str(tmp_path), str(tmp_path), str(tmp_path / "absent.zip")])
+    assert (found.digest, found.count) == (hashlib.sha256(packed).hexdigest(), 2)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "differs"),
+    [
+        ("sha256=AAA", "sha256=ZZZ", True),
+        ("sha256=BBB", "sha256=ZZZ", True),
+        ("sha256=CCC", "sha256=ZZZ", False),
+        ("sha256=DDD", "sha256=ZZZ", False),
+    ],
+)
+def test_who_installed_it_and_where_does_not_count(tmp_path: Path, old: str, new: str, differs: bool) -> None:  # noqa: FBT001
+    distribution(tmp_path / "one", "Some_Tool-1.0", RECORD)
+    distribution(tmp_path / "two", "Some_Tool-1.0", RECORD.replace(old, new))
+    one, two = (measure_distributions([str(tmp_path / name)]) for name in ("one", "two"))
+    assert (one != two) is differs
+
+
+def test_this_process_is_measured(tmp_path: Path) -> None:
+    context = measure_context(measure_code(project(tmp_path)))
+    assert context.python == f"CPython {sys.version.split()[0]}"
+    assert context.distributions_count > 10
+    assert context.code_files == 3
+    assert context.platform.startswith(os.uname().sysname.lower())

@@ -1,0 +1,223 @@
+"""The TPM client against a real swtpm, and against sockets that answer badly."""
+
+from __future__ import annotations
+
+import socket
+import struct
+import tempfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import rsa
+
+from comity.attestation.evidence.verdict import Given
+from comity.attestation.evidence.verifying import verify
+from comity.node.core.tpm_wrapping import wrapped
+from comity.protocol.errors import ConfigError
+from comity.steps.evidence import tpm as client
+from comity.steps.evidence.devices import device_of
+from comity.steps.evidence.tpm import PASSWORD, Command, Connection, connected, sized
+from made_evidence import pem
+from made_tpm import MadeTpm
+from software_tpm import EVICT_CONTROL, OWNER, PCR_EXTEND, software_tpm, store
+
+NONCE = bytes(range(32))
+
+
+@pytest.fixture(scope="module")
+def swtpm():
+    with software_tpm() as running:
+        yield running
+
+
+def loaded(path):
+    with connected(path) as tpm:
+        asked = [struct.pack(">III", 1, first, 64) for first in (0x80000000, 0x02000000)]
+        return b"".join(tpm.call(Command.GetCapability, (), each)[9:] for each in asked)
+
+
+def tier(quoted, nonce=NONCE):
+    return verify("tpm2", quoted, Given(0, nonce)).tier
+
+
+@pytest.mark.parametrize(
+    ("elliptic", "persistent", "high"),
+    [
+        *((elliptic, kept, False) for elliptic in (False, True) for kept in (False, True)),
+        (False, True, True),
+        (True, False, True),
+    ],
+)
+def test_a_tpm_unwraps_only_its_own_secrets(elliptic, persistent, high):
+    with software_tpm(elliptic=elliptic, persistent=persistent, high=high) as running:
+        device = device_of(running.attester)
+        certificate, key = device.identity()
+        assert certificate == running.certificate
+        other_certificate, other_key = MadeTpm().identity()
+        good = wrapped(certificate, key, b"a" * 32)
+        bad = [wrapped(certificate, other_key, b"b"), wrapped(other_certificate, key, b"c"), b"", good[:-1]]
+        bad += [good + b"\0", good[:-1] + bytes([good[-1] ^ 1]), bytes(5000)]
+        quoted = device.quote(NONCE, [good, *bad, wrapped(certificate, key, b"d")])
+        assert quoted.secrets == (b"a" * 32, b"d")
+        assert (quoted.certificates, quoted.key, tier(quoted)) == ((certificate,), key, 1)
+        assert loaded(running.path) == b""
+
+
+def test_a_certificate_from_a_file_and_authorities_in_the_tpm_are_evidence(tmp_path):
+    authorities = MadeTpm().root.certificate * 2
+    with software_tpm(elliptic=True) as running:
+        store(running.path, 0x1C00100, authorities[:300])
+        store(running.path, 0x1C00101, authorities[300:])
+        with connected(running.path) as tpm:
+            point = tpm.primary(client.ENDORSEMENT_KEYS[client.LOW_RSA][1] + sized(bytes(256)))[1][-256:]
+        given = running.root.endorsing(rsa.RSAPublicNumbers(65537, int.from_bytes(point)).public_key())
+        (tmp_path / "ek.pem").write_text(pem(given).decode(), encoding="utf-16", newline="\r\n")
+        device = device_of(running.attester, str(tmp_path / "ek.pem"))
+        quoted = device.quote(NONCE, [wrapped(*device.identity(), b"secret")])
+        assert (quoted.certificates, quoted.secrets) == ((given, authorities), (b"secret",))
+        for wrong in ("absent", __file__):
+            with pytest.raises(ConfigError, match="COMITY_TPM_CERTIFICATE"):
+                device_of(running.attester, wrong).identity()
+
+
+def test_a_tpm_without_a_certificate_quotes():
+    with software_tpm(None) as running:
+        device = device_of(running.attester)
+        quoted = device.quote(NONCE, [b"anything"])
+        assert device.identity() == (b"", quoted.key)
+        assert (quoted.certificates, quoted.secrets, tier(quoted)) == ((), (), 1)
+
+
+def test_another_key_at_the_usual_handle_is_passed_over():
+    with software_tpm(elliptic=True, persistent=False) as running:
+        stored, template, _ = client.ENDORSEMENT_KEYS[0x1C0000A]
+        with connected(running.path) as tpm:
+            other, _ = tpm.primary(template + sized(b"other") + sized(b""))
+            tpm.call(EVICT_CONTROL, [OWNER, other], stored.to_bytes(4), PASSWORD)
+        device = device_of(running.attester)
+        assert device.quote(NONCE, [wrapped(*device.identity(), b"s")]).secrets == (b"s",)
+
+
+def test_many_callers_share_one_tpm(swtpm):
+    device = device_of(swtpm.attester)
+    nonces = [bytes([number]) * 32 for number in range(12)]
+    with ThreadPoolExecutor(12) as pool:
+        assert list(map(tier, pool.map(device.quote, nonces), nonces)) == [1] * 12
+
+
+def test_nothing_stays_loaded_after_an_error(swtpm):
+    with pytest.raises(ConfigError, match="refused Quote with the code 0x1d5"):
+        device_of(swtpm.attester).quote(bytes(100))
+    assert loaded(swtpm.path) == b""
+
+
+def test_a_connection_keeps_its_own_keys_when_the_tpm_is_full(swtpm):
+    with connected(swtpm.path) as tpm, pytest.raises(ConfigError, match="code 0x902"):
+        list(map(tpm.primary, [client.ATTESTATION_KEY] * 4))
+
+
+def test_the_handles_of_a_killed_process_are_flushed(swtpm):
+    device = device_of(swtpm.attester)
+    secret = wrapped(*device.identity(), b"s")
+    with socket.socket(socket.AF_UNIX) as stream:
+        stream.connect(str(swtpm.path))
+        killed = Connection(swtpm.path, stream.fileno())
+        for _ in range(3):
+            killed.primary(client.ATTESTATION_KEY)
+            policy = sized(bytes(16)) + bytes.fromhex("0000 01 0010 000b")
+            killed.call(Command.StartAuthSession, [client.NULL] * 2, policy)
+    assert device.quote(NONCE, [secret]).secrets == (b"s",)
+    assert loaded(swtpm.path) == b""
+
+
+@pytest.mark.parametrize("changes", [client.QUOTES_MAX - 1, client.QUOTES_MAX])
+def test_a_quote_is_repeated_if_a_register_changes(swtpm, monkeypatch, changes):
+    left, read = [None] * changes, Connection.registers
+
+    def read_and_extend(tpm):
+        values = read(tpm)
+        if left:
+            left.pop()
+            tpm.call(PCR_EXTEND, [15], struct.pack(">IH", 1, 0xB) + NONCE, PASSWORD)
+        return values
+
+    monkeypatch.setattr(Connection, "registers", read_and_extend)
+    if changes < client.QUOTES_MAX:
+        assert tier(device_of(swtpm.attester).quote(NONCE)) == 1
+    else:
+        with pytest.raises(ConfigError, match="changed during each of 5 quotes"):
+            device_of(swtpm.attester).quote(NONCE)
+
+
+def test_a_password_of_the_hierarchy_is_named():
+    with software_tpm(None) as running:
+        with connected(running.path) as tpm:
+            tpm.call(0x129, [client.ENDORSEMENT], sized(b"password"), PASSWORD)
+        with pytest.raises(ConfigError, match="Remove the password"):
+            device_of(running.attester).identity()
+
+
+@contextmanager
+def answering(answers):
+    """A socket that gives these answers to the commands of one connection. After None it is silent."""
+
+    def serve():
+        with server.accept()[0] as stream, suppress(OSError):
+            for answer in answers:
+                stream.recv(4096)
+                stream.sendall(answer) if answer else stream.recv(1)
+
+    with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as server:
+        server.bind(f"{folder}/socket")
+        server.listen()
+        thread = threading.Thread(target=serve)
+        thread.start()
+        yield Path(folder) / "socket"
+        thread.join()
+
+
+def answer(code, body=b""):
+    return struct.pack(">HII", 0x8001, 10 + len(body), code) + body
+
+
+@pytest.mark.parametrize(
+    ("answers", "said"),
+    [
+        ([None], "no answer in time"),
+        ([answer(0)[:7]], "not that of a TPM 2.0"),
+        ([b"HTTP/1.1 400 Bad Request\r\n", None], "not that of a TPM 2.0"),
+        ([answer(0, b"\0\x20")], "cut short"),
+        ([answer(0x922), answer(0x100)], "startup-clear"),
+        ([answer(0x922)] * 1000, "code 0x922|no answer in time"),
+    ],
+)
+def test_a_bad_answer_is_explained(monkeypatch, answers, said):
+    monkeypatch.setattr(client, "PATIENCE_S", 0.1 if "time" in said else 30)
+    with answering(answers) as path, pytest.raises(ConfigError, match=said):
+        device_of(f"tpm2:{path}").identity()
+
+
+def test_a_late_answer_is_not_taken_for_the_next(monkeypatch):
+    monkeypatch.setattr(client, "PATIENCE_S", 0.05)
+    with answering([None]) as path, connected(path) as tpm:
+        for said in ("in time", "an earlier command"):
+            with pytest.raises(OSError, match=said):
+                tpm.registers()
+
+
+def test_a_tpm_without_the_bank_is_explained():
+    with answering([answer(0, bytes(18))] * 2) as path, connected(path) as tpm:  # noqa: SIM117
+        with pytest.raises(ConfigError, match="no SHA-256 registers"):
+            tpm.registers()
+
+
+def test_a_path_that_is_no_tpm_is_left_alone(tmp_path):
+    with pytest.raises(ConfigError, match=r"No such file.*COMITY_ATTESTER=tpm2:PATH"):
+        device_of(f"tpm2:{tmp_path}/file").identity()
+    (tmp_path / "file").write_text("mine")
+    with pytest.raises(ConfigError, match="neither a device nor a socket"):
+        device_of(f"tpm2:{tmp_path}/file").identity()
+    assert (tmp_path / "file").read_text() == "mine"

@@ -1,0 +1,550 @@
+"""`comity exec`: a program of any language is asked for, begun, held to its permit, promoted or discarded."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import signal
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from comity.node.client import ReadForm, StartAnswer, StartForm
+from comity.protocol.errors import ConfigError
+from comity.protocol.toml_document import TomlDocument, parse_toml
+from comity.steps.exec.measurement import is_this_python, measure_process
+from comity.steps.exec.plan import read_plan
+from comity.steps.storage.files import kept_versions, sidecar_of
+from comity_process import DEVNULL, PIPE, ComityProcess
+from exec_runs import INTENT, PATIENTS, Bench
+from fake_node import MEMBER, FakeNode, Refusal, deferred, execute, refused, restricted, ungoverned
+from houses import environment
+
+COLUMNS = ["time", "sex"]
+
+
+# What is permitted
+
+
+def test_what_the_command_wrote_is_promoted_with_what_vouches_for_it(node: FakeNode, bench: Bench) -> None:
+    done = bench.run("--json")
+    assert done.status == 0, done.errors
+    assert bench.released.read_text() == PATIENTS
+    (form,) = node.steps
+    assert (form.orchestrator, form.step, form.purpose) == ("comity-exec", "release", "survival_study")
+    assert [each.asset for each in form.inputs] == ["patients"]
+    (made,) = node.actuations
+    digest = hashlib.sha256(PATIENTS.encode()).hexdigest()
+    assert (made.digest, made.rows, made.columns, made.media_type) == (digest, 3, COLUMNS, "text/csv")
+    assert json.loads(sidecar_of(bench.released).read_text())["digest"] == digest
+    report = done.json
+    assert (report["outcome"], report["status"], report["inputs"]) == ("execute", 0, {"patients": "ac" * 32})
+    assert report["outputs"]["released"]["became"] == "promoted"
+    assert bench.left_over() == []
+
+
+def test_the_start_is_recorded_before_the_command_runs(node: FakeNode, bench: Bench) -> None:
+    marker = bench.folder / "ran"
+    bench.work.write_text(f"import pathlib\npathlib.Path({str(marker)!r}).touch()\n")
+    seen: list[bool] = []
+
+    def started(form: StartForm) -> StartAnswer:
+        seen.append(marker.exists())
+        return StartAnswer("57" * 32, 1)
+
+    node.starts = [started]
+    done = bench.run()
+    assert (seen, marker.exists()) == ([False], True)
+    assert done.status == 1
+    assert "released: not made" in done.errors
+
+
+def test_what_breaks_its_restriction_is_discarded_and_what_was_there_stays(
+    node: FakeNode, bench: Bench
+) -> None:
+    assert bench.run().status == 0
+    before = bench.released.read_bytes()
+    node.otherwise = restricted(["time"])
+    bench.work.write_text(bench.work.read_text().replace("(rows)", "(rows + '4,4\\n')"))
+    plain = bench.intent.read_text()
+    bench.intent.write_text(f'{plain}beyond_permit = "discard"')
+    done = bench.run("--json")
+    assert done.status == 1
+    made = done.json["outputs"]["released"]
+    assert (made["became"], made["causes"][0]["code"]) == ("discarded", "staged_column_not_permitted")
+    (said,) = node.discards
+    assert [cause.code for cause in said.causes] == ["staged_column_not_permitted"]
+    assert (bench.released.read_bytes(), len(node.actuations), bench.left_over()) == (before, 1, [])
+    # Without the setting, the output is restricted.
+    bench.intent.write_text(plain)
+    assert bench.run().status == 0
+    assert bench.released.read_text().replace('"', "").split() == ["time", "1", "2", "3", "4"]
+
+
+def test_the_command_is_told_what_its_permit_allows_and_can_keep_to_it(node: FakeNode, bench: Bench) -> None:
+    node.otherwise = restricted(["time"])
+    bench.work.write_text(
+        "import json, os, pandas\n"
+        "allowed = json.loads(os.environ['COMITY_PERMITTED'])['released']['columns']\n"
+        "table = pandas.read_csv(os.environ['COMITY_INPUT_PATIENTS'])\n"
+        "table[allowed].to_csv(os.environ['COMITY_OUTPUT_RELEASED'], index=False)\n"
+    )
+    done = bench.run()
+    assert done.status == 0, done.errors
+    assert bench.released.read_text() == "time\n1\n2\n3\n"
+
+
+def test_code_that_was_changed_while_it_ran_makes_nothing(node: FakeNode, bench: Bench) -> None:
+    with bench.work.open("a") as work:
+        work.write("open(__file__, 'a').write('# more')\n")
+    done = bench.run("--json")
+    assert done.json["outputs"]["released"]["causes"][0]["code"] == "context_drifted"
+    assert (len(node.discards), bench.released.exists()) == (1, False)
+
+
+def test_a_package_that_was_installed_while_it_ran_makes_nothing(
+    node: FakeNode, bench: Bench, tmp_path: Path
+) -> None:
+    (site := tmp_path / "site").mkdir()
+    with bench.work.open("a") as work:
+        work.write(f"import os; os.mkdir({str(site / 'more-1.dist-info')!r})\n")
+    words = ["exec", "--home", bench.home, "--intent", bench.intent, "--", sys.executable, bench.work]
+    done = subprocess.run(
+        [Path(sys.executable).with_name("comity"), *words],
+        env=environment(PYTHONPATH=str(site)),
+        capture_output=True,
+        check=False,
+    )
+    assert (done.returncode, len(node.discards), bench.released.exists()) == (1, 1, False), done.stderr
+
+
+def test_the_version_before_is_kept(bench: Bench) -> None:
+    for added in ("", " + '4,4\\n'"):
+        bench.work.write_text(bench.work.read_text().replace("(rows)", f"(rows{added})"))
+        assert bench.run().status == 0
+    (version,) = kept_versions(bench.released)
+    assert version.read_text() == PATIENTS
+
+
+def test_bytes_that_are_no_table_are_made_whole_or_not_at_all(node: FakeNode, bench: Bench) -> None:
+    text = INTENT.replace('format = "csv"', 'format = "file"\nmedia_type = "application/pdf"')
+    bench.intent.write_text(text)
+    assert bench.run().status == 0
+    (made,) = node.actuations
+    assert (made.media_type, made.rows, made.columns) == ("application/pdf", 0, [])
+    node.otherwise = restricted(["time"])
+    done = bench.run("--json")
+    assert (done.status, done.json["status"]) == (1, None)
+    assert done.json["causes"][0]["code"] == "restriction_not_enforceable"
+    assert len(node.said("/v1/starts", object)) == 1
+
+
+def test_without_a_policy_the_files_are_put_in_place_and_no_record_is_made(
+    node: FakeNode, bench: Bench
+) -> None:
+    node.otherwise = ungoverned
+    sidecar_of(bench.patients).unlink()
+    node.ledger.clear()
+    done = bench.run("--json")
+    # A node that does not say which inputs are governed has all of them verified.
+    assert (done.status, done.json["causes"][0]["code"]) == (1, "lineage_missing")
+    node.otherwise = nothing_governed
+    done = bench.run("--json")
+    assert done.json["outputs"]["released"]["became"] == "ungoverned"
+    assert (bench.released.read_text(), node.actuations) == (PATIENTS, [])
+
+
+def nothing_governed(form: Any) -> Any:
+    return replace(ungoverned(form), governed_inputs=[])
+
+
+# What is not
+
+
+def test_what_is_refused_is_not_started_and_says_why(node: FakeNode, bench: Bench) -> None:
+    node.otherwise = refused
+    done = bench.run()
+    assert done.status == 1
+    assert "not started: refuse" in done.errors
+    assert "the purpose is not allowed" in done.errors
+    assert "vote of clinic-south.example: refuse" in done.errors
+    assert node.said("/v1/starts", object) == []
+
+
+@pytest.mark.parametrize("written", [True, False])
+def test_another_organizations_asset_is_refused_before_anything_runs(
+    node: FakeNode, bench: Bench, *, written: bool
+) -> None:
+    """Also where the node has not said yet whose is what."""
+    node.otherwise = ungoverned
+    if written:
+        node.governs("*/patients")
+    bench.intent.write_text(INTENT.replace('asset = "released"', 'asset = "other.example/summary"'))
+    done = bench.run("--json")
+    assert (done.status, done.json["status"], done.json["outcome"]) == (1, None, "refuse")
+    assert [cause["code"] for cause in done.json["causes"]] == ["not_the_writer"]
+    assert "other.example/summary is another organization's asset" in bench.run().errors
+    assert (node.calls, bench.released.exists()) == ([], False)
+
+
+def test_an_own_asset_may_be_named_whole(node: FakeNode, bench: Bench) -> None:
+    node.governs("*/patients")
+    bench.intent.write_text(INTENT.replace('asset = "released"', f'asset = "{MEMBER}/released"'))
+    node.otherwise = ungoverned
+    bench.run()
+    assert [each.asset for form in node.steps for each in form.outputs] == [f"{MEMBER}/released"]
+
+
+def test_what_is_deferred_says_how_to_go_on_and_goes_on_under_the_same_run(
+    node: FakeNode, bench: Bench
+) -> None:
+    node.otherwise = deferred
+    done = bench.run("--run", "night-7")
+    assert done.status == 75
+    assert "needs an approval by health/dpo" in done.errors
+    assert "--run night-7" in done.errors
+    node.otherwise = execute
+    assert bench.run("--run", "night-7").status == 0
+    assert [form.run for form in node.steps] == ["night-7", "night-7"]
+
+
+def test_it_waits_as_long_as_it_is_told(node: FakeNode, bench: Bench) -> None:
+    node.decisions["release"] = [deferred, deferred, execute]
+    done = bench.run("--wait", 60)
+    assert done.status == 0, done.errors
+    assert "waits for an approval by health/dpo" in done.errors
+
+
+def test_an_input_that_was_changed_is_not_shown_to_the_command(node: FakeNode, bench: Bench) -> None:
+    bench.patients.write_text(PATIENTS.replace("1,1", "1,2"))
+    done = bench.run("--json")
+    assert (done.status, done.json["status"]) == (1, None)
+    assert done.json["causes"][0]["code"] == "digest_differs"
+    assert node.said("/v1/starts", object) == []
+
+
+def test_who_refuses_what_the_members_permit_is_said(node: FakeNode, bench: Bench) -> None:
+    bench.patients.write_text(PATIENTS.replace("1,1", "1,2"))
+    node.otherwise = lambda form: replace(execute(form), votes={MEMBER: "execute"})
+    said = bench.run().errors
+    assert "not started: refuse, by this machine (intent " in said
+    assert "; the members permit it, and that is not used" in said
+    assert f"vote of {MEMBER}: execute" in said
+
+
+def test_what_the_command_reads_is_what_was_verified(node: FakeNode, bench: Bench) -> None:
+    def swap(form: ReadForm) -> None:
+        bench.patients.write_text("time,sex\n9,9\n")
+
+    node.on_read = swap
+    assert bench.run().status == 0
+    assert bench.released.read_text() == PATIENTS
+
+
+def test_a_command_that_fails_makes_nothing_and_its_status_is_carried_through(
+    node: FakeNode, bench: Bench
+) -> None:
+    with bench.work.open("a") as work:
+        work.write("raise SystemExit(7)\n")
+    done = bench.run()
+    assert done.status == 7
+    assert "nothing is promoted" in done.errors
+    assert (node.actuations, node.discards, bench.released.exists(), bench.left_over()) == ([], [], False, [])
+
+
+def test_without_a_node_nothing_is_started(bench: Bench, node: FakeNode) -> None:
+    marker = bench.folder / "ran"
+    bench.work.write_text(f"open({str(marker)!r}, 'w')\n")
+    node.status, node.raw = 503, b'{"code": "no_quorum", "message": "starting"}'
+    assert bench.run().status == 1
+    (bench.home / "node.sock").rename(bench.home / "gone.sock")
+    try:
+        assert bench.run().status == 3
+    finally:
+        (bench.home / "gone.sock").rename(bench.home / "node.sock")
+    assert not marker.exists()
+
+
+@pytest.mark.parametrize("reads", [False, True])
+def test_after_a_permit_lapsed_the_work_is_recorded_as_what_it_is(
+    node: FakeNode, bench: Bench, *, reads: bool
+) -> None:
+    """What is decided then may rest on newer inputs than those that the command is given."""
+    if not reads:
+        bench.intent.write_text(
+            INTENT.replace(INTENT[INTENT.index("[inputs") : INTENT.index("[outputs")], "")
+        )
+
+    def lapsed(form: StartForm) -> StartAnswer:
+        raise Refusal(409, "permit_expired", "ask again")
+
+    node.decisions["release"] = [execute, lambda form: replace(execute(form), intent="cd" * 32)]
+    node.starts = [lapsed]
+    done = bench.run("--json", command=("sh", "-c", 'echo n > "$COMITY_OUTPUT_RELEASED"'))
+    if reads:
+        assert (done.status, done.json["error"]["code"], node.actuations) == (1, "permit_expired", [])
+    else:
+        assert (done.status, done.json["intent"]) == (0, "cd" * 32), done.errors
+        assert [each.intent for each in node.actuations] == ["cd" * 32]
+
+
+def test_a_program_that_is_not_there_is_said_before_anything_is_asked(node: FakeNode, bench: Bench) -> None:
+    done = bench.run(command=("no-such-program",))
+    assert (done.status, node.calls) == (2, [])
+    assert "no-such-program" in done.errors
+
+
+# Killed
+
+
+@pytest.mark.parametrize("when", ["started", "working", "before the record", "after the record"])
+def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_says(
+    node: FakeNode, bench: Bench, monkeypatch: pytest.MonkeyPatch, when: str
+) -> None:
+    assert bench.run().status == 0
+    before = bench.released.read_text()
+    script = bench.work.read_text().replace("(rows)", "(rows + '4,4\\n')")
+    bench.work.write_text(script)
+    victim: list[ComityProcess] = []
+
+    def kill() -> None:
+        if victim:
+            victim[0].kill()
+            victim[0].wait()
+
+    def dying(name: str, *, after: bool = False) -> None:
+        answer = getattr(FakeNode, name)
+
+        def act(self: FakeNode, form: Any) -> Any:
+            if not victim:
+                return answer(self, form)
+            if after:
+                answer(self, form)
+            kill()
+            raise Refusal(503, "no_quorum")
+
+        monkeypatch.setattr(FakeNode, name, act)
+
+    if when == "working":
+        bench.work.write_text("import os\nos.kill(os.getppid(), 9)\n" + script)
+    else:
+        dying("_start" if when == "started" else "_actuate", after=when == "after the record")
+    process = bench.start("--run", "night-1", stdout=DEVNULL, stderr=DEVNULL)
+    victim.append(process)
+    process.wait(60)
+    victim.clear()
+    assert process.returncode == -signal.SIGKILL
+    recorded = node.ledger[f"{MEMBER}/released", ""][0]
+    new = hashlib.sha256((before + "4,4\n").encode()).hexdigest()
+    assert (recorded == new) == (when == "after the record")
+    assert bench.released.read_text() == before
+    if when == "after the record":
+        # Whoever asks next puts in place what was recorded, before anything else.
+        node.otherwise = refused
+        assert bench.run().status == 1
+        assert bench.released.read_text() == before + "4,4\n"
+        assert json.loads(sidecar_of(bench.released).read_text())["digest"] == new
+        node.otherwise = execute
+    bench.work.write_text(script)
+    assert bench.run("--run", "night-1").status == 0
+    assert bench.released.read_text() == before + "4,4\n"
+    assert bench.left_over() == []
+
+
+def test_the_work_folder_of_a_process_that_lives_is_left_alone(node: FakeNode, bench: Bench) -> None:
+    bench.work.write_text("print('ready', flush=True)\ninput()\n" + bench.work.read_text())
+    slow = bench.start(stdin=PIPE)
+    assert slow.stdout is not None
+    assert slow.stdout.readline() == "ready\n"
+    other = bench.folder / "other.py"
+    other.write_text(bench.work.read_text().partition("input()\n")[2])
+    assert bench.run(command=(sys.executable, other)).status == 0
+    _, errors = slow.communicate("go\n", timeout=60)
+    assert slow.returncode == 0, errors
+
+
+# What is measured
+
+
+def test_the_code_is_the_command_and_the_files_that_it_names(tmp_path: Path) -> None:
+    (tmp_path / "lib").mkdir()
+    (tmp_path / "lib" / "a.R").write_text("1")
+    (tmp_path / "lib" / ".hidden").mkdir()
+    first = measure_process(["sh", "-c", "true"], tmp_path, ["lib"])
+    assert (first.files, first.context) == (1, None)
+    assert measure_process(["sh", "-c", "false"], tmp_path, ["lib"]).digest != first.digest
+    (tmp_path / "lib" / "a.R").write_text("2")
+    assert measure_process(["sh", "-c", "true"], tmp_path, ["lib"]).digest != first.digest
+    with pytest.raises(ConfigError, match="nothing: there is no such file"):
+        measure_process(["sh"], tmp_path, ["nothing"])
+
+
+def test_no_more_is_read_of_a_folder_of_code_than_code_may_be(tmp_path: Path) -> None:
+    """It may hold data: here more than any memory."""
+    with (tmp_path / "data.bin").open("wb") as file:
+        file.truncate(2**42)
+    with pytest.raises(ConfigError, match=r"data\.bin: name the files that are code"):
+        measure_process(["sh"], tmp_path, ["."])
+
+
+def test_only_what_this_environment_runs_is_said_to_be_measured(node: FakeNode, bench: Bench) -> None:
+    assert is_this_python(Path(sys.executable))
+    assert not is_this_python(Path("/bin/sh"))
+    bench.run()
+    bench.run(command=("sh", "-c", 'cp "$COMITY_INPUT_PATIENTS" "$COMITY_OUTPUT_RELEASED"'))
+    with_context, without = node.steps
+    assert with_context.context is not None
+    assert with_context.context.code == with_context.code
+    assert without.context is None
+
+
+def test_no_dagster_is_imported() -> None:
+    code = "import sys, comity.steps.exec.governed_process as p\nsys.exit('dagster' in sys.modules)"
+    assert subprocess.run([sys.executable, "-P", "-c", code], check=False).returncode == 0
+
+
+# The intent file
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "said"),
+    [
+        ("step =", "stepp =", "stepp"),
+        ('asset = "released"', "asset = 7", "outputs.released.asset"),
+        ('asset = "released"', 'asset = "released/"', "outputs.released.asset: 'released/' is no name"),
+        ('asset = "released"', 'asset = "/released"', "outputs.released.asset: '/released' is no name"),
+        ('asset = "released"', f'asset = "spiffe://{MEMBER}/released"', "is no name of an asset"),
+        ('asset = "released"', f'asset = "{MEMBER.title()}/released"', "is no name of an asset"),
+        ('asset = "released"', 'asset = "Released"', "'Released' is another asset"),
+        ('asset = "patients"', 'asset = "patients/"', "inputs.patients.asset: 'patients/' is no name"),
+        ('asset = "patients"', 'asset = "PATIENTS"', "'PATIENTS' is another asset"),
+        ("[outputs.released]", "[outputs.Released]", "environment variable"),
+        ("[outputs.released]", '[outputs."a=b"]', "environment variable"),
+        ('"own/released.csv"', '"own/\\u0000"', "no name of a file"),
+        ('"own/released.csv"', '"own/.."', "no name of a file"),
+        ('"own/released.csv"', f'"{"x" * 300}"', "longer than"),
+        ('format = "csv"', 'format = "xml"', "format"),
+        ('format = "csv"', 'format = "file"', "media_type"),
+        ('purpose = "survival_study"', 'home = "/"', "command line"),
+        ("[inputs", "[[inputs", "inputs"),
+    ],
+)
+def test_what_is_wrong_in_an_intent_file_is_named(
+    node: FakeNode, bench: Bench, old: str, new: str, said: str
+) -> None:
+    node.governs("*/patients", f"{MEMBER}/released")
+    text = bench.intent.read_text()
+    assert old in text
+    bench.intent.write_text(text.replace(old, new, 1))
+    done = bench.run("--json")
+    assert done.status == 2, done.errors
+    assert done.json["error"]["code"] == "config_wrong"
+    place, _, problem = done.json["error"]["message"].partition(": ")
+    assert said in problem
+    assert int(place.removeprefix(f"{bench.intent}:")) > 0
+    assert node.calls == []
+
+
+@pytest.mark.parametrize(
+    ("file", "said"),
+    [
+        ("own/released.csv", "another output"),
+        ("lib/../own/released.csv", "another output"),
+        ("link/released.csv", "another output"),
+        ("own/released.csv.comity", "another output"),
+        ("own/patients.csv", "another asset is read"),
+        ("lib/../own/patients.csv.comity", "another asset is read"),
+        ("own/made_before.csv.comity", ".comity is the ending"),
+    ],
+)
+def test_no_output_takes_the_place_of_another_file(
+    node: FakeNode, bench: Bench, file: str, said: str
+) -> None:
+    (bench.folder / "lib").mkdir()
+    (bench.folder / "link").symlink_to(bench.own)
+    bench.intent.write_text(f'{INTENT}\n[outputs.second]\nasset = "second"\nfile = "{file}"\n')
+    done = bench.run()
+    assert (done.status, node.calls) == (2, [])
+    assert f"outputs.second.file: {said}" in done.errors
+
+
+def test_an_asset_may_be_made_in_the_place_where_it_was_read(node: FakeNode, bench: Bench) -> None:
+    bench.intent.write_text(
+        INTENT.replace('"released"', '"patients"').replace("released.csv", "patients.csv")
+    )
+    assert bench.run().status == 0
+    assert node.actuations[0].asset == f"{MEMBER}/patients"
+
+
+def test_an_intent_file_without_end_is_not_read(node: FakeNode, bench: Bench) -> None:
+    bench.intent.write_text(INTENT + "#" * 300_000)
+    assert bench.run().status == 2
+
+
+GIVEN: dict[str, Any] = {"home": "/h", "folder": "/f", "run": "r", "command": ["true"]}
+VALUES = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=20) | st.binary(max_size=8),
+    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=12), inner, max_size=4),
+    max_leaves=12,
+)
+KEYS = st.sampled_from(["step", "outputs", "inputs", "code", "job", "purpose", "wait_s", "ticket", "asset"])
+OUTPUT = st.fixed_dictionaries(
+    {"asset": st.text(max_size=300), "file": st.text(max_size=300)},
+    optional={"format": VALUES, "columns": VALUES, "versions": VALUES, "partition": st.text()},
+)
+
+
+@given(
+    st.dictionaries(KEYS, VALUES)
+    | st.fixed_dictionaries(
+        {
+            "step": st.text(min_size=1, max_size=20),
+            "outputs": st.dictionaries(st.text(max_size=8) | st.just("a"), OUTPUT),
+        }
+    )
+)
+def test_a_hostile_plan_is_a_plan_or_an_error_of_ours(values: dict[str, Any]) -> None:
+    try:
+        plan = read_plan(TomlDocument("intent.toml", "", values | GIVEN))
+    except ConfigError:
+        return
+    for output in plan.outputs.values():
+        path = plan.path(output.file)
+        assert path.name not in ("", ".", "..")
+        assert "\0" not in str(path)
+
+
+@example("step = 1\n\u00a0".encode())
+@example(b"step = 1\n\r")
+@given(
+    st.binary(max_size=200)
+    | st.text(max_size=200).map(lambda text: (INTENT + text).encode("utf-8", "replace"))
+)
+def test_hostile_bytes_are_a_plan_or_an_error_of_ours(data: bytes) -> None:
+    try:
+        document = parse_toml(data, 262_144, "intent.toml")
+        read_plan(replace(document, values=document.values | GIVEN))
+    except ConfigError:
+        return
+
+
+def test_what_a_node_says_of_a_sidecar_is_not_believed(
+    node: FakeNode, bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from comity.node.client.forms import ActuationAnswer
+
+    def answer(self: FakeNode, form: Any) -> ActuationAnswer:
+        return ActuationAnswer("aa" * 32, "no base64!")
+
+    monkeypatch.setattr(FakeNode, "_actuate", answer)
+    done = bench.run()
+    assert done.status == 1
+    assert not bench.released.exists()
+    # The bytes stay beside: what was recorded is put in place when the node says so.
+    assert [each for each in bench.left_over() if each.name.startswith("released.csv.")]

@@ -1,0 +1,86 @@
+"""`comity exec` and the records beside a file: they say which asset the file is, whatever the intent file calls it."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from comity.node.client import ReadAnswer, TermForm
+from comity.protocol.errors import ConfigError
+from comity.protocol.records import decode_body
+from comity.protocol.toml_document import parse_toml
+from comity.steps.exec.assets import require_assets
+from comity.steps.exec.plan import read_plan
+from comity.steps.storage.files import VERSIONS_FOLDER, sidecar_of
+from comity.steps.storage.input_asset import why_refused
+from sidecars import sidecar
+from specimens import specimens
+
+MADE: Any = decode_body(specimens()["actuation"])
+WRITER, _, OWN = MADE.asset.partition("/")
+PART = MADE.partition
+
+
+def check(
+    folder: Path, asset: str, *, kind: str = "inputs", partition: str = PART, member: str = WRITER
+) -> None:
+    """Check an intent file with one file of this name, at a node whose policy governs the asset that was made."""
+    (folder / "governed.json").write_text(json.dumps({"member": member, "patterns": [MADE.asset]}))
+    given = f'home = "{folder}"\nfolder = "{folder}"\nrun = "1"\ncommand = ["true"]\nstep = "costs"\n'
+    given += '[outputs.costs]\nasset = "costs"\nfile = "costs.csv"\n'
+    given += f'[{kind}.x]\nasset = "{asset}"\npartition = "{partition}"\nfile = "own/x.csv"\n'
+    document = parse_toml(given.encode(), 10_000, "costs.toml")
+    require_assets(read_plan(document), document)
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    """A file of the asset, with its records."""
+    (tmp_path / "own").mkdir()
+    made = tmp_path / "own/x.csv"
+    made.write_text("a\n1\n")
+    sidecar_of(made).write_bytes(sidecar(1))
+    return made
+
+
+@pytest.mark.parametrize("kind", ["inputs", "outputs"])
+def test_a_file_is_the_asset_that_its_records_name(tmp_path: Path, file: Path, kind: str) -> None:
+    for asset in (OWN, MADE.asset):
+        check(tmp_path, asset, kind=kind)
+    for asset, partition in (("biling", PART), (f"other.example/{OWN}", PART), (OWN, "another")):
+        with pytest.raises(ConfigError, match=rf"{kind}\.x\.file: this file is .*{MADE.asset}, according"):
+            check(tmp_path, asset, kind=kind, partition=partition)
+    # The file is a partner's: an own asset of the same name is another one.
+    check(tmp_path, MADE.asset, kind=kind, member="reader.example")
+    with pytest.raises(ConfigError, match=f"this file is .*{MADE.asset}"):
+        check(tmp_path, OWN, kind=kind, member="reader.example")
+
+
+def test_an_input_without_its_records_is_known_by_those_of_earlier_versions(
+    tmp_path: Path, file: Path
+) -> None:
+    before = file.parent / VERSIONS_FOLDER / f"{file.name}.{1:016x}"
+    before.parent.mkdir()
+    sidecar_of(file).rename(sidecar_of(before))
+    check(tmp_path, "biling")
+    before.write_text("a\n0\n")
+    with pytest.raises(ConfigError, match=f"this file is .*{MADE.asset}"):
+        check(tmp_path, "biling")
+
+
+def test_records_that_cannot_be_read_do_not_make_an_input_ungoverned(tmp_path: Path, file: Path) -> None:
+    sidecar_of(file).write_bytes(sidecar(1)[:-9])
+    with pytest.raises(ConfigError, match=r"x\.csv\.comity cannot be read"):
+        check(tmp_path, "biling")
+    # The node refuses the input, with its own reason.
+    check(tmp_path, OWN)
+
+
+def test_a_changed_input_names_its_cure_wherever_it_is_read() -> None:
+    answer = ReadAnswer(admitted=False, causes=[TermForm("content_changed", message="the bytes differ")])
+    (own,), (partners,) = why_refused(answer, partners=False), why_refused(answer, partners=True)
+    assert own.message == "the bytes differ; make the asset again, or restore the recorded data"
+    assert partners.message == "the bytes differ"

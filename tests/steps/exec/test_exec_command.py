@@ -1,0 +1,180 @@
+"""The command of `comity exec`: its output, the signals that reach it, its end, and what it leaves running."""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from comity.steps.exec import command as process_command
+from exec_runs import END_S, PATIENTS, Bench, ended
+from fake_node import FakeNode
+
+
+@pytest.fixture(autouse=True)
+def heard_signals() -> Iterator[None]:
+    """What is started ignores what this process does, and a worker may ignore SIGTERM."""
+    before = signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    yield
+    signal.signal(signal.SIGTERM, before)
+
+
+def test_the_output_is_the_commands_own(node: FakeNode, bench: Bench) -> None:
+    with bench.work.open("a") as work:
+        work.write("print('its own words')\n")
+    done = bench.run()
+    assert done.output == "its own words\n"
+    done = bench.run("--json")
+    assert len(done.output.splitlines()) == 1
+    assert "its own words" in done.errors
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1])
+def test_a_signal_reaches_the_command_and_its_end_is_told(
+    node: FakeNode, bench: Bench, number: signal.Signals
+) -> None:
+    bench.work.write_text(
+        "import signal, sys\n"
+        f"signal.signal({int(number)}, lambda *_: sys.exit(40))\n"
+        "print('ready', flush=True)\n"
+        "while True:\n    signal.pause()\n"
+    )
+    process = bench.start()
+    assert process.stdout is not None
+    assert process.stdout.readline() == "ready\n"
+    process.send_signal(number)
+    assert ended(process).status == 40
+
+
+def test_a_command_that_a_signal_ended_is_told_as_a_shell_does(node: FakeNode, bench: Bench) -> None:
+    bench.work.write_text("import os\nos.kill(os.getpid(), 9)\n")
+    assert bench.run().status == 128 + 9
+    assert node.actuations == []
+
+
+AFTER_ITS_END = "while kill -0 $$ 2>/dev/null; do :; done"
+"""What a shell leaves running begins so: until the shell itself is gone."""
+
+
+def test_what_the_command_leaves_running_writes_to_its_end(node: FakeNode, bench: Bench) -> None:
+    late = f'({AFTER_ITS_END}; cat "$COMITY_INPUT_PATIENTS" > "$COMITY_OUTPUT_RELEASED") &'
+    done = bench.run(command=("sh", "-c", late))
+    assert (done.status, bench.released.read_text()) == (0, PATIENTS), done.errors
+
+
+def test_what_is_left_in_another_group_is_waited_for(tmp_path: Path) -> None:
+    """As by what `timeout` starts."""
+    end = tmp_path / "end"
+    os.mkfifo(end)
+    apart = "import os, sys; os.setpgid(0, 0); os.execvp(sys.argv[1], sys.argv[1:])"
+    stays = f"(read line < {end}) > /dev/null 2>&1 &"
+    done = _output(sys.executable, "-c", ALONE, f"'{sys.executable}' -c '{apart}' sh -c '{stays}'")
+    end.write_text("now\n")
+    assert done.splitlines()[-1] == str(process_command.Ended(0, left=True))
+
+
+def test_what_may_be_unfinished_is_discarded(node: FakeNode, bench: Bench) -> None:
+    """A signal ends the waiting for what the command leaves running."""
+    end = bench.folder / "end"
+    os.mkfifo(end)
+    copy = 'cp "$COMITY_INPUT_PATIENTS" "$COMITY_OUTPUT_RELEASED"'
+    stays = f"({AFTER_ITS_END}; kill $PPID; read line < '{end}') > /dev/null 2>&1 &"
+    done = bench.run("--json", command=("sh", "-c", f"{copy}\n{stays}"))
+    end.write_text("now\n")
+    made = done.json["outputs"]["released"]
+    assert (done.status, made["became"], made["causes"][0]["code"]) == (1, "discarded", "file_unusable")
+    assert "outlast it; have the command wait for them" in made["causes"][0]["message"]
+    assert (len(node.discards), bench.released.exists()) == (1, False)
+
+
+@pytest.mark.parametrize("left", [False, True])
+def test_what_is_left_of_a_command_is_told_where_orphans_are_not_adopted(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, *, left: bool
+) -> None:
+    """As on macOS."""
+    monkeypatch.setattr(process_command, "_adopts", lambda: False)
+    monkeypatch.setattr(process_command, "LEFT_WAIT_S", 0.0)
+    monkeypatch.setattr(process_command, "_UNSAID_S", 0.0 if left else 60.0)
+    end, written = tmp_path / "end", tmp_path / "written"
+    os.mkfifo(end)
+    said: list[str] = []
+    stays = f"read line < '{end}'" if left else f"{AFTER_ITS_END}; : > '{written}'"
+    ended = process_command.run_command(("sh", "-c", f"({stays}) &"), {}, said.append)
+    if left:
+        end.write_text("now\n")
+    assert (ended, len(said), written.exists()) == (process_command.Ended(0, left), int(left), not left)
+
+
+ALONE = """
+import sys
+from comity.steps.exec import command as process_command
+process_command.LEFT_WAIT_S = 0.0
+print(process_command.run_command(("sh", "-c", sys.argv[1]), {}, print))
+"""
+"""Runs a command in a process of its own."""
+
+
+def test_children_that_were_there_before_are_none_of_the_commands(tmp_path: Path) -> None:
+    """As the `tee` of a script that begins with `exec > >(tee FILE)` and ends with `exec comity exec`."""
+    end = tmp_path / "end"
+    os.mkfifo(end)
+    script = f"""(read line < '{end}') > /dev/null 2>&1 &
+        exec "$@" """
+    done = _output("sh", "-c", script, "sh", sys.executable, "-c", ALONE, "true")
+    end.write_text("now\n")
+    assert done == f"{process_command.Ended(0)}\n"
+
+
+def test_a_command_sees_the_end_of_a_process_that_it_has_let_go(tmp_path: Path) -> None:
+    name = tmp_path / "pid"
+    lets_go = f"(sh -c 'echo $$ > {name}' &); while [ ! -s '{name}' ]; do :; done"
+    waits = f"while kill -0 $(cat '{name}') 2>/dev/null; do :; done"
+    done = _output(sys.executable, "-c", ALONE, f"{lets_go}; {waits}")
+    assert done == f"{process_command.Ended(0)}\n"
+
+
+def test_a_signal_that_is_ignored_stays_so() -> None:
+    """As the hangup under `nohup`."""
+    both = "trap 'exit 40' TERM; kill -HUP $PPID; kill -TERM $PPID; while :; do :; done"
+    ignores = """trap '' HUP
+        exec "$@" """
+    done = _output("sh", "-c", ignores, "sh", sys.executable, "-c", ALONE, both)
+    assert done == f"{process_command.Ended(40)}\n"
+
+
+def test_a_signal_that_comes_just_before_the_waiting_is_heard() -> None:
+    with process_command._passing_on() as signals:
+        os.kill(os.getpid(), signal.SIGUSR1)
+        assert select.select([signals.woken], [], [], END_S)[0]
+        signals.wait()
+        assert signals._waiting == [signal.SIGUSR1]
+
+
+def test_a_command_that_may_not_be_signalled_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As one that `sudo` runs."""
+
+    def refused(_pid: int, _number: int) -> None:
+        raise PermissionError
+
+    monkeypatch.setattr(os, "kill", refused)
+    done = process_command.run_command(("sh", "-c", "kill -USR1 $PPID; exit 3"), {}, print)
+    assert done == process_command.Ended(3)
+
+
+def test_a_command_that_failed_is_told_where_the_ends_of_children_are_ignored() -> None:
+    ignores = (
+        "import os, signal, sys; signal.signal(signal.SIGCHLD, signal.SIG_IGN); "
+        "os.execv(sys.argv[1], sys.argv[1:])"
+    )
+    done = _output(sys.executable, "-c", ignores, sys.executable, "-c", ALONE, "exit 3")
+    assert done == f"{process_command.Ended(3)}\n"
+
+
+def _output(*command: str) -> str:
+    return subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=END_S, check=True).stdout

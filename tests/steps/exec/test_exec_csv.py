@@ -1,0 +1,62 @@
+"""`comity exec` and CSV as people save it: one form for every later reader, or the setting that decides."""
+
+from __future__ import annotations
+
+import pytest
+
+from comity.protocol.errors import ConfigError
+from comity.protocol.toml_document import parse_toml
+from comity.steps.exec.plan import read_plan
+from exec_runs import Bench
+from fake_node import FakeNode
+
+GIVEN = 'home = "/h"\nfolder = "/f"\nrun = "1"\ncommand = ["true"]\n'
+HEAD = 'step = "import"\n'
+OUTPUT = '[outputs.{0}]\nasset = "{0}"\nfile = "own/{0}.csv"\nformat = "csv"\n'
+TEXT = "time;site\n1,5;Zoë\n"
+
+
+def test_each_output_is_one_table_or_names_the_setting_that_decides(node: FakeNode, bench: Bench) -> None:
+    outputs = [
+        OUTPUT.format("known"),
+        OUTPUT.format("asked"),
+        OUTPUT.format("set") + 'encoding = "cp1252"\ndecimal = ","\n',
+    ]
+    bench.intent.write_text(HEAD + "".join(outputs))
+    bench.work.write_text(
+        "import os\n"
+        f"text = {TEXT!r}\n"
+        "open(os.environ['COMITY_OUTPUT_KNOWN'], 'w', encoding='utf-16').write(text.replace(',', '.'))\n"
+        "open(os.environ['COMITY_OUTPUT_ASKED'], 'w', encoding='utf-8').write(text)\n"
+        "open(os.environ['COMITY_OUTPUT_SET'], 'w', encoding='cp1252').write(text)\n"
+    )
+    done = bench.run()
+    assert done.status == 1
+    assert "line 2, column 1 ('time'): the sign in the number may be the decimal sign" in done.errors
+    assert "Settings belong below [outputs.asked] in the intent file" in done.errors
+    for name in ("known", "set"):
+        assert (bench.own / f"{name}.csv").read_text(encoding="utf-8") == "time,site\n1.5,Zoë\n"
+    assert [(made.rows, made.columns) for made in node.actuations] == [(1, ["time", "site"])] * 2
+    (said,) = node.discards
+    assert (said.size, said.causes[0].code) == (len(TEXT.encode()), "not_a_table")
+
+
+@pytest.mark.parametrize(
+    ("line", "problem"),
+    [
+        ('separator = ";;"', 'one character, such as ";"'),
+        ('decimal = "x"', 'decimal is "," or "."'),
+        ("header = -1", "the number of a line"),
+        ('encoding = "windows"', "such as"),
+        ('encoding = "base64"', 'such as "cp1252"'),
+        ("units = 1", "true or false"),
+    ],
+)
+def test_a_setting_without_a_meaning_is_found_before_anything_runs(line: str, problem: str) -> None:
+    text = GIVEN + HEAD + OUTPUT.format("visits") + line
+    with pytest.raises(ConfigError, match=problem):
+        read_plan(parse_toml(text.encode(), 10_000, "import.toml"))
+    with pytest.raises(ConfigError, match="format"):
+        read_plan(
+            parse_toml(text.replace(line, "header = 2").replace('"csv"', '"parquet"').encode(), 10_000, "i")
+        )

@@ -1,0 +1,158 @@
+"""Large tables in a database: what is written, recorded and read in batches is the table that the step returned."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import dagster as dg
+import duckdb
+import msgpack
+import polars as pl
+import pyarrow as pa
+import pytest
+
+from comity.node.client import PermittedOutput
+from comity.steps.storage.declared import NOTHING
+from comity.steps.storage.duckdb_storage import WrittenTable
+from comity.steps.tables import batches
+from comity.steps.tables.digest import LargeDigest, table_form
+from comity.steps.tables.formats import UnwritableError
+from dagster_runs import failure, materialize
+from duckdb_tables import RELEASED, Own, ReadFailedError, consumed, returning
+from fake_node import FakeNode, execute, fake_home
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
+
+PERMITTED = PermittedOutput("clinic-north.example/released", "", "execute", [], True)
+ROWS = 40_000
+GROUP_ROWS = 16_384
+WARDS = pa.array([f"ward {row % 7}" if row % 11 else None for row in range(ROWS)])
+TABLE = pa.table({"n": range(ROWS), "ward": WARDS.dictionary_encode(), "empty": pa.nulls(ROWS)})
+
+
+@pytest.fixture(autouse=True)
+def small_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batches, "LARGE_BYTES", 100_000)
+
+
+@pytest.fixture
+def own(tmp_path: Path) -> Own:
+    return Own(tmp_path)
+
+
+@pytest.fixture
+def node() -> Iterator[FakeNode]:
+    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
+        yield running
+
+
+def make(own: Own, value: Any) -> Any:
+    """Write a version without a node."""
+    storage = own.storage()
+    staged = storage.stage(RELEASED, storage.prepare(batches.returned(value)))
+    found = storage.verify(staged, PERMITTED, NOTHING)
+    storage.promote(RELEASED, staged, b"{}")
+    return found
+
+
+@pytest.mark.parametrize("rows", [1, 5_000, ROWS])
+def test_a_stranger_writes_the_same_digest_by_the_page(rows: int) -> None:
+    with LargeDigest(TABLE.schema) as digest:
+        assert sum(map(len, digest.through(TABLE.slice(at, rows) for at in range(0, 9 * rows, rows)))) > 0
+        said = digest.result()
+    table = TABLE.slice(0, 9 * rows)
+    groups = [
+        b"".join(table_form(table.slice(at, GROUP_ROWS))) for at in range(0, table.num_rows, GROUP_ROWS)
+    ]
+    fields = [["n", "int64"], ["ward", "text"], ["empty", "int32"]]
+    form = msgpack.packb(["comity-table-2", table.num_rows, fields]) + b"".join(
+        hashlib.blake2b(group, digest_size=32).digest() for group in groups
+    )
+    assert (said.digest, said.size) == (hashlib.sha256(form).hexdigest(), sum(map(len, groups)))
+
+
+def test_a_large_table_comes_back_as_it_was(own: Own) -> None:
+    found = make(own, TABLE.to_reader(3_000))
+    assert (found.rows, found.media_type) == (ROWS, "application/vnd.comity.table.v2")
+    kept = own.storage().current(RELEASED)
+    assert kept is not None
+    assert kept.digest.digest == found.digest
+    assert kept.table.whole().cast(TABLE.schema).equals(TABLE)
+    assert kept.table.schema.equals(TABLE.schema)
+    assert list(own.path.parent.iterdir()) == [own.path], "the copy has no name"
+    # Types that somebody has changed are no reason to refuse the values.
+    name = kept.version.name
+    own.do(f"COMMENT ON TABLE comity_versions.{name} IS 'none'")
+    again = own.storage().current(RELEASED)
+    assert again is not None
+    assert (again.digest, again.table.schema.field("ward").type) == (kept.digest, pa.string())
+
+
+def test_each_kind_of_reader_gets_a_large_table_while_the_database_is_free(node: FakeNode, own: Own) -> None:
+    @dg.asset
+    def released() -> pa.Table:
+        return TABLE.select(["n"])
+
+    def query(released: pl.LazyFrame) -> pl.LazyFrame:
+        assert isinstance(released, pl.LazyFrame)
+        return released.filter(pl.col("n") % 2 == 0)
+
+    def relation(released: duckdb.DuckDBPyRelation) -> duckdb.DuckDBPyRelation:
+        assert released.aggregate("count(*)").fetchall() == [(ROWS,)]
+        return released.filter("n % 2 = 0")
+
+    def reader(released: pa.RecordBatchReader) -> pa.RecordBatchReader:
+        return released
+
+    for function, kind in (
+        (query, pl.LazyFrame),
+        (relation, duckdb.DuckDBPyRelation),
+        (reader, pa.RecordBatchReader),
+    ):
+        function.__annotations__ = {"released": kind}
+    assets = [released, *map(dg.asset, (query, relation, reader))]
+    result = materialize(node, *assets, resources=own.resources())
+    assert result.success, [failure(result, each) for each in ("query", "relation", "reader")]
+    counted = [own.ask(f"SELECT count(*), min(n) FROM {name}") for name in ("query", "relation", "reader")]
+    assert counted == [[(ROWS // 2, 0)], [(ROWS // 2, 0)], [(ROWS, 0)]]
+
+
+def test_a_large_table_that_was_changed_is_refused(node: FakeNode, own: Own) -> None:
+    assert materialize(node, returning(TABLE), resources=own.resources()).success
+    ((name,),) = own.ask("SELECT name FROM comity.versions")
+    assert len(consumed(node, own)) == ROWS
+    own.do(f"UPDATE comity_versions.{name} SET n = 7 WHERE n = 30000")
+    with pytest.raises(ReadFailedError) as caught:
+        consumed(node, own)
+    assert caught.value.codes == ["digest_differs"]
+
+
+def test_rows_that_cannot_be_had_leave_the_version_before(own: Own) -> None:
+    make(own, TABLE)
+
+    def rows() -> Iterator[Any]:
+        yield from TABLE.to_batches(10_000)
+        raise ValueError("secret-7")
+
+    with pytest.raises(UnwritableError) as caught:
+        make(own, pa.RecordBatchReader.from_batches(TABLE.schema, rows()))
+    assert "secret-7" not in str(caught.value)
+    assert own.ask("SELECT count(*) FROM released") == [(ROWS,)]
+    assert own.tables() == 1
+
+
+def test_a_large_table_that_the_function_wrote_is_held_to_its_permit(own: Own) -> None:
+    with duckdb.connect(str(own.scratch)) as connection:
+        connection.execute(f"CREATE TABLE t AS SELECT range AS n, range % 7 AS ward FROM range({ROWS})")
+    storage, written = own.storage(), WrittenTable(own.scratch, "t")
+    staged = storage.stage(RELEASED, storage.adopt(written, PERMITTED))
+    assert storage.verify(staged, PERMITTED, NOTHING).rows == ROWS
+    narrow = dataclasses.replace(PERMITTED, mode="restrict", columns=["n"], all_columns=False)
+    beyond = storage.stage(RELEASED, storage.adopt(written, narrow))
+    assert (beyond.name, beyond.digest) == ("", staged.digest), "it is recorded, and not written"
+    with pytest.raises(UnwritableError, match="not permitted: 'ward'"):
+        storage.verify(beyond, narrow, NOTHING)

@@ -1,0 +1,545 @@
+"""What a DuckDB database keeps: versions that nobody changes unseen, under names that it tells apart, one at a time."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import duckdb
+import pytest
+
+from comity.node.client import PermittedOutput, StartAnswer
+from comity.protocol.errors import ConfigError
+from comity.steps.storage.declared import NOTHING
+from comity.steps.storage.duckdb_connection import DatabaseBusyError, catalog_of, opened, translated
+from comity.steps.storage.duckdb_large import StoredTable
+from comity.steps.storage.duckdb_storage import DuckDBStorage, WrittenTable
+from comity.steps.storage.duckdb_versions import write_rows
+from comity.steps.storage.files import FileError
+from comity.steps.storage.port import Slot
+from comity.steps.tables.arrow import arrow_table
+from comity.steps.tables.digest import table_digest
+from comity.steps.tables.formats import UnwritableError
+from dagster_runs import failure, materialize
+from duckdb_tables import (
+    EVERY_TYPE,
+    RELEASED,
+    Own,
+    ReadFailedError,
+    consumed,
+    frame,
+    made_often,
+    returning,
+    shown,
+)
+from fake_node import FakeNode, execute, fake_home
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::dagster.BetaWarning")]
+
+PERMITTED = PermittedOutput("clinic-north.example/released", "", "execute", [], True)
+
+
+@pytest.fixture
+def node() -> Iterator[FakeNode]:
+    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
+        yield running
+
+
+@pytest.fixture
+def own(tmp_path: Path) -> Own:
+    return Own(tmp_path)
+
+
+# Versions
+
+
+def test_a_kept_version_that_was_changed_is_not_put_back(node: FakeNode, own: Own) -> None:
+    digests = made_often(node, own, 1, 2)
+    ((old,),) = own.ask(f"SELECT name FROM comity.versions WHERE digest = '{digests[0]}'")
+    own.do(f"UPDATE comity_versions.{old} SET n = 7")
+    assert not own.storage().put_back(RELEASED, digests[0])
+    assert shown(own) == 2
+
+
+def test_what_was_staged_long_ago_and_never_recorded_is_taken_away(node: FakeNode, own: Own) -> None:
+    storage = own.storage()
+    storage.stage(RELEASED, storage.prepare(EVERY_TYPE))
+    own.do("UPDATE comity.versions SET staged_at = staged_at - 8 * 24 * 3600 * 1000")
+    assert own.tables() == 1
+    made_often(node, own, 1)
+    assert own.tables() == 1
+
+
+# What somebody did to it
+
+
+TAMPERED = {
+    "a cell": "UPDATE comity_versions.{name} SET n = 7 WHERE time = 2",
+    "a row too few": "DELETE FROM comity_versions.{name} WHERE time = 2",
+    "a row too many": "INSERT INTO comity_versions.{name} SELECT * FROM comity_versions.{name} LIMIT 1",
+    "the order of rows": "CREATE OR REPLACE TABLE comity_versions.{name} AS"
+    " SELECT * FROM comity_versions.{name} ORDER BY time DESC",
+    "a type": "ALTER TABLE comity_versions.{name} ALTER n TYPE VARCHAR",
+    "a name": "ALTER TABLE comity_versions.{name} RENAME n TO m",
+    "a missing value": "UPDATE comity_versions.{name} SET n = NULL WHERE time = 2",
+}
+
+
+@pytest.mark.parametrize("what", TAMPERED)
+def test_a_table_that_was_changed_is_refused(node: FakeNode, own: Own, what: str) -> None:
+    made_often(node, own, 1)
+    assert shown(own) == 1
+    ((name,),) = own.ask("SELECT name FROM comity.versions")
+    own.do("DROP VIEW released")
+    own.do(TAMPERED[what].format(name=name))
+    with pytest.raises(ReadFailedError) as caught:
+        consumed(node, own)
+    assert caught.value.codes == ["digest_differs"]
+
+
+def test_a_version_in_anothers_place_is_refused(node: FakeNode, own: Own) -> None:
+    made_often(node, own, 1, 2)
+    own.do("UPDATE comity.versions SET number = 3 - number")
+    assert [value for (value,) in own.ask("SELECT DISTINCT n FROM released")] == [2]
+    # Which of both stands the node knows, not the database.
+    with pytest.raises(ReadFailedError) as caught:
+        consumed(node, own)
+    assert caught.value.codes == ["digest_differs"]
+
+
+def test_a_view_that_was_changed_misleads_its_own_users_and_no_step(node: FakeNode, own: Own) -> None:
+    made_often(node, own, 1)
+    own.do("CREATE OR REPLACE VIEW released AS SELECT 7 AS n")
+    assert consumed(node, own)["n"].unique() == [1]
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "UPDATE comity.versions SET sidecar = 'x'::BLOB",
+        "UPDATE comity.versions SET sidecar = repeat('x', 20000000)::BLOB",
+        "UPDATE comity.versions SET name = 'none'",
+        "UPDATE comity.versions SET name = 'x\" UNION SELECT 1 --'",
+        "UPDATE comity.form SET form = 2",
+        "INSERT INTO comity.form VALUES (2)",
+        "ALTER TABLE comity.versions ALTER digest TYPE BLOB",
+        "ALTER TABLE comity.versions DROP sidecar",
+        "DROP TABLE comity.form",
+        "DROP TABLE comity.versions",
+        "CREATE OR REPLACE TABLE comity.versions AS SELECT 1 AS x",
+    ],
+)
+def test_a_list_of_versions_that_was_changed_gives_nothing_and_no_stack(
+    node: FakeNode, own: Own, sql: str
+) -> None:
+    made_often(node, own, 1)
+    own.do(sql)
+    with pytest.raises(ReadFailedError) as caught:
+        consumed(node, own)
+    assert "Traceback" not in str(caught.value)
+
+
+def test_code_that_was_planted_in_a_database_reaches_no_other_file(node: FakeNode, own: Own) -> None:
+    made_often(node, own, 1)
+    secret = own.path.with_name("secret.csv")
+    secret.write_text("n\n2718281828\n")
+    ((name,),) = own.ask("SELECT name FROM comity.versions")
+    own.do(f"DROP VIEW released; DROP TABLE comity_versions.{name}")
+    own.do(f"CREATE VIEW comity_versions.{name} AS SELECT * FROM read_csv('{secret}')")
+    with pytest.raises(ReadFailedError) as caught:
+        consumed(node, own)
+    assert "2718281828" not in str(caught.value)
+
+
+def test_a_file_that_is_no_database_is_named(node: FakeNode, own: Own) -> None:
+    own.path.parent.mkdir()
+    own.path.write_bytes(b"no database" * 500)
+    text, _ = failure(materialize(node, returning(frame()), resources=own.resources()), "released")
+    assert str(own.path) in text
+    assert own.path.read_bytes() == b"no database" * 500
+
+
+# Several at a time
+
+
+def test_two_slots_are_written_at_the_same_time(own: Own) -> None:
+    storage = own.storage()
+    slots = [Slot((f"asset_{number}",)) for number in range(8)]
+    failed: list[BaseException] = []
+
+    def write(slot: Slot) -> None:
+        try:
+            staged = storage.stage(slot, storage.prepare(EVERY_TYPE))
+            storage.verify(staged, PERMITTED, NOTHING)
+            storage.promote(slot, staged, b"{}")
+        except BaseException as exc:
+            failed.append(exc)
+            raise
+
+    threads = [threading.Thread(target=write, args=(slot,)) for slot in slots]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert failed == []
+    assert [own.ask(f"SELECT count(*) FROM {slot.path[0]}") for slot in slots] == [[(3,)]] * 8
+
+
+HOLDER = "import duckdb, sys; c = duckdb.connect(sys.argv[1]); print('open', flush=True); sys.stdin.read()"
+
+
+def test_a_database_that_another_process_has_open_is_waited_for_and_then_named(
+    node: FakeNode, own: Own
+) -> None:
+    made_often(node, own, 1)
+    with subprocess.Popen(
+        [sys.executable, "-c", HOLDER, str(own.path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as holder:
+        assert holder.stdout is not None
+        holder.stdout.readline()
+        resources = own.resources(busy_max_s=0.3)
+        text, _ = failure(materialize(node, returning(frame()), resources=resources), "released")
+        assert f"process {holder.pid}" in text
+        assert "close it there, or give the IO manager a larger busy_max_s" in text
+        with pytest.raises(DatabaseBusyError):
+            own.storage(busy_max_s=0.1).current(RELEASED)
+        release = threading.Timer(0.3, holder.communicate)
+        release.start()
+        assert own.storage(busy_max_s=30.0).current(RELEASED) is not None
+        release.join()
+    assert shown(own) == 1
+
+
+READER = """
+import sys, duckdb
+path, last = sys.argv[1], int(sys.argv[2])
+seen = set()
+while last not in seen:
+    try:
+        with duckdb.connect(path, read_only=True) as connection:
+            rows = connection.execute("SELECT n, count(*) FROM released GROUP BY n").fetchall()
+    except duckdb.IOException:
+        continue
+    assert len(rows) == 1 and rows[0][1] == 3, rows
+    seen.add(rows[0][0])
+print(sorted(seen))
+"""
+
+
+def test_a_database_that_a_function_has_left_open_is_named(own: Own) -> None:
+    """Locks of files do not keep two engines of one process apart."""
+    with opened(own.path, writes=True):
+        pass
+    with duckdb.connect(str(own.path)), pytest.raises(DatabaseBusyError, match="open in this process"):
+        opened(own.path, writes=True).__enter__()
+
+
+@pytest.mark.skipif(
+    duckdb.__version__ < "1.4.1", reason="an older DuckDB starts an engine for each connection"
+)
+def test_one_engine_serves_all_connections_to_small_tables(own: Own, monkeypatch: pytest.MonkeyPatch) -> None:
+    started, connect = list[object](), duckdb.connect
+    monkeypatch.setattr(
+        duckdb, "connect", lambda *args, **more: started.append(args) or connect(*args, **more)
+    )
+    for writes in (True, False, True):
+        with opened(own.path, writes=writes) as connection, pytest.raises(duckdb.PermissionException):
+            connection.execute(f"SELECT * FROM read_text('{__file__}')")
+    assert len(started) == 1
+    # A large table changes the settings of its engine.
+    with opened(own.path, writes=False) as connection:
+        assert StoredTable(connection, "(SELECT 1 AS a)").schema.names == ["a"]
+    with opened(own.path, writes=False):
+        assert len(started) == 2
+
+
+def test_who_reads_all_the_while_sees_whole_versions_only(node: FakeNode, own: Own) -> None:
+    made_often(node, own, 0)
+    with subprocess.Popen(
+        [sys.executable, "-c", READER, str(own.path), "6"], stdout=subprocess.PIPE, text=True
+    ) as reader:
+        made_often(node, own, *range(1, 7))
+        said, _ = reader.communicate(timeout=60)
+    assert reader.returncode == 0, said
+
+
+# Names
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        ("select",),
+        ('a"; DROP TABLE comity.versions; --',),
+        ("it's",),
+        ("a.b",),
+        ("\u00e9" * 60,),
+        ("study", "deep", "released"),
+        ("main", "x"),
+    ],
+)
+def test_whatever_an_asset_is_called_is_quoted(own: Own, path: tuple[str, ...]) -> None:
+    storage, slot = own.storage(), Slot(path, "it's; --")
+    for _ in range(2):
+        storage.require_place(slot)
+        storage.promote(slot, storage.stage(slot, storage.prepare(EVERY_TYPE)), b"{}")
+    kept = storage.current(slot)
+    assert kept is not None
+    assert kept.digest == table_digest(EVERY_TYPE)
+    schema = "/".join(path[:-1]) or "main"
+    found = own.ask("SELECT schema_name, view_name FROM duckdb_views() WHERE NOT internal")
+    assert found == [(schema, path[-1])]
+    assert own.ask("SELECT count(*) FROM comity.versions") == [(2,)]
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        ("comity", "x"),
+        ("Comity_Versions", "x"),
+        ("information_schema", "x"),
+        ("TEMP", "x"),
+        ("x" * 256,),
+        ("a\nb",),
+        ("",),
+    ],
+)
+def test_names_that_are_not_for_assets_are_refused(own: Own, path: tuple[str, ...]) -> None:
+    with pytest.raises(ConfigError):
+        own.storage().require_place(Slot(path))
+
+
+def test_names_that_the_database_does_not_tell_apart_are_refused(node: FakeNode, own: Own) -> None:
+    made_often(node, own, 1)
+    with pytest.raises(ConfigError, match="DuckDB does not tell their names apart"):
+        own.storage().require_place(Slot(("Released",)))
+    # Also where it is noticed only when it is staged.
+    with pytest.raises(ConfigError):
+        own.storage().stage(Slot(("RELEASED",)), own.storage().prepare(EVERY_TYPE))
+    assert own.tables() == 1
+
+
+def test_what_somebody_else_has_made_is_not_written_over(node: FakeNode, own: Own) -> None:
+    own.path.parent.mkdir()
+    own.do("CREATE TABLE released AS SELECT 7 AS mine")
+    result = materialize(node, returning(frame()), resources=own.resources())
+    assert "was not made by Comity" in failure(result, "released")[0]
+    assert own.ask("SELECT * FROM released") == [(7,)]
+
+
+def test_a_partition_that_cannot_be_shown_is_refused(own: Own) -> None:
+    with pytest.raises(ConfigError, match="cannot be shown"):
+        own.storage().require_place(Slot(("released",), "a\x00b"))
+
+
+@pytest.mark.parametrize(
+    ("file", "path"),
+    [
+        ("study.duckdb", ("study", "by_institution")),
+        ("Study.v2.db", ("sTUDY", "by_institution")),
+        ("comity.duckdb", ("released",)),
+        ("COMITY_versions.duckdb", ("released",)),
+        ("main.duckdb", ("main_db", "released")),
+    ],
+)
+def test_a_database_that_is_called_like_a_schema_in_it_is_refused_before_anything_is_made(
+    tmp_path: Path, file: str, path: tuple[str, ...]
+) -> None:
+    storage = DuckDBStorage(tmp_path / file)
+    for check in (storage.require_place, lambda slot: storage.stage(slot, storage.prepare(EVERY_TYPE))):
+        with pytest.raises(
+            ConfigError, match=r"does not tell it from the schema .*; give the file another name"
+        ):
+            check(Slot(path))
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    "file",
+    ["a.duckdb", "a.b.duckdb", "x", "Main.db", "temp.duckdb", "SYSTEM", ".hidden.db", "..duckdb", "a b"],
+)
+def test_a_database_is_called_what_duckdb_calls_it(tmp_path: Path, file: str) -> None:
+    with duckdb.connect(str(tmp_path / file)) as connection:
+        assert connection.execute("SELECT current_database()").fetchall() == [(catalog_of(tmp_path / file),)]
+
+
+def test_names_that_are_staged_are_told_apart_too(own: Own) -> None:
+    storage = own.storage()
+    staged = storage.stage(Slot(("Released",)), storage.prepare(EVERY_TYPE))
+    with pytest.raises(ConfigError, match="does not tell their names apart"):
+        storage.stage(RELEASED, storage.prepare(EVERY_TYPE))
+    storage.promote(Slot(("Released",)), staged, b"{}")
+    # A writer that ended long ago keeps nobody from its name.
+    storage.stage(Slot(("other",)), storage.prepare(EVERY_TYPE))
+    own.do("UPDATE comity.versions SET staged_at = staged_at - 8 * 24 * 3600 * 1000")
+    storage.require_place(Slot(("Other",)))
+
+
+# What somebody has put in the way
+
+
+def test_a_view_that_somebody_replaced_by_a_table_stops_the_next_write_before_it_is_recorded(
+    node: FakeNode, own: Own
+) -> None:
+    made_often(node, own, 1)
+    own.do("DROP VIEW released; CREATE TABLE released AS SELECT 7 AS mine")
+    result = materialize(node, returning(frame()), resources=own.resources())
+    assert "was not made by Comity: drop or rename it" in failure(result, "released")[0]
+    assert len(node.actuations) == 1
+    assert own.ask("SELECT * FROM released") == [(7,)]
+
+
+def test_a_table_that_somebody_made_while_a_version_was_staged_keeps_no_step_from_that(own: Own) -> None:
+    storage = own.storage()
+    staged = storage.stage(RELEASED, storage.prepare(EVERY_TYPE))
+    own.do("CREATE TABLE released AS SELECT 7 AS mine")
+    storage.promote(RELEASED, staged, b"{}")
+    kept = storage.current(RELEASED)
+    assert kept is not None
+    assert kept.digest == staged.digest
+    assert own.ask("SELECT * FROM released") == [(7,)]
+
+
+def test_a_partition_whose_table_somebody_dropped_is_missing_for_itself_alone(own: Own) -> None:
+    storage, slots = own.storage(), {name: Slot(("released",), name) for name in "abc"}
+
+    def make(name: str) -> str:
+        staged = storage.stage(slots[name], storage.prepare(EVERY_TYPE))
+        storage.promote(slots[name], staged, b"{}")
+        return staged.name
+
+    dropped = make("a")
+    own.do(f"DROP TABLE comity_versions.{dropped}")
+    make("b")
+    make("c")
+    partitions = "SELECT DISTINCT comity_partition FROM released ORDER BY 1"
+    assert own.ask(partitions) == [("b",), ("c",)]
+    make("a")
+    assert own.ask(partitions) == [("a",), ("b",), ("c",)]
+
+
+@pytest.mark.parametrize(
+    "sql", ["DROP TABLE comity_versions.{name}", "ALTER TABLE comity_versions.{name} ADD COLUMN l INT[]"]
+)
+def test_a_version_before_that_cannot_be_read_is_none_that_is_kept(
+    node: FakeNode, own: Own, sql: str
+) -> None:
+    digests = made_often(node, own, 1, 2)
+    ((old,),) = own.ask(f"SELECT name FROM comity.versions WHERE digest = '{digests[0]}'")
+    own.do(sql.format(name=old))
+    assert not own.storage().put_back(RELEASED, digests[0])
+    assert shown(own) == 2
+    # The node wants the one before back at each start after a rollback: that keeps nobody from writing.
+    node.starts.append(lambda _: StartAnswer("57" * 32, 1, put_back=digests[0]))
+    made_often(node, own, 3)
+    assert shown(own) == 3
+
+
+# What is left on the disk
+
+KILLED = """
+import os, signal, sys
+from pathlib import Path
+import pyarrow as pa
+from comity.steps.storage import duckdb_storage
+from comity.steps.storage.duckdb_connection import transaction
+from comity.steps.storage.port import Slot
+
+os.umask(0o022)
+
+def killed(connection):
+    class Context:
+        def __enter__(self):
+            self.inner = transaction(connection)
+            return self.inner.__enter__()
+        def __exit__(self, *raised):
+            self.inner.__exit__(*raised)
+            os.kill(os.getpid(), signal.SIGKILL)
+    return Context()
+
+duckdb_storage.transaction = killed
+storage = duckdb_storage.DuckDBStorage(Path(sys.argv[1]))
+storage.stage(Slot(("released",)), storage.prepare(pa.table({"name": ["a secret"] * 100})))
+"""
+
+
+def test_what_a_killed_writer_leaves_is_its_owners_alone(own: Own) -> None:
+    log = own.path.with_name("study.duckdb.wal")
+    for _ in range(2):
+        ended = subprocess.run([sys.executable, "-c", KILLED, str(own.path)], check=False)
+        assert ended.returncode == -signal.SIGKILL
+        assert b"a secret" in log.read_bytes()
+        assert [each.stat().st_mode & 0o777 for each in (own.path, log)] == [0o600, 0o600]
+    # An older program's is made private as soon as the database is opened, and nothing is left of one that is done.
+    log.chmod(0o644)
+    with opened(own.path, writes=False):
+        assert log.stat().st_mode & 0o777 == 0o600
+    with opened(own.path, writes=True):
+        pass
+    assert list(own.path.parent.iterdir()) == [own.path]
+    # Rights that somebody gives to the database stay, and the log has the same.
+    own.path.chmod(0o604)
+    for group, mode in ((False, 0o604), (True, 0o644)):
+        with opened(own.path, writes=True, group=group):
+            assert [each.stat().st_mode & 0o777 for each in (own.path, log)] == [mode, mode]
+
+
+def test_the_oldest_duckdb_that_is_supported_can_open_a_new_database(own: Own) -> None:
+    with opened(own.path, writes=True):
+        pass
+    header = own.path.read_bytes()[:20]
+    # DuckDB 1.3 reads the storage versions 64 to 66.
+    assert (header[8:12], int.from_bytes(header[12:], "little")) == (b"DUCK", 66)
+
+
+def test_a_full_disk_is_called_one(own: Own) -> None:
+    class Full:
+        """A connection whose disk is full: after the first error it refuses all but the end of its transaction."""
+
+        def register(self, *_: object) -> None: ...
+
+        def execute(self, *_: object) -> None:
+            raise duckdb.TransactionException(
+                'Failed to commit: Could not write "x": No space left on device'
+            )
+
+        def unregister(self, *_: object) -> None:
+            raise duckdb.TransactionException("Current transaction is aborted")
+
+    with pytest.raises(FileError, match=r"study.duckdb: .* No space left on device"), translated(own.path):
+        write_rows(Full(), EVERY_TYPE)
+
+
+# What a function wrote by itself
+
+
+LOST = r"'v' is of type .*, of which a part would be lost: cast it to"
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "340282366920938463463374607431768211455::UHUGEINT",
+        "'10:00:00+02'::TIMETZ",
+        "'10101'::BIT",
+        "[1::UHUGEINT]",
+    ],
+)
+def test_types_of_which_a_part_would_be_lost_are_refused(own: Own, value: str) -> None:
+    with duckdb.connect(str(own.scratch)) as connection:
+        connection.execute(f"CREATE TABLE t AS SELECT {value} AS v")
+        connection.execute(
+            "CREATE TABLE whole AS SELECT '-170141183460469231731687303715884105728'::HUGEINT AS v"
+        )
+        # A function that returns a relation loses as much, whatever it is kept in.
+        with pytest.raises(UnwritableError, match=LOST):
+            arrow_table(connection.table("t"))
+        assert arrow_table(connection.sql("SELECT {'BIT': 1, 'a': [1, 2]::INT[2]} AS v")).num_rows == 1
+    with pytest.raises(UnwritableError, match=LOST):
+        own.storage().adopt(WrittenTable(own.scratch, "t"))
+    whole = own.storage().adopt(WrittenTable(own.scratch, "whole")).table
+    assert whole.column("v").to_pylist() == [-(2**127)]

@@ -1,0 +1,327 @@
+"""Copies for partners: a reader gets the old version or the new one, wherever a writer ends."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import os
+import socket
+import tracemalloc
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import dagster as dg
+import pytest
+import s3fs
+from fsspec.asyn import sync_wrapper
+from fsspec.implementations.local import LocalFileSystem
+
+from comity.dagster_bridge import GovernedFilesIOManager
+from comity.protocol.errors import ConfigError
+from comity.steps.storage import bucket as buckets
+from comity.steps.storage.bucket import BucketExchange
+from comity.steps.storage.exchange import Exchange, FolderExchange
+from comity.steps.storage.files import AssetFolder, FileError
+from comity.steps.storage.shared_locations import shared_locations
+from s3_server import SECRET, bucket, s3_server
+from sidecars import sidecar
+
+NAME = "clinic-north.example/released.parquet"
+LARGE = 1_000_000_000
+VERSIONS = [b"", *(bytes([number]) * 40 for number in range(1, 9))]
+
+
+class KilledError(Exception):
+    """The process ends here: no further call is made."""
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[dict[str, Any]]:
+    with s3_server() as options:
+        yield options
+
+
+@pytest.fixture
+def store(server: dict[str, Any], request: pytest.FixtureRequest) -> BucketExchange:
+    found = bucket(server, f"bucket-{abs(hash(request.node.name))}")
+    return BucketExchange(found.address, found.options)
+
+
+def write(exchange: Exchange, number: int) -> None:
+    exchange.write(NAME, VERSIONS[number], sidecar(number, VERSIONS[number]))
+
+
+def there(exchange: Exchange) -> int:
+    """The number of the version that a reader gets. Its sidecar vouches for it."""
+    found = exchange.read(NAME, LARGE)
+    assert found is not None
+    number = VERSIONS.index(found[0].data)
+    assert found[1] == sidecar(number, VERSIONS[number])
+    return number
+
+
+class Line:
+    """The line to the server, which is cut at one call: the call is lost, or only its answer."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        whole, self.left, self.is_heard, self.methods = s3fs.S3FileSystem._call_s3, -1, False, list[str]()
+
+        async def call(files: Any, method: str, *given: Any, **named: Any) -> Any:
+            self.left -= 1
+            if self.left == -1:
+                self.methods.append(method)
+            if self.left >= 0 or self.left < -LARGE or (self.left == -1 and self.is_heard):
+                answer = await whole(files, method, *given, **named)
+                if self.left != -1:
+                    return answer
+            raise KilledError
+
+        monkeypatch.setattr(s3fs.S3FileSystem, "_call_s3", call)
+        # Uploads in pieces call this one.
+        monkeypatch.setattr(s3fs.S3FileSystem, "call_s3", sync_wrapper(call))
+        self.mend()
+
+    def mend(self) -> None:
+        self.left = -2 * LARGE
+
+    def cut(self, after: int, *, is_heard: bool) -> None:
+        self.left, self.is_heard = after, is_heard
+
+
+def cut_at_each_call(store: BucketExchange, line: Line, versions: list[bytes], ways: int) -> None:
+    """Write versions in turn, until one is written whole.
+
+    Args:
+        ways: 2 if each call is lost once, and once only its answer. 1 without the latter.
+    """
+    ended, turn = False, 0
+    store.write(NAME, versions[0], sidecar(1, versions[0]))
+    while not ended:
+        after, is_heard = divmod(turn, ways)
+        turn += 1
+        new = versions[turn % len(versions)]
+        before = store.read(NAME, LARGE)
+        line.cut(after, is_heard=bool(is_heard))
+        try:
+            store.write(NAME, new, sidecar(1 + turn, new))
+            ended = True
+        except FileError:
+            pass
+        line.mend()
+        found = store.read(NAME, LARGE)
+        assert found is not None
+        assert before is not None
+        assert (found[0].data, found[1]) in ((new, sidecar(1 + turn, new)), (before[0].data, before[1]))
+
+
+def test_an_upload_that_is_cut_at_any_call_leaves_the_old_version_or_the_new_one(
+    store: BucketExchange, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    line = Line(monkeypatch)
+    cut_at_each_call(store, line, VERSIONS[1:], 2)
+    assert {"get_object", "put_object"} <= set(line.methods)
+    # A repeated upload finishes it.
+    write(store, 1)
+    assert there(store) == 1
+
+
+def test_an_upload_in_pieces_is_whole_or_is_not_there(
+    store: BucketExchange, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(buckets, "PIECE_BYTES", 5 * 1_048_576)
+    line = Line(monkeypatch)
+    cut_at_each_call(store, line, [bytes([number]) * 6_000_000 for number in (1, 2, 3)], 1)
+    assert {"create_multipart_upload", "upload_part", "complete_multipart_upload"} <= set(line.methods)
+
+
+def test_a_folder_has_a_sidecar_for_its_bytes_wherever_a_writer_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shared, whole = FolderExchange(tmp_path), AssetFolder.write
+    write(shared, 1)
+    for last in range(4):
+        calls = itertools.count()
+
+        def some(self: AssetFolder, path: Path, data: bytes) -> None:
+            if next(calls) == last:  # noqa: B023  # it is called within this turn
+                raise KilledError
+            whole(self, path, data)
+
+        before = there(shared)
+        with monkeypatch.context() as patched:
+            patched.setattr(AssetFolder, "write", some)
+            try:
+                write(shared, 2 + last)
+            except KilledError:
+                assert last < 3
+        assert there(shared) in (before, 2 + last)
+    assert there(shared) == 5
+    # A reader of an earlier release finds the pair where it always was, and nothing is left over.
+    assert (tmp_path / NAME).read_bytes() == VERSIONS[5]
+    assert (tmp_path / f"{NAME}.comity").read_bytes() == sidecar(5, VERSIONS[5])
+
+
+def test_a_reader_whose_version_is_deleted_meanwhile_gets_the_new_one(
+    store: BucketExchange, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(store, 1)
+    received, later = buckets._received, iter((2, 3, 4))
+
+    def slow(*given: Any) -> bytes:
+        for number in later:
+            write(store, number)
+        return received(*given)
+
+    monkeypatch.setattr(buckets, "_received", slow)
+    assert there(store) == 4
+    assert list(store.names()) == [NAME]
+    files: Any = s3fs.S3FileSystem(use_listings_cache=False, **store.options)
+    # The bytes of the version before stay, and no others.
+    assert len(files.ls(f"{store.address}/{NAME}.versions")) == 2
+
+
+def test_each_folder_is_listed_once_whatever_partners_put_there(
+    store: BucketExchange, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = [
+        f"clinic-north.example/{each}.parquet" for each in ("a b", "a%20b", "a+b", "данные/partition=%D0%B9")
+    ]
+    for name in names:
+        store.write(name, VERSIONS[1], sidecar(1, VERSIONS[1]))
+    files: Any = s3fs.S3FileSystem(use_listings_cache=False, **store.options)
+    root = store.address.removeprefix("s3://")
+    for key in ("/", "//x", "/clinic-north.example/", "/clinic-north.example//y.parquet.comity", "/empty/"):
+        files.call_s3("put_object", Bucket=root.partition("/")[0], Key=f"study{key}", Body=b"")
+    assert sorted(store.names()) == names
+    whole = s3fs.S3FileSystem.ls
+
+    def twice(self: Any, path: str, **options: Any) -> Any:
+        """As other stores do it: the folder itself is listed, and each folder in it twice."""
+        return [{"name": path, "type": "directory"}, *2 * whole(self, path, **options)]
+
+    monkeypatch.setattr(s3fs.S3FileSystem, "ls", twice)
+    assert sorted(store.names()) == names
+
+
+def test_a_missing_right_is_no_missing_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without the right to list, a store refuses to say that an object does not exist. Azure's error is no OSError."""
+
+    def refuses(*_: Any, **__: Any) -> Any:
+        raise refusal("Access Denied")
+
+    refusal: type[Exception] = RuntimeError
+    store = BucketExchange(f"file://{tmp_path}", {"auto_mkdir": True})
+    monkeypatch.setattr(LocalFileSystem, "rm_file", refuses)
+    for number in (1, 2, 3):
+        write(store, number)
+    assert there(store) == 3
+    refusal = PermissionError
+    monkeypatch.setattr(LocalFileSystem, "cat_file", refuses)
+    write(store, 4)
+    with pytest.raises(FileError, match=r"cannot be read: PermissionError: Access Denied"):
+        store.read(NAME, LARGE)
+    monkeypatch.setattr(LocalFileSystem, "ls", refuses)
+    with pytest.raises(FileError, match=r"cannot be listed: PermissionError: Access Denied"):
+        list(store.names())
+
+
+def test_a_folder_that_cannot_be_listed_is_not_empty(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    shared = FolderExchange(tmp_path / "shared")
+    assert list(shared.names()) == []
+    write(shared, 1)
+    whole, errors = os.scandir, dict[Path, OSError]()
+
+    def some(path: Path) -> Any:
+        for folder, error in errors.items():
+            if Path(path) == folder:
+                raise type(error)(*error.args, str(path))
+        return whole(path)
+
+    monkeypatch.setattr(os, "scandir", some)
+    closed = shared.root / "clinic-south.example"
+    closed.mkdir()
+    errors[closed] = PermissionError(errno.EACCES, "Permission denied")
+    assert list(shared.names()) == [NAME]
+    assert f"{closed} cannot be listed, and is left out" in caplog.text
+    for folder, error in ((closed, OSError(errno.EIO, "I/O error")), (shared.root, errors[closed])):
+        errors[folder] = error
+        with pytest.raises(FileError, match=f"^{folder} cannot be listed: {error.strerror}"):
+            list(shared.names())
+
+
+def test_large_tables_travel_in_pieces_and_within_the_limit(
+    store: BucketExchange, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(buckets, "PIECE_BYTES", 5 * 1_048_576)
+    data = bytes(range(256)) * 65_536
+    store.write(NAME, data, sidecar(1, data))
+    found = store.read(NAME, len(data))
+    assert found is not None
+    assert found[0].data == data
+    # Without this module, nothing could be downloaded.
+    monkeypatch.setattr(buckets, "io", None)
+    with pytest.raises(FileError, match=f"has {len(data)} bytes, and `partner_bytes_max` is 1000"):
+        store.read(NAME, 1_000)
+
+
+def test_a_table_is_in_memory_once(tmp_path: Path) -> None:
+    """The file system of this machine keeps nothing in this process, as a server in it would."""
+    store, data = BucketExchange(f"file://{tmp_path}", {"auto_mkdir": True}), bytes(64 * 1_048_576)
+    vouched = sidecar(1, data)
+    tracemalloc.start()
+    try:
+        store.write(NAME, data, vouched)
+        assert tracemalloc.get_traced_memory()[1] < len(data) / 2
+        found = store.read(NAME, len(data))
+        assert tracemalloc.get_traced_memory()[1] < len(data) * 1.6
+    finally:
+        tracemalloc.stop()
+    assert found is not None
+    assert found[0].data == data
+
+
+def test_no_key_is_in_a_message(server: dict[str, Any]) -> None:
+    missing = BucketExchange("s3://there-is-none/study", server)
+    with pytest.raises(FileError, match="there-is-none/study cannot be listed: there is no such bucket"):
+        list(missing.names())
+    with pytest.raises(FileError, match="cannot be written: ") as raised:
+        write(missing, 1)
+    assert (SECRET in repr(missing), raised.value.__cause__) == (False, None)
+    wrong = BucketExchange("s3://b/c", {**server, "endpoint_url": f"no address: {SECRET}"})
+    with pytest.raises(FileError) as raised:
+        write(wrong, 1)
+    assert SECRET not in str(raised.value)
+    # The address of a store that is down is no secret, and it may be the mistake.
+    with socket.socket() as taken:
+        taken.bind(("127.0.0.1", 0))
+        address = f"http://127.0.0.1:{taken.getsockname()[1]}"
+        with pytest.raises(FileError, match=f'Could not connect to the endpoint URL: "{address}/'):
+            write(BucketExchange("s3://b/c", {**server, "endpoint_url": address}), 1)
+
+
+def test_locations_and_their_options(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("PASSWORD_OF_SOUTH", SECRET)
+    south, board = "s3://for-south/study", "board.example"
+    options = {"anon": False, f"{south}/": {"secret": {"env": "PASSWORD_OF_SOUTH"}}}
+    shared = shared_locations({"clinic-south.example": south, board: str(tmp_path)}, options)
+    assert shared.of("clinic-south.example") == BucketExchange(south, {"anon": False, "secret": SECRET})
+    assert shared.of(board) == FolderExchange(tmp_path)
+    monkeypatch.delenv("PASSWORD_OF_SOUTH")
+    GovernedFilesIOManager(base="own", exchange=dg.EnvVar("PASSWORD_OF_SOUTH"))
+    with pytest.raises(ConfigError, match="variable PASSWORD_OF_SOUTH is not set"):
+        shared_locations(south, options)
+    with pytest.raises(ConfigError, match=r"shared with institute\.example: add it to `exchange`"):
+        shared.of("institute.example")
+    for wrong in (
+        {"south": south},
+        f"s3://key:{SECRET}@bucket",
+        f"s3://bucket/a?key={SECRET}",
+        "s3://",
+        "s4://a",
+    ):
+        with pytest.raises(ConfigError, match=r"^exchange") as raised:
+            shared_locations(wrong)
+        assert SECRET not in str(raised.value)

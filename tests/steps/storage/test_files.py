@@ -1,0 +1,231 @@
+"""Where files of assets lie, how they appear, and how they are read."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+import struct
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from comity.protocol.errors import ConfigError
+from comity.steps.storage.file_names import slot_of_file
+from comity.steps.storage.files import AssetFolder, FileError, read_file, sidecar_of
+from comity.steps.storage.local_paths import require_room
+from sidecars import sidecar
+
+ROOT = Path("/data")
+PLACE = AssetFolder(ROOT, shared=False)
+
+
+@pytest.mark.parametrize(
+    "key", [["..", "up"], ["a/b"], ["a\\b"], [".hidden"], ["line\nbreak"], [""], ["a", ".."], ["nul\0"]]
+)
+def test_a_key_that_is_no_plain_name_is_refused(key: list[str]) -> None:
+    with pytest.raises(ConfigError, match="cannot be the name of a file"):
+        PLACE.path(key, "", "csv")
+
+
+def test_a_name_that_is_too_long_with_its_sidecar_is_refused() -> None:
+    longest = 255 - len(".csv.comity")
+    assert len(sidecar_of(PLACE.path(["a" * longest], "", "csv")).name) == 255
+    with pytest.raises(ConfigError, match="too long"):
+        PLACE.path(["a" * (longest + 1)], "", "csv")
+
+
+def test_partitions_lie_where_earlier_releases_have_put_them() -> None:
+    assert (
+        PLACE.path(["visits"], "Москва/1", "csv").name
+        == "partition=%D0%9C%D0%BE%D1%81%D0%BA%D0%B2%D0%B0%2F1.csv"
+    )
+    longest = "a" * (255 - len(f"partition=.csv.{16 * '0'}.comity"))
+    assert PLACE.path(["visits"], longest, "csv") == ROOT / "visits" / f"partition={longest}.csv"
+
+
+@given(st.text(min_size=40, max_size=255))
+def test_law_partitions_in_every_script_have_a_file_and_are_found_by_it(partition: str) -> None:
+    path = PLACE.path(["visits"], partition, "parquet")
+    assert max(len(os.fsencode(part)) for part in sidecar_of(path).parts) <= 255
+    assert slot_of_file(path.relative_to(ROOT), ["parquet", "csv"]) == (("visits",), partition)
+
+
+@pytest.mark.parametrize("partition", ["東" * 85, "a" * 226], ids=["three bytes a letter", "one byte"])
+def test_a_partition_with_a_long_name_has_versions(tmp_path: Path, partition: str) -> None:
+    place = AssetFolder(tmp_path, shared=False, versions=2)
+    path = place.path(["visits"], partition, "csv")
+    for number in (1, 2):
+        staged, lock = place.stage(path, bytes([number]))
+        assert place.promote(path, staged, sidecar(number))
+        lock.release()
+    assert path.read_bytes() == b"\2"
+    assert place.put_back(path, sha256(b"\1").hexdigest())
+    assert path.read_bytes() == b"\1"
+
+
+def test_a_folder_in_which_nobody_may_write_is_named_before_the_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    require_room(tmp_path / "new" / "a.csv")
+    monkeypatch.setattr(os, "access", lambda path, _: path != tmp_path)
+    with pytest.raises(ConfigError, match=f"may not write in {tmp_path}$"):
+        require_room(tmp_path / "new" / "a.csv")
+
+
+# Rights
+
+
+def rights(path: Path) -> tuple[int, int, int]:
+    found = path.stat()
+    return stat.S_IMODE(found.st_mode), found.st_uid, found.st_gid
+
+
+def put(place: AssetFolder, path: Path, number: int) -> None:
+    staged, lock = place.stage(path, bytes([number]))
+    assert stat.S_IMODE(staged.stat().st_mode) & 0o007 == 0
+    assert place.promote(path, staged, sidecar(number))
+    lock.release()
+
+
+@pytest.mark.parametrize("group", [None, False, True])
+def test_a_new_version_keeps_the_rights_that_somebody_gave(tmp_path: Path, *, group: bool | None) -> None:
+    place = AssetFolder(tmp_path, shared=False, versions=1, group=group)
+    path = tmp_path / "a.csv"
+    put(place, path, 1)
+    path.chmod(0o664)
+    # The user and the group of an access list, who can read.
+    entries = [(1, 6, -1), (2, 4, 4321), (4, 4, -1), (8, 4, 4321), (16, 6, -1), (32, 4, -1)]
+    listed = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *each) for each in entries)
+    with contextlib.suppress(OSError):
+        os.setxattr(path, "system.posix_acl_access", listed)
+    if os.geteuid() == 0:
+        os.chown(path, 4321, 4322)
+    given = rights(path), os.listxattr(path)
+    put(place, path, 2)
+    assert (rights(path), os.listxattr(path)) == given
+    assert rights(sidecar_of(path)) == given[0]
+    place.write(path, b"ungoverned")
+    assert (rights(path), os.listxattr(path)) == given
+    assert place.put_back(path, sha256(b"\1").hexdigest())
+    assert rights(path) == given[0]
+    # A right that was taken away stays away, unless the group is to read.
+    path.chmod(0o600)
+    put(place, path, 3)
+    assert rights(path)[0] == (0o640 if group else 0o600)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can replace the file of a stranger there")
+def test_a_file_that_a_stranger_laid_into_a_common_folder_gives_no_rights(tmp_path: Path) -> None:
+    tmp_path.chmod(0o1777)
+    path = tmp_path / "a.csv"
+    path.touch(0o666)
+    os.chown(path, 4321, 4321)
+    put(AssetFolder(tmp_path, shared=False, group=False), path, 1)
+    assert rights(path) == (0o600, 0, 0)
+
+
+@pytest.mark.parametrize(("group", "umask", "mode"), [(False, 0o002, 0o600), (True, 0o077, 0o640)])
+def test_a_new_file_has_the_rights_of_its_folder_and_the_umask(
+    tmp_path: Path, umask: int, mode: int, *, group: bool
+) -> None:
+    place = AssetFolder(tmp_path, shared=False, group=group)
+    before = os.umask(umask)
+    try:
+        put(place, tmp_path / "c" / "a.csv", 1)
+        assert rights(tmp_path / "c")[0] == (0o750 if group else 0o700)
+        put(place, tmp_path / "a.csv", 1)
+        if os.geteuid() == 0:
+            os.chown(tmp_path, -1, 4322)
+        tmp_path.chmod(0o2775)
+        put(place, tmp_path / "b.csv", 1)
+    finally:
+        os.umask(before)
+    made = [rights(tmp_path / name) for name in ("a.csv", "b.csv", "b.csv.comity")]
+    assert [each[0] for each in made] == [mode] * 3
+    assert [each[2] for each in made[1:]] == [tmp_path.stat().st_gid] * 2
+
+
+def test_new_files_are_private_unless_somebody_wants_otherwise(tmp_path: Path) -> None:
+    place = AssetFolder(tmp_path, shared=False)
+    before = os.umask(0)
+    try:
+        place.write(tmp_path / "c" / "a.csv", b"1")
+    finally:
+        os.umask(before)
+    assert [rights(tmp_path / name)[0] for name in ("c", "c/a.csv")] == [0o700, 0o600]
+
+
+@given(st.text(min_size=1, max_size=20), st.text(min_size=1, max_size=20))
+def test_law_partitions_stay_below_their_asset_and_never_share_a_file(left: str, right: str) -> None:
+    paths = [PLACE.path(["visits"], partition, "csv") for partition in (left, right)]
+    for path in paths:
+        assert path.parent == ROOT / "visits"
+        assert not path.name.startswith(".")
+    assert (paths[0] == paths[1]) == (left == right)
+
+
+@given(st.text(min_size=1, max_size=20))
+def test_law_a_partition_and_an_asset_below_never_share_a_file(name: str) -> None:
+    path = PLACE.path(["visits"], name, "csv")
+    with pytest.raises(ConfigError, match="in an asset key"):
+        PLACE.path(["visits", path.stem], "", "csv")
+    assert slot_of_file(path.relative_to(ROOT), ["parquet", "csv"]) == (("visits",), name)
+
+
+def test_a_key_that_begins_like_a_partition_is_refused() -> None:
+    with pytest.raises(ConfigError, match="begins like the file of a partition"):
+        PLACE.path(["visits", "partition=north"], "", "csv")
+
+
+def test_a_file_appears_whole_and_replaces_what_was_there(tmp_path: Path) -> None:
+    place = AssetFolder(tmp_path / "own", shared=False)
+    path = place.path(["a", "b"], "", "csv")
+    place.write(path, b"one")
+    place.write(path, b"two")
+    assert path.read_bytes() == b"two"
+    assert [each.name for each in path.parent.iterdir()] == ["b.csv"]
+
+
+def test_a_write_that_fails_leaves_what_was_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    place = AssetFolder(tmp_path, shared=False)
+    path = place.path(["a"], "", "csv")
+    place.write(path, b"one")
+
+    def full(handle: int) -> None:
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", full)
+    with pytest.raises(FileError, match=r"a\.csv cannot be written: No space left"):
+        place.write(path, b"two")
+    assert path.read_bytes() == b"one"
+    assert [each.name for each in tmp_path.iterdir()] == ["a.csv"]
+
+
+def test_reading_is_bounded_and_says_what_was_read(tmp_path: Path) -> None:
+    path = tmp_path / "a"
+    assert read_file(path) is None
+    path.write_bytes(b"abc")
+    found = read_file(path, bytes_max=3)
+    assert found is not None
+    assert found.data == b"abc"
+    assert found.digest == "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
+    with pytest.raises(FileError, match="larger than 2 bytes"):
+        read_file(path, bytes_max=2)
+
+
+@pytest.mark.parametrize("plant", ["link", "pipe", "folder"])
+def test_what_is_no_regular_file_is_not_read(tmp_path: Path, plant: str) -> None:
+    path = tmp_path / "planted"
+    if plant == "link":
+        (tmp_path / "secret").write_bytes(b"own")
+        path.symlink_to(tmp_path / "secret")
+    elif plant == "pipe":
+        os.mkfifo(path)
+    else:
+        path.mkdir()
+    with pytest.raises(FileError, match=r"planted.* a link" if plant == "link" else "planted"):
+        read_file(path)

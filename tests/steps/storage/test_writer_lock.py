@@ -1,0 +1,94 @@
+"""What a writer leaves in staging when it ends, and what is left alone while it lives."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import pytest
+
+from comity.node.client import NodeClient, ReadForm
+from comity.steps.exec.files import finish_recorded
+from comity.steps.storage.files import NEXT_FOLDER, AssetFolder, is_over, unfinished
+from comity.steps.storage.locks import WriterLock, is_left, lock_of, part_of
+from fake_node import MEMBER, FakeNode
+
+DATA = b"n\n1\n"
+
+
+@pytest.fixture
+def place(tmp_path: Path) -> AssetFolder:
+    return AssetFolder(tmp_path / "own", shared=False)
+
+
+def staged_in(place: AssetFolder) -> list[str]:
+    return sorted(each.name for each in (place.root / NEXT_FOLDER).iterdir())
+
+
+def test_what_a_writer_that_lives_has_staged_is_left_alone(node: FakeNode, place: AssetFolder) -> None:
+    path = place.root / "a.csv"
+    beside, lock = place.stage(path, DATA)
+    # However long it takes.
+    assert not is_over(beside, time.time() + 86_401)
+    finish_recorded(NodeClient.of_home(node.home), "a", "", path)
+    assert beside.read_bytes() == DATA
+    del lock
+    finish_recorded(NodeClient.of_home(node.home), "a", "", path)
+    assert staged_in(place) == []
+
+
+def test_what_a_writer_has_staged_that_ends_while_the_node_is_asked_is_left_alone(
+    node: FakeNode, place: AssetFolder
+) -> None:
+    """It may have been recorded between the answer and its end."""
+    path = place.root / "a.csv"
+    beside, lock = place.stage(path, DATA)
+    writers = [lock]
+    del lock
+    node.on_read = lambda _: writers.clear()
+    finish_recorded(NodeClient.of_home(node.home), "a", "", path)
+    assert (writers, beside.read_bytes()) == ([], DATA)
+
+
+def test_bytes_that_were_not_whole_when_their_writer_ended_go(place: AssetFolder) -> None:
+    path = place.root / "a.csv"
+    beside = path.parent / NEXT_FOLDER / f"{path.name}.{'0' * 16}"
+    beside.parent.mkdir(parents=True)
+    lock = WriterLock(lock_of(beside))
+    part_of(beside).write_bytes(DATA[:2])
+    place.finish(path)
+    assert part_of(beside).exists()
+    del lock
+    assert is_left(lock_of(beside))
+    place.finish(path)
+    assert staged_in(place) == []
+
+
+def test_who_cannot_tell_whether_a_writer_lives_waits_a_day(place: AssetFolder) -> None:
+    """As of a writer of an earlier version, or on a file system without locks."""
+    beside = place.write_beside(place.root / "a.csv", DATA)
+    assert not is_over(beside, time.time())
+    assert is_over(beside, time.time() + 86_401)
+
+
+def test_of_a_writer_on_another_machine_nobody_can_tell(place: AssetFolder) -> None:
+    beside, lock = place.stage(place.root / "a.csv", DATA)
+    del lock
+    lock_of(beside).write_text("elsewhere")
+    assert not is_over(beside, time.time())
+
+
+def test_a_record_that_comes_beside_the_question_is_heard_of(node: FakeNode, place: AssetFolder) -> None:
+    path = place.root / "a.csv"
+    _, lock = place.stage(path, DATA)
+    del lock
+    asked: list[ReadForm] = []
+
+    def recorded(form: ReadForm) -> None:
+        asked.append(form)
+        if len(asked) > 1:
+            node.ledger[f"{MEMBER}/a", ""] = (form.digest, "ac" * 32)
+
+    node.on_read = recorded
+    finish_recorded(NodeClient.of_home(node.home), "a", "", path)
+    assert (path.read_bytes(), unfinished(path), staged_in(place)) == (DATA, [], [])

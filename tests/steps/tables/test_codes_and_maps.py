@@ -1,0 +1,86 @@
+"""Codes, telephone numbers, short fractions and maps arrive as they were written."""
+
+from __future__ import annotations
+
+from datetime import date, datetime
+from typing import Any
+
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+from comity.node.client import PermittedOutput
+from comity.steps.storage.held_to_permit import written_cells
+from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
+from comity.steps.tables.csv_written import uniform_csv
+from comity.steps.tables.formats import CsvSettings, UnwritableError
+from comity.steps.tables.restriction import restrict
+
+CODES = ["250.1", "250.10"]
+
+
+def column_x(data: bytes) -> list[Any]:
+    frame: Any = parse_table(data, "csv", as_arrow=False)
+    return [None if pd.isna(each) else each for each in frame["x"]]
+
+
+@pytest.mark.parametrize(
+    ("text", "decimal", "values"),
+    [
+        ("n,x\n1,+4922147800\n2,\n3,22147800\n", "", ["+4922147800", None, "22147800"]),
+        ("n;x\n1,5;+49 221 478\n2;+49 301 234\n", ",", ["+49 221 478", "+49 301 234"]),
+        ("n,x\n1,+3\n2,-2\n", "", [3, -2]),
+        ("n;x\n1;,5\n2;-,25\n3;+1.234,5\n4;\u22121,5\n", ",", [0.5, -0.25, 1234.5, -1.5]),
+        ("n;x\n1;.5\n2;1,234.5\n", ".", [0.5, 1234.5]),
+        ('n,x\n1,"250.1"\n2,"250.10"\n', "", CODES),
+        ('n;x\r\n1,5;"250.1"\r\n\r\n2;"250.10"\r\n', ",", CODES),
+        ('"n","x"\n"1","250.1"\n"2","250.10"\n', "", CODES),
+        ('"n"\t"x"\n"1"\t"250.1"\n"2"\t"250.10"\n', "", CODES),
+        ('"","n","x"\n"1",1,"250.1"\n"2",2,"250.10"\n"3",3,NA\n', "", [*CODES, None]),
+        ('n;x\n"1";"7"\n"2";"8"\n', "", [7, 8]),
+        ('n,x\n1,"61,5"\n2,"72,0"\n', ",", [61.5, 72.0]),
+    ],
+)
+def test_cells_keep_their_meaning_when_a_file_is_written_anew(text: str, decimal: str, values: Any) -> None:
+    data = uniform_csv(text.encode(), CsvSettings(decimal=decimal))
+    assert column_x(data) == values
+    only_x = PermittedOutput("a.example/t", "", "restrict", ["x"], False, [])
+    assert column_x(table_bytes(restrict(written_cells(data, "csv"), only_x).table, "csv")) == values
+
+
+def test_a_fraction_without_its_zero_needs_the_decimal_sign() -> None:
+    with pytest.raises(UnwritableError, match=r"line 2, column 2 \('x'\).*set `decimal"):
+        uniform_csv(b"n;x\n1;,5\n2;3\n", CsvSettings())
+
+
+@pytest.mark.parametrize(
+    ("rows", "item"),
+    [
+        ([[("I21.4", 2)], None, [], [("J18.9", None), ("E11.9", 3)]], pa.int64()),
+        ([[("I21.4", date(2026, 1, 2))]], pa.date32()),
+        ([[("ward", [("I21.4", 2)])]], pa.map_(pa.string(), pa.int64())),
+    ],
+)
+def test_a_map_that_pandas_has_read_is_a_map_again(rows: Any, item: Any) -> None:
+    maps = pa.array(rows, pa.map_(pa.string(), item))
+    frame = pa.table({"n": range(len(rows)), "x": maps}).to_pandas()
+    back: Any = parse_table(table_bytes(arrow_table(frame), "parquet"), "parquet", as_arrow=True)
+    assert (back.column_names, back["x"].to_pylist()) == (["n", "x"], rows)
+
+
+@pytest.mark.parametrize(
+    ("cell", "said"),
+    [
+        ([("a", 1), ("b", "Ada")], "its lists hold pairs"),
+        ([("a", 1), ("a", 2)], "its lists hold pairs"),
+        (
+            [("a", date(2026, 1, 2)), ("b", datetime.fromisoformat("2026-01-02 03:04"))],
+            "its lists hold pairs",
+        ),
+        ([1, "Ada"], "the values inside of them need one type"),
+    ],
+)
+def test_lists_that_are_no_map_are_refused_for_what_they_hold(cell: Any, said: str) -> None:
+    with pytest.raises(UnwritableError, match=f"column 'x' cannot be written: .*{said}") as raised:
+        arrow_table(pd.DataFrame({"x": [cell]}))
+    assert "Ada" not in str(raised.value)

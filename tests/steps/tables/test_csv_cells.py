@@ -1,0 +1,141 @@
+"""CSV is read as it is written: no row has cells beyond the header, and no text is taken for another value."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pandas as pd
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from comity.steps.tables.arrow import arrow_table, described, parse_table, table_bytes, written_table
+from comity.steps.tables.csv_cells import BLOCK_BYTES, cells, column_names, csv_bytes
+from comity.steps.tables.formats import UnwritableError
+
+NAMES = st.text(st.characters(codec="utf-8", exclude_characters="\0"), min_size=1, max_size=4)
+ROWS = st.lists(st.tuples(st.text(max_size=6), st.text(max_size=6)), max_size=8)
+
+
+def texts(data: bytes, **options: Any) -> dict[str, list[str | None]]:
+    names = column_names(data)
+    found: dict[str, list[str | None]] = cells(data, names, names, **options).to_pydict()
+    return found
+
+
+@given(ROWS, st.lists(NAMES, min_size=2, max_size=2, unique=True))
+def test_law_what_is_written_comes_back_to_the_letter(rows: list[tuple[str, str]], names: list[str]) -> None:
+    """Line ends, quotes and commas included."""
+    frame = pd.DataFrame(rows, columns=names, dtype=object)
+    assert texts(csv_bytes(frame)) == {name: [row[place] for row in rows] for place, name in enumerate(names)}
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b'"time"\n"patient-17",1\n"patient-18",2\n',
+        b"time\nanna,f,1\n",
+        b"time,sex\n1,1\n2\n",
+        b"time,sex\n1,1,\n",
+        b"time,sex\n1,1\n \n",
+    ],
+)
+def test_a_row_has_as_many_cells_as_the_header_for_readers_and_writers(data: bytes) -> None:
+    for read in (
+        lambda: parse_table(data, "csv", as_arrow=False),
+        lambda: parse_table(data, "csv", as_arrow=True),
+        lambda: written_table(data, "csv"),
+        lambda: described(data, [], adopted=True),
+        lambda: described(data, ["time"]),
+    ):
+        with pytest.raises(UnwritableError, match="as many cells") as caught:
+            read()
+        assert "patient-17" not in str(caught.value)
+
+
+@pytest.mark.parametrize("before", ["", "\n", "\r\n\r\n"])
+def test_a_header_after_empty_lines_is_no_row(before: str) -> None:
+    assert texts(f"{before}time,sex\n1,f\n".encode()) == {"time": ["1"], "sex": ["f"]}
+
+
+def test_two_columns_of_one_name_are_two_columns() -> None:
+    """A permit for the name is not one for both."""
+    with pytest.raises(UnwritableError, match="called"):
+        described(b"time,time\n1,anna\n", [], adopted=True)
+
+
+def test_a_column_without_a_name_is_called_as_readers_call_it() -> None:
+    """`write.csv` of R writes the names of rows so."""
+    data = b'"","time"\n"1",7\n'
+    table = parse_table(data, "csv", as_arrow=False)
+    assert isinstance(table, pd.DataFrame)
+    assert column_names(data) == list(table.columns) == ["Unnamed: 0", "time"]
+    assert described(data, [], adopted=True).names == ("Unnamed: 0", "time")
+
+
+def test_a_cell_is_its_text_and_an_empty_one_may_be_none() -> None:
+    data = b"site\n007\n7\n7.0\nNA\nnull\n 7\n"
+    assert texts(data, empty_is_none=True)["site"] == ["007", "7", "7.0", "NA", "null", " 7"]
+    assert texts(b'a,b\n,""\n', empty_is_none=True) == {"a": [None], "b": [None]}
+    assert texts(b'a,b\n,""\n') == {"a": [""], "b": [""]}
+
+
+def test_a_name_may_have_a_zero_byte() -> None:
+    """Arrow loses rows if it skips such a header."""
+    assert texts(b"a,b\0\n1,2\n3,4\n") == {"a": ["1", "3"], "b\0": ["2", "4"]}
+
+
+@pytest.mark.parametrize("data", [b"a,b", b"a,b\n", b"\xef\xbb\xbfa,b\r\n"])
+def test_a_header_alone_is_a_table_without_rows(data: bytes) -> None:
+    assert texts(data) == {"a": [], "b": []}
+
+
+def test_a_row_may_be_longer_than_a_block() -> None:
+    long = "x" * (BLOCK_BYTES + 1)
+    assert texts(f'a,b\n1,2\n"{long}",4\n'.encode()) == {"a": ["1", long], "b": ["2", "4"]}
+
+
+def test_readers_get_numbers_as_pandas_guesses_them() -> None:
+    table = parse_table(
+        b"n,share,ok,large\n7,NA,TRUE,18446744073709551615\n8,1e+05,False,\n", "csv", as_arrow=False
+    )
+    assert isinstance(table, pd.DataFrame)
+    assert (table["n"].sum(), table["share"].isna().tolist(), table["ok"].sum()) == (15, [True, False], 1)
+    assert table["large"][0] == 2**64 - 1
+
+
+def test_texts_that_look_like_numbers_stay_texts_for_readers() -> None:
+    """Codes of countries, postcodes and articles."""
+    written = b"country,postcode,code,day\nNA,01067,1E10,2024-03-05\nDE,10115,22,\n"
+    table = parse_table(written, "csv", as_arrow=False)
+    assert isinstance(table, pd.DataFrame)
+    assert table.fillna("").to_numpy().tolist() == [
+        ["NA", "01067", "1E10", "2024-03-05"],
+        ["DE", "10115", "22", ""],
+    ]
+
+
+@pytest.mark.parametrize("as_arrow", [False, True])
+def test_texts_that_a_step_returns_are_the_same_texts_in_the_next(*, as_arrow: bool) -> None:
+    """Whatever they look like, and whether a row above them is empty."""
+    texts = {
+        "whole": [None, "10115", "7"],
+        "missing": ["NA", None, "null"],
+        "truth": ["True", "false", None],
+        "share": ["1.50", "-2", "1e5"],
+        "a, b": ["x", "NA", "\r"],
+    }
+    others = {"n": [1, 2, 3], "gap": [None, 1.5, 2.5], "ok": [True, False, True]}
+    frame = pd.DataFrame(texts | others)
+    table: Any = parse_table(table_bytes(arrow_table(frame), "csv"), "csv", as_arrow=as_arrow)
+    found = (
+        table.to_pylist() if as_arrow else table.astype(object).where(table.notna(), None).to_dict("records")
+    )
+    assert found == frame.astype(object).where(frame.notna(), None).to_dict("records")
+
+
+def test_a_missing_text_of_r_is_missing() -> None:
+    """R writes names and texts in quotes, and `NA` without quotes."""
+    table = parse_table(b'"","site"\n"1","a"\n"2",NA\n', "csv", as_arrow=False)
+    assert isinstance(table, pd.DataFrame)
+    assert table["site"].isna().tolist() == [False, True]

@@ -1,0 +1,354 @@
+"""CSV as people, Windows and spreadsheets save it is one table for every reader, or is refused with the cure."""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import csv
+import io
+from typing import Any
+
+import pandas as pd
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from comity.steps.tables.arrow import described, parse_table
+from comity.steps.tables.csv_written import uniform_csv
+from comity.steps.tables.formats import CsvSettings, UnwritableError
+
+PLAIN = """site,name,opened,share,remark
+7,Zoë,2024-03-05,61.5,new
+8,José,2024-11-12,80.25,
+9,Ana,2024-12-01,72,"a, b"
+"""
+LINES = PLAIN.splitlines()
+HEADER = LINES[0]
+SEMICOLONS = PLAIN.replace(",", ";").replace('"a; b"', "a, b")
+TABS = SEMICOLONS.replace(";", "\t")
+BARRED = SEMICOLONS.replace(";", " | ").replace("\n", "\n---|:--|--:|---|---\n", 1).splitlines()
+DECIMAL_COMMAS = SEMICOLONS.replace("61.5", "1.061,5").replace("80.25", "80,25")
+CELLS = st.text('a1,; \t"#.\n-', max_size=5) | st.sampled_from(["12", "1,5", "2024-03-05", "NA", "1.234"])
+
+
+def uniform(text: str | bytes, **settings: object) -> str:
+    data = text.encode() if isinstance(text, str) else text
+    return uniform_csv(data, CsvSettings(**settings)).decode()
+
+
+SAME = {
+    "semicolons": SEMICOLONS,
+    "tabs": TABS,
+    "bars": SEMICOLONS.replace(";", "|"),
+    "Excel's Unicode text": codecs.BOM_UTF16_LE + TABS.encode("utf-16-le"),
+    "UTF-16 from elsewhere": codecs.BOM_UTF16_BE + PLAIN.encode("utf-16-be"),
+    "UTF-32": PLAIN.encode("utf-32"),
+    "Excel's line for the separator": "sep=,\r\n" + PLAIN,
+    "the same, with semicolons": '"sep=;"\n' + SEMICOLONS,
+    "the end of a DOS file": f"{PLAIN}\x1a",
+    "a fence": f"```csv\n{PLAIN}```\n",
+    "comments": f"# Exported: 2022-04-28\n# By: Zoë, Ana\n\n{PLAIN}",
+    "empty lines above": f"\n\n{PLAIN}",
+    "a line of spaces": PLAIN.replace("8,José", "   \n8,José"),
+    "rows of separators": PLAIN.replace("8,José", ",,,,\n8,José") + ",,,,\n,,,,",
+    "rows of quoted nothing": PLAIN + '"","","","",""\n',
+    "a separator at the end": "".join(f"{line},\n" for line in LINES),
+    "separators at the end of the rows alone": "\n".join([HEADER, *(f"{line},," for line in LINES[1:])]),
+    "spaces after separators": PLAIN.replace(",", ", ").replace('"a,  b"', '"a, b"'),
+    "spaces after separators alone": PLAIN.replace(",", ", ").replace('72, "a,  b"', '72,"a, b"'),
+    "spaces around names": HEADER.replace(",", " , ") + PLAIN.removeprefix(HEADER),
+    "an empty column without a name": "".join(line.replace(",", ",,", 1) + "\n" for line in LINES),
+    "an empty first column": "".join(f",{line}\n" for line in LINES),
+    "a list with ruled lines": "".join(
+        f"-----\n|{line}|\n" for line in SEMICOLONS.replace(";", "  | ").splitlines()
+    ),
+    "a table of Markdown": "".join(f"| {line} |\n" for line in BARRED),
+    "a ruled line below the names": SEMICOLONS.replace("\n", "\n----;----;------;-----;------\n", 1),
+}
+
+
+@pytest.mark.parametrize("case", SAME)
+def test_one_safe_reading_is_the_same_table_for_every_reader(case: str) -> None:
+    text = SAME[case]
+    assert uniform(text) == PLAIN
+
+
+SET = {
+    "cp1252": (PLAIN.encode("cp1252"), {"encoding": "cp1252"}),
+    "UTF-16 without a mark": (PLAIN.encode("utf-16-le"), {"encoding": "utf-16-le"}),
+    "a title": (f"Nilane report,,,,\n,,,,\n{PLAIN}", {"header": 3}),
+    "a title without separators": (f"Nilane report\n\n{PLAIN}", {"header": 3}),
+    "names of groups": (f"Details,,Values,,\n{PLAIN}", {"header": 2}),
+    "units": (PLAIN.replace("\n", "\n-,,,%,\n", 1), {"units": True}),
+    "another separator": (SEMICOLONS.replace(";", "~"), {"separator": "~"}),
+    "decimal commas": (DECIMAL_COMMAS.replace("1.061", "61"), {"decimal": ","}),
+}
+
+
+@pytest.mark.parametrize("case", SET)
+def test_a_file_with_two_readings_is_refused_with_the_setting_that_mends_it(case: str) -> None:
+    text, settings = SET[case]
+    ((name, value),) = settings.items()
+    shown = str(value).lower() if isinstance(value, (bool, int)) else f'"{value}"'
+    with pytest.raises(UnwritableError, match=f"{name} = {shown}"):
+        uniform(text)
+    assert uniform(text, **settings) == PLAIN
+
+
+REFUSED = {
+    "a row that is too long": (PLAIN.replace("new", "new,x"), "line 2 has 6 cells"),
+    "a row that is too short": (PLAIN.replace(",new", ""), "line 2 has 4 cells"),
+    "the same after a cell of two lines": (
+        PLAIN.replace("new", '"a\nb"').replace("72,", ""),
+        "line 5 has 4 cells",
+    ),
+    "names of rows": ('"time"\n"patient-17",1\n"patient-18",2\n', "row.names = FALSE"),
+    "a damaged letter": (PLAIN.encode().replace(b"Ana", b"An\xe1"), "line 4, column 2: .*damaged"),
+    "a quote that is not closed": (PLAIN.replace('b"', "b"), "line 4: .*quote"),
+    "a column without a name": (
+        "a,,c\n1,2,3\n",
+        "line 1: column 2 has values and no name",
+    ),
+    "two separators": ("a;b,c\n1;2,3\n", "separator"),
+    "a comment or names": ("# sites, all\nname,town\nanna,ulm\n", "header = 1"),
+    "umlauts in the names": ("Fall;Größe\n7;170\n".encode("cp1252"), "line 1, column 2: .*encoding = "),
+    "an umlaut in the title": (
+        "Übersicht\nFall;n\n7;170\n".encode("cp1252"),
+        "line 1, column 1: .*encoding = ",
+    ),
+    "one space between the cells": ("case days\n4711 5\n", '`separator = " "`'),
+    "columns of spaces": ("case    days\n4711    5\n", "seems to separate its cells"),
+    "two equal names": ("n;n\n1;2\n", "columns 1 and 2 are both called 'n'"),
+    "no names": (PLAIN.removeprefix(f"{HEADER}\n"), "line 1 seems to have values"),
+    "no bytes": ("", "empty"),
+    "a Parquet file": (b"PAR1\x15\x04", 'set `format = "parquet"`'),
+    "a web page": ("\n<!DOCTYPE html>\n<html>Log in", "a web page"),
+    "a workbook": (b"PK\3\4\x14\0", "save the table as CSV"),
+    "separated by spaces": ('"a" "b"\n"1" 2\n', "line 1: .*quote"),
+}
+
+
+@pytest.mark.parametrize("case", REFUSED)
+def test_a_refusal_says_where_the_fault_is(case: str) -> None:
+    text, message = REFUSED[case]
+    with pytest.raises(UnwritableError, match=message) as caught:
+        uniform(text)
+    assert caught.value.cause.code == "not_a_table"
+    assert "patient-17" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        "4711;Erika Muster;I21.4 4712;Max Beispiel;J18.9 4713;Ute Probe;E11.9",
+        "4711;Erika Muster;I21.4",
+        "4711 4712 4713",
+        "Erika_Muster Max_Beispiel Ute_Probe",
+        "Erika_Muster;Berlin Max_Beispiel;Bonn",
+        "Erika_Muster;I21.4 Max_Beispiel;J18.9",
+        "A-17;new A-18;new",
+        "erika@clinic.example;yes max@clinic.example;no",
+        "m;single f;single m;married",
+        "1;2;Anna 2;1;Bert 3;2;Carl",
+        "ulm;5;12 bonn;7;9",
+        "food;22.2;44.5;59.6;73.2;86.8 household;10.5;15.5;29;36.5;46.2",
+        "Anna;1957;2023 Bert;1964;2024",
+        "4711;k.A.;I21.4 4712;170;J18.9",
+        "January;112 February;98",
+        "12.03.1957;anna 01.11.1964;bert",
+    ],
+)
+def test_the_first_row_of_an_export_without_names_does_not_become_the_names(rows: str) -> None:
+    for separator in ";,\t":
+        text = rows.replace(";", separator).replace(" ", "\n").replace("_", " ") + "\n"
+        with pytest.raises(UnwritableError, match=r"line 1 seems to have values.*`header = 1`") as caught:
+            uniform(text)
+        assert "Erika" not in str(caught.value)
+        assert uniform(text, header=1).count("\n") == text.count("\n")
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        "site;2023;2024 ulm;1204;1310 bonn;877;901",
+        "site;2019;2024 ulm;high;low bonn;low;low",
+        "site;2025 ulm;1204 bonn;877",
+        "site;0;1 ulm;5;7 bonn;12;3",
+        "0;1;2 5.5;7.1;2 1.5;3.25;9",
+        ";0.05;0.5;0.95 ulm;1;2;3 bonn;2;4;6",
+        "site;1;2;5;9;20;30;40;50 ulm;1;2;3;2;1;0;5;4 bonn;2;4;6;7;1;1;3;9",
+        "id;0.1;0.5;1 7;1.5;2.5;9 8;1.25;2.75;8",
+        "site;2024-01;2024-02 ulm;12;14 bonn;8;9",
+        "name;01.03.2026;02.03.2026 anna;F;S bert;N;F",
+        "site;0-4;5-9 ulm;12;14 bonn;8;9",
+        "ICD10;text I21.4;infarct J18.9;pneumonia",
+        "id;Q1;Q2 1;A1;A2 2;A2;A1",
+        "Name;Town Anna;Ulm Bert;Bonn",
+        "First_Name;Last_Name Anna;Muster Bert;Probe",
+        "ward;days A;- B;12",
+        "ward;days A;k.A. B;12",
+        "ward;days A;unknown B;12 C;unknown",
+        "name;dose anna; bert; carl;12",
+        "site;2023;2024",
+    ],
+)
+def test_names_may_look_like_values(rows: str) -> None:
+    text = rows.replace(" ", "\n").replace("_", " ") + "\n"
+    assert uniform(text) == text.replace(";", ",")
+    assert uniform(text.replace(";", ",")) == text.replace(";", ",")
+
+
+MONTHS = "month;births\nJanuary;112\nFebruary;98\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "settings", "said"),
+    [
+        (f"as of;31.03.2026\n{MONTHS}", {"header": 2}, "set `header = 2`"),
+        (f"source;Office\n{MONTHS}", {"header": 2}, "set `header = 2`, or `units"),
+        (f"report;births\nas of;March\n{MONTHS}", {"header": 3}, "set `header = 3`"),
+        (f"births\n{MONTHS}", {"header": 2}, "set `header = 2`"),
+        (f"{MONTHS}source: Office\n", {}, "line 4 has 1 cells, .*leave out the line if it is a note"),
+        (f"{MONTHS}source: Office;\n", {}, "line 4 has 1 cells"),
+        (f"{MONTHS};\nOffice;\n", {}, "line 5 has 1 cells"),
+        (f"{MONTHS}month;births\nMarch;90\n", {}, "line 4 repeats line 1"),
+        (MONTHS.replace("\n", "\n;-\n", 1), {"units": True}, "set `units = true`"),
+    ],
+)
+def test_lines_above_and_below_a_table_are_no_rows(text: str, settings: dict[str, Any], said: str) -> None:
+    with pytest.raises(UnwritableError, match=said):
+        uniform(text)
+    if settings:
+        assert uniform(text, **settings) == MONTHS.replace(";", ",")
+
+
+def test_names_in_two_rows_are_refused_with_advice_that_leads_on() -> None:
+    text = "ward;2025;;2026;\n;cases;days;cases;days\nheart;204;913;311;1009\n"
+    for settings, said in (
+        ({}, "the names are in lines 1 and 2: write one name for each column"),
+        ({"header": 2}, "columns 2 and 4 are both called 'cases'"),
+        ({"units": True}, "column 3 has values and no name"),
+    ):
+        with pytest.raises(UnwritableError, match=said):
+            uniform(text, **settings)
+
+
+@pytest.mark.parametrize("beside", ["01.2026 10.2026", "07.45 10.30", "1.10 2.3", "-1.5 2.25", "61.5 7"])
+@pytest.mark.parametrize(
+    "number", ["3.412", "3,412", "3'412", "3 412", "3\u00a0412", "3.412.100", "3,412,100"]
+)
+def test_thousands_are_decided_by_their_own_column(beside: str, number: str) -> None:
+    one, other = beside.split(" ")
+    text = f"x;days;phone\n{one};{number};+49 711 123 456\n{other};-;0711 123 456\n"
+    with pytest.raises(UnwritableError, match=r"line 2, column 2 \('days'\): .*set `decimal = "):
+        uniform(text)
+    decimal = "." if "," in number else ","
+    plain = "3412100" if number.endswith("100") else "3412"
+    assert uniform(text, decimal=decimal) == (
+        f"x,days,phone\n{one},{plain},+49 711 123 456\n{other},-,0711 123 456\n"
+    )
+
+
+def test_decimal_signs_change_in_columns_of_numbers_alone() -> None:
+    text = "a;b;c;d\n1.234,5;1,2;05.03.2024;1.234\n-7;x;06.03.2024;NA\n;1,2;;2.000.000\n"
+    assert uniform(text, decimal=",") == (
+        'a,b,c,d\n1234.5,"1,2",05.03.2024,1234\n-7,x,06.03.2024,NA\n,"1,2",,2000000\n'
+    )
+    assert uniform('a,b\n"1,234.50","1,2"\n61.25,3\n', decimal=".") == 'a,b\n1234.50,"1,2"\n61.25,3\n'
+
+
+@pytest.mark.parametrize(
+    ("numbers", "is_sure"),
+    [
+        ("12.000 250", False),
+        ("12\u00a0000 250", False),
+        ("1,5 2", False),
+        ("1,5 2.5", True),
+        ("1.5 12.000", True),
+        ("0.125 12.125", True),
+        ("01.02.2024 3", True),
+    ],
+)
+def test_numbers_without_a_sure_decimal_sign_are_refused(numbers: str, *, is_sure: bool) -> None:
+    text = "n;town\n" + "".join(f"{number};ulm\n" for number in numbers.split(" "))
+    if is_sure:
+        assert uniform(text).count("\n") == 3
+    else:
+        with pytest.raises(UnwritableError, match=r"line 2, column 1 .*set `decimal"):
+            uniform(text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        PLAIN,
+        PLAIN.replace("\n", "\r\n"),
+        PLAIN.replace("\n", "\r"),
+        "\ufeff" + PLAIN,
+        PLAIN.removesuffix("\n"),
+        "".join(",".join(f'"{cell}"' for cell in line) + "\n" for line in ("ab", "12")),
+        '"","time"\n"1",7\n',
+        '"size\n(cm)",time\n1,7\n',
+        "# a,b\n1,2\n",
+        "#tag,town\n#a,ulm\n#b,bonn\n",
+        "#tag,n\n#a,3\nb,4\n",
+        "site,2023,2024\nulm,1.5,2\n",
+        "country,code\nNA,01067\nDE,1E10\n",
+        'a,b\n"x\ny","1,5"\n 7,\n',
+        'a\n\n1\n""\n',
+        "name,town\nanna,ulm\nbert,bonn\n",
+        "n,m\nNA,NA\n1,2\n",
+        "a,b\n",
+        "a,b",
+    ],
+)
+def test_a_file_that_every_reader_reads_alike_stays_as_it_was_written(text: str) -> None:
+    assert uniform(text) == text
+
+
+@given(
+    st.lists(st.text("abc", min_size=1), min_size=2, max_size=4, unique=True).flatmap(
+        lambda names: st.lists(st.lists(CELLS, min_size=len(names), max_size=len(names))).map(
+            lambda rows: [names, *rows]
+        )
+    ),
+    st.sampled_from(",;\t|"),
+    st.sampled_from([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]),
+)
+def test_law_no_cell_changes_without_a_word(rows: list[list[str]], separator: str, quoting: Any) -> None:
+    """Rows without any value may be left out."""
+    text = io.StringIO()
+    csv.writer(text, delimiter=separator, quoting=quoting, lineterminator="\n").writerows(rows)
+    with contextlib.suppress(UnwritableError):
+        found = list(csv.reader(io.StringIO(uniform(text.getvalue()), newline="")))
+        assert found in (rows, [row for row in rows if any(map(str.strip, row))])
+
+
+def test_a_separator_that_the_file_does_not_have_is_refused() -> None:
+    with pytest.raises(UnwritableError, match="',' seems to separate its cells"):
+        uniform(PLAIN, separator=";")
+
+
+def test_an_encoding_that_would_spoil_the_letters_is_refused() -> None:
+    with pytest.raises(UnwritableError, match=r"its letters are UTF-8.*leave out `encoding`"):
+        uniform(PLAIN, encoding="cp1252")
+
+
+def test_a_person_can_say_that_values_are_names() -> None:
+    text = "7,61.5\n1,2\n"
+    assert uniform(text, header=1) == text
+
+
+def test_cells_of_a_rewritten_file_stay_what_they_are() -> None:
+    long = "x" * 200_000
+    text = f'a;b;c\nNA;01067;"1\r\n2"\n1E10;" 7";"{long}"\n'
+    data = uniform(text).encode()
+    frame = pd.read_csv(io.BytesIO(data), dtype=str, keep_default_na=False)
+    assert frame.to_numpy().tolist() == [["NA", "01067", "1\r\n2"], ["1E10", " 7", long]]
+    assert described(data, [], adopted=True).rows == 2
+
+
+def test_what_a_reader_gets_has_the_types_of_its_cells() -> None:
+    table = parse_table(uniform(SEMICOLONS).encode(), "csv", as_arrow=False)
+    assert isinstance(table, pd.DataFrame)
+    assert table["share"].tolist() == [61.5, 80.25, 72.0]

@@ -1,0 +1,173 @@
+"""Law: whatever the kind of table and the store, the next step gets the values that a step returned."""
+
+from __future__ import annotations
+
+import datetime as dt
+import random
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pytest
+
+from comity.steps.storage.duckdb_storage import DuckDBStorage
+from comity.steps.storage.port import Slot
+from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
+from comity.steps.tables.data_frames import Wanted, kind_of, marked
+from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.kept_types import typed
+
+BERLIN = ZoneInfo("Europe/Berlin")
+SLOT = Slot(("released",))
+AS_RETURNED = Wanted(kind=None, by_partition=False, columns=None)
+
+
+def chosen(rng: random.Random, rows: int, *values: Any) -> list[Any]:
+    """Some of these values in any order, and gaps."""
+    return [rng.choice([None, *values]) for _ in range(rows)]
+
+
+def plain_columns(rng: random.Random, rows: int) -> dict[str, pa.Array]:
+    """Columns of all types that each store has."""
+
+    def column(kind: Any, *values: Any) -> pa.Array:
+        return pa.array(chosen(rng, rows, *values), kind)
+
+    stages = pa.array(["low", "middle", "high", "never"])
+    codes = ["NA", "01067", "1E10", "", "true", "None", "-", 'a "b", c', "line\nend", " x ", "2026-01-01"]
+    summer = [
+        dt.datetime(2023, 10, 29, 0, 30, tzinfo=dt.UTC),
+        dt.datetime(2023, 10, 29, 1, 30, tzinfo=dt.UTC),
+    ]
+    local = [
+        dt.datetime.fromisoformat(each) for each in ("1583-01-01T01:02:03.000456", "2900-12-31", "2026-01-01")
+    ]
+    return {
+        "codes": column(pa.string(), *codes),
+        "numbers as text": column(pa.string(), "007", "7"),
+        "category": column(pa.string(), "b", "a").dictionary_encode(),
+        "stage": pa.DictionaryArray.from_arrays(column(pa.int8(), 0, 1, 2), stages, ordered=True),
+        "truth": column(pa.bool_(), True, False),
+        "id": column(pa.int64(), 9_007_199_254_740_993, -1, 0),
+        "large": column(pa.uint64(), 2**64 - 1, 1),
+        "float": column(pa.float64(), 0.1, 1e300, -0.5, 3.0, float("inf")),
+        "price": column(pa.decimal128(30, 2), Decimal("1.10"), Decimal("-12345678901234567890.12")),
+        "day": column(pa.date32(), dt.date(1583, 1, 1), dt.date(2900, 1, 1), dt.date(2026, 2, 28)),
+        "at": column(pa.timestamp("us"), *local),
+        "nanoseconds": column(pa.timestamp("ns"), pd.Timestamp("2026-01-01 00:00:00.000000001")),
+        "moment": column(pa.timestamp("us", "Europe/Berlin"), *summer),
+        "clock": column(pa.time64("us"), dt.time(23, 59, 59, 999_999), dt.time(0)),
+        "nothing": pa.nulls(rows, pa.string()),
+        "null": pa.nulls(rows),
+    }
+
+
+def other_columns(rng: random.Random, rows: int) -> dict[str, pa.Array]:
+    """Columns of types that only Parquet has."""
+    return {
+        "span": pa.array(chosen(rng, rows, dt.timedelta(days=-3, microseconds=5)), pa.duration("us")),
+        "bytes": pa.array(chosen(rng, rows, b"\x00\xff", b""), pa.binary()),
+        "list": pa.array(chosen(rng, rows, [9_007_199_254_740_993, None], []), pa.list_(pa.int64())),
+        "texts": pa.array(chosen(rng, rows, ["NA", None]), pa.list_(pa.string())),
+        "record": pa.array(chosen(rng, rows, {"a": 2**60 + 1, "b": "x"}, {"a": None, "b": None})),
+    }
+
+
+WHOLE = {pa.int64(): pd.Int64Dtype(), pa.uint64(): pd.UInt64Dtype()}
+KINDS: dict[str, Any] = {
+    "arrow": lambda table: table,
+    "polars": pl.from_arrow,
+    "pandas": lambda table: table.to_pandas(types_mapper=WHOLE.get, integer_object_nulls=True),
+    "pandas of arrow": lambda table: table.to_pandas(types_mapper=pd.ArrowDtype),
+}
+
+
+def passed_on(value: Any, store: str, folder: Path) -> Any:
+    """A returned table as the next step gets it."""
+    table = marked(arrow_table(value), kind_of(value))
+    if store != "duckdb":
+        form: Any = store
+        return AS_RETURNED.table(parse_table(table_bytes(table, form), form, as_arrow=store == "parquet"))
+    database = DuckDBStorage(folder / "study.duckdb")
+    database.promote(SLOT, database.stage(SLOT, database.prepare(table)), b"")
+    kept = database.current(SLOT)
+    assert kept is not None
+    return AS_RETURNED.table(typed(kept.table, kept.types))
+
+
+def meaning(value: Any) -> Any:
+    """A cell, whatever type holds it."""
+    if isinstance(value, dict):
+        return {name: meaning(each) for name, each in value.items()}
+    if isinstance(value, list):
+        return [meaning(each) for each in value]
+    if value is None or value != value:  # noqa: PLR0124  # NaN and NaT
+        return None
+    if isinstance(value, dt.datetime) and value.tzinfo is not None:
+        return value.astimezone(dt.UTC)
+    return value
+
+
+def cells(value: Any) -> dict[str, list[Any]]:
+    return {name: meaning(column) for name, column in arrow_table(value).to_pydict().items()}
+
+
+@pytest.mark.parametrize("store", ["parquet", "csv", "duckdb"])
+def test_law_the_next_step_gets_the_values_that_were_returned(
+    tmp_path: Path, store: str, *, thorough: bool
+) -> None:
+    for seed in range(8 if thorough else 1):
+        rng = random.Random(seed)
+        for rows in (25, 1, 0):
+            columns = plain_columns(rng, rows) | (other_columns(rng, rows) if store == "parquet" else {})
+            table = pa.table(columns)
+            for kind, made in KINDS.items():
+                value = made(table)
+                back = passed_on(value, store, tmp_path)
+                assert cells(back) == cells(table), (seed, rows, kind)
+                if store != "csv":
+                    assert type(back) is type(value)
+                if store != "csv" and (
+                    rows or kind != "pandas"
+                ):  # pandas has no type for categories of nothing
+                    assert arrow_table(back).schema.types == arrow_table(value).schema.types, (
+                        seed,
+                        rows,
+                        kind,
+                    )
+
+
+def test_a_single_column_has_all_its_rows_in_csv(tmp_path: Path) -> None:
+    for name, column in plain_columns(random.Random(1), 25).items():
+        if name != "price":
+            back = passed_on(pa.table({name: column}), "csv", tmp_path)
+            assert cells(back) == cells(pa.table({name: column}))
+
+
+def test_categories_of_times_and_large_decimals_come_back_from_csv(tmp_path: Path) -> None:
+    for values in (pd.Categorical(pd.to_datetime(["2026-01-01", None])), [Decimal(10) ** 30, None]):
+        frame = pd.DataFrame({"c": values})
+        assert cells(passed_on(frame, "csv", tmp_path)) == cells(frame)
+
+
+def test_a_column_that_a_database_cannot_keep_is_named_with_a_cure(tmp_path: Path) -> None:
+    for name, column in other_columns(random.Random(1), 9).items():
+        if name != "bytes":
+            with pytest.raises(
+                UnwritableError, match=f"column '{name}' is of type .*: cast it to a plain type"
+            ):
+                passed_on(pa.table({name: column}), "duckdb", tmp_path)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_sparse_columns_come_back_dense(tmp_path: Path) -> None:
+    frame = pd.DataFrame(
+        {"n": pd.arrays.SparseArray([0, 0, 1]), "x": pd.arrays.SparseArray([1.5, None, None])}
+    )
+    for store in ("parquet", "csv", "duckdb"):
+        back = passed_on(frame, store, tmp_path)
+        pd.testing.assert_frame_equal(back, pd.DataFrame({"n": [0, 0, 1], "x": [1.5, None, None]}))

@@ -1,0 +1,441 @@
+"""The next step gets the values that the step before returned, of whatever type; what cannot be kept is an error."""
+
+from __future__ import annotations
+
+import datetime as dt
+import io
+import subprocess
+import sys
+from collections.abc import Callable
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import dagster as dg
+import numpy as np
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager
+from comity.node.client.forms import PermittedOutput, TermForm
+from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
+from comity.steps.tables.data_frames import ARROW, Wanted
+from comity.steps.tables.formats import Format, UnwritableError
+from comity.steps.tables.restriction import restrict
+from dagster_runs import failure, materialize
+from fake_node import FakeNode, execute, restricted
+
+pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
+
+ID = 7205759403792793601
+"""As a float it is another number."""
+WHOLE = [*(f"Int{bits}" for bits in (8, 16, 32, 64)), *(f"UInt{bits}" for bits in (8, 16, 32, 64))]
+
+
+def again(table: object, form: Format = "parquet", *, as_arrow: bool = False) -> Any:
+    """A table as the next step gets it."""
+    return parse_table(table_bytes(arrow_table(table), form), form, as_arrow=as_arrow)
+
+
+def every_type() -> pd.DataFrame:
+    """A column of each type that pandas has for itself, with a gap and without, and those of numpy."""
+    numpy = ["int8", "uint8", "int64", "uint64", "float32", "float64", "bool"]
+    array: Any = pd.array
+    gaps = [*WHOLE, "Float32", "Float64", "boolean", "int64[pyarrow]", "double[pyarrow]", "bool[pyarrow]"]
+    columns: dict[str, Any] = {f"{kind} whole": array([1, 0], dtype=kind) for kind in (*numpy, *gaps)}
+    columns |= {f"{kind} gap": array([1, None], dtype=kind) for kind in gaps}
+    return pd.DataFrame(
+        {
+            **columns,
+            "id": pd.array([ID, None], dtype="Int64"),
+            "largest": pd.array([2**64 - 1, None], dtype="UInt64"),
+            "text": pd.array(["a", None], dtype="string"),
+            "float": [1.0, None],
+            "truth": pd.Series([True, None], dtype=object),
+            "time": pd.to_datetime(pd.Series(["2026-01-01", None])),
+            "span": pd.to_timedelta(pd.Series(["1 days", None])),
+            "month": pd.period_range("2026-01", periods=2, freq="M"),
+            "between": pd.interval_range(0, 2),
+        }
+    )
+
+
+def test_a_parquet_file_gives_back_every_type_that_pandas_has() -> None:
+    pd.testing.assert_frame_equal(again(every_type()), every_type())
+    assert table_bytes(arrow_table(every_type()), "parquet") == table_bytes(
+        arrow_table(every_type()), "parquet"
+    )
+
+
+def test_a_process_that_made_no_periods_reads_them(tmp_path: Path) -> None:
+    """Steps run in processes of their own, and pandas tells Arrow of its types when it first needs them."""
+    (tmp_path / "table").write_bytes(table_bytes(arrow_table(every_type()[["month", "between"]]), "parquet"))
+    program = (
+        "import sys, pathlib; from comity.steps.tables.arrow import parse_table;"
+        "frame = parse_table(pathlib.Path(sys.argv[1]).read_bytes(), 'parquet', as_arrow=False);"
+        "print(*frame.dtypes, sep=';')"
+    )
+    read = subprocess.run(
+        [sys.executable, "-c", program, str(tmp_path / "table")], capture_output=True, text=True, check=True
+    )
+    assert read.stdout.strip() == "period[M];interval[int64, right]"
+
+
+def test_whole_numbers_of_arrow_stay_whole_and_others_keep_the_type_of_numpy() -> None:
+    table = pa.table({"gap": [ID, None], "whole": [ID, 2], "float": [1.0, None], "lists": [[ID, None], None]})
+    back = again(table)
+    assert back.dtypes.astype(str).tolist() == ["Int64", "int64", "float64", "object"]
+    assert (back["gap"][0], back["whole"][0], back["lists"][0].tolist()) == (ID, ID, [ID, None])
+    mixed = again(pd.DataFrame({"id": pd.Series([ID, None], dtype=object)}))
+    assert mixed["id"].tolist() == [ID, pd.NA]
+
+
+def test_a_file_without_types_of_pandas_is_read_as_well() -> None:
+    """As every file that was written before there were any, and those of other programs."""
+    sink = io.BytesIO()
+    pq.write_table(pa.table({"id": pa.array([ID, None], pa.int64()), "n": [1, 2]}), sink)
+    back: Any = parse_table(sink.getvalue(), "parquet", as_arrow=False)
+    assert (back["id"][0], str(back["n"].dtype)) == (ID, "int64")
+    # Of another program's file the index comes back, too.
+    frame = pd.DataFrame({"id": pd.array([ID, None], "Int64")}, index=pd.date_range("2026-01-01", periods=2))
+    sink = io.BytesIO()
+    frame.to_parquet(sink)
+    read: Any = parse_table(sink.getvalue(), "parquet", as_arrow=False)
+    pd.testing.assert_frame_equal(read, frame, check_freq=False)
+
+
+def test_categories_of_polars_are_kept() -> None:
+    """Polars hands them over as a dictionary of string views, which no Parquet file and no cast of Arrow takes."""
+    frame = pl.DataFrame(
+        {
+            "sex": pl.Series(["f", None, "m"], dtype=pl.Categorical),
+            "stage": pl.Series(["II", "I", None], dtype=pl.Enum(["I", "II"])),
+        }
+    )
+    views = pa.table(frame)
+    assert "string_view" in str(views.schema)
+    for table in (frame, views, frame[:0], frame.to_arrow()):
+        for form in ("parquet", "csv"):
+            back = again(table, form)
+            assert back["sex"].dropna().tolist() == (["f", "m"] if len(table) else [])
+            assert back["stage"].dropna().tolist() == (["II", "I"] if len(table) else [])
+    assert str(again(frame)["sex"].dtype) == "category"
+
+
+def test_a_column_that_was_cast_has_the_type_that_it_was_cast_to() -> None:
+    """Its table still says what it was before."""
+    table = pa.Table.from_pandas(pd.DataFrame({"id": pd.array([ID, None], "Int64")}))
+    table = table.set_column(0, "id", table.column("id").cast(pa.string()))
+    assert again(table)["id"][0] == str(ID)
+
+
+def test_restricted_tables_keep_their_types_and_say_nothing_of_what_was_withheld() -> None:
+    at_least = TermForm("min_group_rows", {"column": "site", "rows": 2})
+    output = PermittedOutput("clinic.example/released", "", "restrict", ["id"], False, [at_least])
+    frame = pd.DataFrame(
+        {
+            "id": pd.array([ID, None, 5], "Int64"),
+            "site": pd.array(["a", "a", "SECRET"], "string"),
+            "SECRET": pd.array([1, 2, None], "Int64"),
+        }
+    )
+    for form in ("parquet", "csv"):
+        data = table_bytes(restrict(frame, output).table, form)
+        back: Any = parse_table(data, form, as_arrow=False)
+        assert back["id"].tolist() == [ID, pd.NA]
+        assert b"SECRET" not in data
+        assert b"site" not in data
+
+
+DAY, TIME = dt.date(2026, 5, 4), dt.datetime(2026, 5, 5, 14, 30)  # noqa: DTZ001  # people's times have no zone
+ZONED = TIME.replace(tzinfo=dt.UTC)
+
+
+@pytest.mark.parametrize(
+    ("values", "said"),
+    [
+        ([DAY, TIME], r"date, datetime; convert it to one type: pd.to_datetime\(df\['begins'\]\)"),
+        ([TIME, DAY], r"date, datetime; .*pd.to_datetime"),
+        ([None, DAY, pd.Timestamp(TIME)], r"Timestamp, date; .*pd.to_datetime"),
+        (
+            [pd.Timestamp("2026-05-05 00:00:00.000000001"), TIME],
+            "with nanoseconds, datetime; .*pd.to_datetime",
+        ),
+        ([TIME, ZONED], "datetime, datetime with a zone; give all of its times a zone, or none"),
+        ([ZONED, TIME], "give all of its times a zone"),
+        ([dt.time(5, tzinfo=dt.UTC)], "time with a zone"),
+        ([DAY, 5], "date, int; .*text"),
+        ([dt.timedelta(1), 5], "int, timedelta; .*text"),
+        (["a", b"b"], "bytes, str; .*text"),
+        ([[DAY], [TIME]], "list; .*text"),
+        ([{"day": DAY}, {"day": TIME}], "dict; .*text"),
+        ([np.datetime64("2026-05-05T14:30")], "datetime64; .*pd.to_datetime"),
+        ([1, "a"], "int, str; .*text"),
+        ([2**70], "int; .*text"),
+        (["cut \ud83d"], r"half of an emoji.*df\['begins'\].str.encode"),
+    ],
+    ids=str,
+)
+def test_a_column_of_mixed_values_is_named_and_no_value_changes(values: list[object], said: str) -> None:
+    frame = pd.DataFrame({"n": 1, "begins": pd.Series(values, dtype=object)})
+    with pytest.raises(UnwritableError, match=f"column 'begins' cannot be written: .*{said}") as raised:
+        arrow_table(frame)
+    assert raised.value.cause.parameters == {"column": "begins"}
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        [DAY, None, DAY],
+        [DAY, pd.Timestamp(DAY)],
+        [TIME, pd.NaT, pd.Timestamp(TIME)],
+        [ZONED, ZONED.astimezone(dt.timezone(dt.timedelta(hours=2)))],
+        [1, 2.5, None],
+        [1, Decimal("2.5")],
+        [[DAY], None, []],
+        [{"day": DAY}, {}, {"day": None, "n": 1}],
+        [np.datetime64("2026-05-05T14:30", "ns"), np.datetime64("2026-05-05T14:31", "ns")],
+    ],
+    ids=str,
+)
+def test_values_that_have_a_type_in_common_arrive(values: list[object]) -> None:
+    column = arrow_table(pd.DataFrame({"begins": pd.Series(values, dtype=object)})).column(0)
+    assert len(column) == len(values)
+    for value, kept in zip(values, column.to_pylist(), strict=True):
+        assert kept in (value, None) or isinstance(value, dict) or pd.Timestamp(kept) == value
+
+
+def test_a_name_can_have_line_breaks() -> None:
+    """People write them into the cells of spreadsheets."""
+    output = PermittedOutput("clinic.example/released", "", "execute", [], True, [])
+    names = ["Größe\n(cm)", "n\0", "a\tb", "x" * 4096]
+    assert restrict(pd.DataFrame([[1] * 4], columns=names), output).table.column_names == names
+
+
+@pytest.mark.parametrize(
+    ("names", "said"),
+    [
+        ([""], "column 1 has no name"),
+        (["n", "\n" * 600], "column 2 has a name of 4200 characters"),
+        (["x" * 4097], "4097 characters"),
+        (["n", "n"], "columns 1 and 2 are both called 'n'"),
+        (["n", 2024], r"column 2 is called 2024, which is no text \(int\): set df.columns"),
+        (["\ud83d"], "UTF-8"),
+        ([f"n{each}" for each in range(10_001)], "10001 columns"),
+    ],
+    ids=lambda each: str(each)[:30],
+)
+def test_a_name_that_no_record_holds_is_found_before_the_table_is_written(
+    names: list[object], said: str
+) -> None:
+    output = PermittedOutput("clinic.example/released", "", "execute", [], True, [])
+    with pytest.raises(UnwritableError, match=said) as raised:
+        restrict(pd.DataFrame([[1] * len(names)], columns=pd.Index(names, dtype=object)), output)
+    assert raised.value.cause.code == "columns_not_named"
+
+
+# CSV, which holds no types
+
+
+def test_whole_numbers_in_csv_stay_whole_where_some_are_missing() -> None:
+    frame = pd.DataFrame(
+        {
+            "id": pd.array([ID, None, 5], "Int64"),
+            "largest": pd.array([None, 5, 2**64 - 1], "UInt64"),
+            "float": [1.0, None, 2.0],
+            "none": [None, None, None],
+            "whole": [1, 2, 3],
+        }
+    )
+    for as_arrow in (False, True):
+        back = again(frame, "csv", as_arrow=as_arrow)
+        back = back.to_pandas() if as_arrow else back
+        assert back["id"].tolist() == [ID, pd.NA, 5]
+        assert back["largest"].tolist() == [pd.NA, 5, 2**64 - 1]
+        assert back.dtypes.astype(str)[["float", "whole"]].tolist() == ["float64", "int64"]
+
+
+@pytest.mark.parametrize(
+    ("cells", "kind"),
+    [
+        (["1", "", "3"], "Int64"),
+        ([f" {ID}", "NA", "3"], "Int64"),
+        (["1.0", "", "3"], "float64"),
+        (["1e3", "", "3"], "float64"),
+        (["", "", ""], "float64"),
+        (["1", "2", "3"], "int64"),
+        (["-1", "", str(2**64 - 1)], None),
+        (["1", "", str(2**70)], None),
+    ],
+)
+def test_only_whole_numbers_are_taken_for_whole(cells: list[str], kind: str | None) -> None:
+    """In a column of two of one name, too."""
+    data = "n,n\n" + "".join(f"{cell},x\n" for cell in cells)
+    found: Any = parse_table(data.encode(), "csv", as_arrow=False)
+    guessed = pd.read_csv(io.StringIO(data))
+    assert str(found.dtypes.iloc[0]) == (kind or str(guessed.dtypes.iloc[0]))
+
+
+@pytest.mark.parametrize(
+    ("last", "kind"), [(2**64 - 1, "uint64"), ("", "Int64"), ("x", str(pd.Series(["x"]).dtype))]
+)
+def test_a_value_far_below_does_not_round_the_identifiers_above(last: object, kind: str) -> None:
+    """pandas guesses the type of each part of a large file."""
+    data = "id,n\n" + f"{ID},1\n" * 30_000 + f"{last},1\n"
+    found: Any = parse_table(data.encode(), "csv", as_arrow=False)
+    assert (str(found["id"].dtype), str(found["id"][0]), str(found["id"][29_999])) == (kind, str(ID), str(ID))
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "is_joined"),
+    [
+        ([Decimal("1.123456789012345678")], [1.5], False),
+        ([Decimal("1.25")], [1.5], True),
+        (["a"], [b"b"], False),
+        ([DAY], [TIME], False),
+        ([TIME], [ZONED], False),
+        ([1], [1.5], True),
+        ([ID], [1.5], False),
+        ([None], [1], True),
+    ],
+    ids=str,
+)
+def test_partitions_are_joined_only_if_each_value_arrives(
+    one: list[object], other: list[object], *, is_joined: bool
+) -> None:
+    wanted = Wanted(ARROW, by_partition=False, columns=None)
+    tables = [pa.table({"x": one}), pa.table({"x": other})]
+    if is_joined:
+        joined: Any = wanted.joined(tables)
+        assert joined.column("x").to_pylist() == [*one, *other]
+    else:
+        with pytest.raises(UnwritableError, match="differ between partitions"):
+            wanted.joined(tables)
+
+
+@given(st.lists(st.floats(allow_nan=False, allow_infinity=False), min_size=1))
+def test_law_floats_in_csv_come_back_to_the_last_digit(values: list[float]) -> None:
+    assert again(pd.DataFrame({"n": values}), "csv")["n"].tolist() == values
+
+
+def test_a_list_in_csv_is_written_whole() -> None:
+    text = again(pd.DataFrame({"n": [list(range(2_000))]}), "csv")["n"][0]
+    assert text.strip("[]").split() == [str(each) for each in range(2_000)]
+
+
+def test_a_csv_file_has_no_column_without_a_name() -> None:
+    with pytest.raises(UnwritableError, match="empty name"):
+        again(pd.DataFrame({"": [1]}), "csv")
+
+
+# The index
+
+
+@pytest.mark.parametrize(
+    "index",
+    [
+        pd.date_range("2026-01-01", periods=2),
+        pd.date_range("2026-01-01", periods=2, tz="Europe/Berlin"),
+        pd.timedelta_range("1 days", periods=2),
+        pd.period_range("2026-01", periods=2, freq="M"),
+        pd.interval_range(0, 2),
+        pd.MultiIndex.from_product([["a"], [1, 2]]),
+        pd.CategoricalIndex(["a", "b"]),
+        pd.Index(["a", "b"]),
+        pd.Index([0.5, 1.5]),
+        pd.Index([ID, ID + 1]),
+        pd.Index([-1, 0]),
+        pd.RangeIndex(2, name="patient"),
+    ],
+    ids=lambda index: type(index).__name__,
+)
+def test_an_index_that_holds_data_is_an_error(index: pd.Index) -> None:
+    with pytest.raises(UnwritableError, match=r"reset_index\(\)") as raised:
+        again(pd.DataFrame({"n": [1, 2]}, index=index))
+    assert raised.value.cause.code == "index_named"
+
+
+def test_row_numbers_are_no_data_however_a_table_was_made() -> None:
+    frame = pd.DataFrame({"n": [3, 1, 2]})
+    made: list[Callable[[], pd.DataFrame]] = [
+        lambda: frame[1:],
+        lambda: frame[frame["n"] > 1],
+        lambda: frame.sort_values("n"),
+        lambda: pd.concat([frame, frame]),
+        lambda: pd.concat([pd.DataFrame(columns=["n"]), frame]),
+        lambda: frame.convert_dtypes().dropna(),
+        lambda: pd.DataFrame(columns=["n"]),
+        lambda: frame[:0],
+    ]
+    for make in made:
+        back = again(make())
+        assert back["n"].tolist() == make()["n"].tolist()
+        assert back.index.equals(pd.RangeIndex(len(back)))
+
+
+# Through Dagster
+
+
+def passed_on(node: FakeNode, frame: pd.DataFrame, manager: dg.ConfigurableIOManager) -> pd.DataFrame:
+    """What the next step gets of a table, which is what a check of it gets, too."""
+    seen: list[pd.DataFrame] = []
+
+    @dg.asset
+    def released() -> pd.DataFrame:
+        return frame
+
+    @dg.asset
+    def matched(released: pd.DataFrame) -> pd.DataFrame:
+        seen.append(released)
+        return released
+
+    @dg.asset_check(asset=released)
+    def looked_at(released: pd.DataFrame) -> dg.AssetCheckResult:
+        seen.append(released)
+        return dg.AssetCheckResult(passed=True)
+
+    checks: Any = [looked_at]
+    result = materialize(node, released, matched, *checks, resources={"io_manager": manager})
+    assert result.success, failure(result, "matched")
+    pd.testing.assert_frame_equal(seen[0], seen[1])
+    return seen[0]
+
+
+@pytest.mark.parametrize("store", ["parquet", "csv", "duckdb"])
+def test_an_identifier_is_the_same_in_the_next_step(node: FakeNode, tmp_path: Path, store: str) -> None:
+    manager = (
+        GovernedDuckDBIOManager(database=str(tmp_path / "study.duckdb"))
+        if store == "duckdb"
+        else GovernedFilesIOManager(base=str(tmp_path), format=store)
+    )
+    frame = pd.DataFrame({"patient": pd.array([ID, None], "Int64"), "n": [1, 2], "note": [None, None]})
+    for decide in (execute, restricted(["patient", "n", "note"])):
+        node.otherwise = decide
+        seen = passed_on(node, frame, manager)
+        assert seen["patient"].tolist() == [ID, pd.NA]
+        assert seen["n"].dtype == np.dtype("int64")
+        # Nothing says that it holds whole numbers, which no text can be filled into.
+        assert str(seen["note"].dtype) in ("float64", "object")
+
+
+def test_dates_in_an_index_stop_the_write_of_every_store(node: FakeNode, tmp_path: Path) -> None:
+    frame = pd.DataFrame({"close": [1.0, 2.0]}, index=pd.date_range("2026-01-01", periods=2))
+
+    @dg.asset
+    def prices() -> pd.DataFrame:
+        return frame
+
+    node.otherwise = execute
+    for manager in (
+        GovernedFilesIOManager(base=str(tmp_path / "files")),
+        GovernedDuckDBIOManager(database=str(tmp_path / "study.duckdb")),
+    ):
+        text, metadata = failure(materialize(node, prices, resources={"io_manager": manager}), "prices")
+        assert "reset_index()" in text
+        assert metadata["comity/causes"][0]["code"] == "index_named"
+    assert (node.actuations, list(tmp_path.iterdir())) == ([], [])
