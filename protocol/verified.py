@@ -5,14 +5,16 @@ Only `comity.attestation.authority.verification` constructs it. A test checks th
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, TypeAlias, TypeVar
+from typing import Any, Generic, Literal, TypeAlias, TypeGuard, TypeVar
 
 from comity.protocol.encoding import Form
 from comity.protocol.envelope import Header, SignedRecord
 from comity.protocol.limits import INT_MAX
 
 B_co = TypeVar("B_co", bound=Form, covariant=True)
+B = TypeVar("B", bound=Form)
 
 Role: TypeAlias = Literal["members", "organization", "ballot", "node", "subject"]
 
@@ -62,3 +64,13 @@ class VerifiedRecord(Generic[B_co]):
 
 AnyRecord: TypeAlias = VerifiedRecord[Any]
 """A verified record of whatever kind."""
+
+
+def is_a(record: AnyRecord | None, form: type[B]) -> TypeGuard[VerifiedRecord[B]]:
+    """Whether there is a record, and its body has the form of a kind."""
+    return record is not None and isinstance(record.body, form)
+
+
+def only(form: type[B], records: Iterable[AnyRecord | None]) -> list[VerifiedRecord[B]]:
+    """The records of one kind among some records, in their order."""
+    return [record for record in records if is_a(record, form)]

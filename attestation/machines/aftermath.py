@@ -79,7 +79,7 @@ def against(holdings: Holdings, made: Made, now: int) -> SpokenAgainst | None:
 def weighed(holdings: Holdings, made: Made, now: int) -> Adverse | None:
     """The adverse records that count against a version now; None if they cannot be weighed yet."""
     governance = holdings.governance()
-    intent = holdings.get(made.body.intent)
+    intent = holdings.get(made.body.intent, Intent)
     if governance is None or intent is None:
         return None
     candidates, links = adverse_to({made.id}, holdings)
@@ -113,7 +113,7 @@ def standing_version(holdings: Holdings, newest: bytes) -> bytes | None:
     Returns None if all versions were taken back, or the earlier version is not held.
     """
     # Most versions have no adverse records, and need not be read for this: an asset may have thousands of slots.
-    made = holdings.get(newest) if holdings.adverse_about({newest}) else None
+    made = holdings.get(newest, Actuation) if holdings.adverse_about({newest}) else None
     if made is None or "rolled_back" not in taken_back(holdings, made):
         return newest
     return next((before.id for before in _before(holdings, made) if not taken_back(holdings, before)), None)
@@ -127,8 +127,10 @@ def _before(holdings: Holdings, made: AnyRecord) -> Iterator[AnyRecord]:
     realm = made.header.realm
     for _ in range(VERSIONS_BACK_MAX):
         body = made.body
-        found = holdings.get(body.previous) if isinstance(body, Actuation) and body.previous else None
-        if found is None or not isinstance(found.body, Actuation):
+        found = (
+            holdings.get(body.previous, Actuation) if isinstance(body, Actuation) and body.previous else None
+        )
+        if found is None:
             return
         made = found
         if made.header.realm == realm:
@@ -186,8 +188,8 @@ def _can_be_put_back(holdings: Holdings, made: Made, now: int) -> bool:
     """
     if made.header.realm in APART:
         return False
-    intent = holdings.get(made.body.intent)
-    if intent is None or not isinstance(intent.body, Intent):
+    intent = holdings.get(made.body.intent, Intent)
+    if intent is None:
         return False
     slot = (made.body.asset, made.body.partition)
     if not any(
@@ -208,8 +210,8 @@ def _is_held_to(holdings: Holdings, before: AnyRecord, made: Made, intent: Inten
     )
     if not all(any(_is_as_strict(one, other) for one in kept) for other in wanted):
         return False
-    permit = holdings.get(made.body.permit)
-    claims = permit.body.claims if permit is not None and isinstance(permit.body, Permit) else ()
+    permit = holdings.get(made.body.permit, Permit)
+    claims = permit.body.claims if permit is not None else ()
     withheld = {
         column
         for claim in claims
@@ -272,8 +274,8 @@ def is_wrong(holdings: Holdings, made: bytes, now: int) -> bool:
     # Most inputs have no adverse records, and need not be read again for this.
     if not holdings.adverse_about({made}):
         return False
-    record = holdings.get(made)
-    if record is None or not isinstance(record.body, Actuation):
+    record = holdings.get(made, Actuation)
+    if record is None:
         return False
     found = against(holdings, record, now)
     return found is not None and found.reaches_on

@@ -25,6 +25,7 @@ from comity.protocol.execution import (
     Attestation,
     Intent,
     Observation,
+    Start,
     Transition,
     Verification,
 )
@@ -107,7 +108,7 @@ def gather(
             for record in certificate_of(actuation_id, holdings):
                 take(record)
         lineage = {}
-    states = (made.header.governance for i in inputs if (made := holdings.get(i)) is not None)
+    states = (made.header.governance for i in inputs if (made := holdings.get(i, Actuation)) is not None)
     owners = {owner for state in states if state is not None for owner in state.owners}
     for record in holdings.state.of_kind("owner_policy"):
         if record.member in owners and not holdings.state.successors(record):
@@ -183,7 +184,7 @@ def _names_against(record: AnyRecord, intent: AnyRecord, holdings: Holdings, t: 
     """The number of adverse records that a vote would name because of a record and the authorities over its key."""
     links = chain_of(record.authority, holdings) if record.authority is not None else []
     rivals = sum(len(holdings.state.rivals(each)) for each in (record, *links))
-    authority = holdings.get(record.authority) if record.authority is not None else None
+    authority = holdings.get(record.authority)
     whole = {each.id: each for each in (record, authority, *links) if each is not None}
     candidates, above = adverse_to(whole, holdings)
     governance = holdings.governance() if candidates else None
@@ -279,7 +280,7 @@ def certificate_records(holdings: Holdings, actuation: bytes) -> list[SignedReco
     """The records that a consumer needs to check an actuation: certificate, start, and authorities over the keys."""
     found: dict[bytes, AnyRecord] = {r.id: r for r in certificate_of(actuation, holdings)}
     body = found[actuation].body if actuation in found else None
-    start = holdings.get(body.start) if isinstance(body, Actuation) else None
+    start = holdings.get(body.start, Start) if isinstance(body, Actuation) else None
     if start is not None:
         found[start.id] = start
     for record in tuple(found.values()):

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Any, Final, overload
 
 from comity.attestation.authority.epochs import EpochState, found, succeed
 from comity.attestation.authority.parking import WaitingRecords
@@ -30,7 +30,7 @@ from comity.attestation.policy.rules import compile_rules
 from comity.protocol.accountability import Misbehaviour
 from comity.protocol.contradictions import RULES, Slot, round_of, slot_of
 from comity.protocol.editions import Edition, engine_for, excess
-from comity.protocol.encoding import encode
+from comity.protocol.encoding import Form, encode
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
 from comity.protocol.governance import Credential, NodeCertificate, OwnerPolicy, Policy, Taxonomy
@@ -40,7 +40,7 @@ from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, ASK_AHEAD_S
 from comity.protocol.state import TAKING_BACK, State
 from comity.protocol.tickets import TicketOfMember, is_second_run
 from comity.protocol.unread_records import read_brief
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import AnyRecord, B, VerifiedRecord, is_a, only
 
 _READ_LATER: Final = kinds_with("read_later")
 PERMITS_READ_MAX: Final = 1_024
@@ -535,16 +535,31 @@ class Holdings:
         # Most are of the execution log.
         return self._execution.get(record_id) or self.state.get(record_id)
 
-    def get(self, record_id: bytes) -> AnyRecord | None:
-        """A record that is held. If it is not in memory, it is loaded and verified again."""
-        known = self.peek(record_id)
-        if known is not None or self._load is None:
-            return known
-        stored = self._load(record_id)
-        if stored is None or stored.header.kind == "epoch":
+    @overload
+    def get(self, record_id: bytes | None) -> AnyRecord | None: ...
+    @overload
+    def get(self, record_id: bytes | None, form: type[B]) -> VerifiedRecord[B] | None: ...
+    def get(self, record_id: bytes | None, form: type[Form] = Form) -> AnyRecord | None:
+        """A record that is held. If it is not in memory, it is loaded and verified again.
+
+        Args:
+            record_id: None, as in a field that names no record, finds nothing.
+            form: the form of the body. A record of another kind counts as absent. If that difference matters, ask
+                without a form.
+        """
+        if record_id is None:
             return None
-        self.admit([stored])
-        return self.peek(record_id)
+        record = self.peek(record_id)
+        if record is None and self._load is not None:
+            stored = self._load(record_id)
+            if stored is not None and stored.header.kind != "epoch":
+                self.admit([stored])
+                record = self.peek(record_id)
+        return record if is_a(record, form) else None
+
+    def get_all(self, ids: Iterable[bytes | None], form: type[B]) -> list[VerifiedRecord[B]]:
+        """Those of some records that are held and of one kind, in the order of `ids`."""
+        return only(form, map(self.get, ids))
 
     def slot_rivals(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
         """Other promoted actuations of the same slot, held or stored. If there is one, neither counts as lineage."""

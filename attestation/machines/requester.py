@@ -176,8 +176,8 @@ class Requester:
         admission = self._holdings.admit((*event.offered, event.intent))
         if admission.rejected:
             raise admission.rejected[0][1]
-        intent = self._holdings.get(event.intent.id)
-        if intent is None or not isinstance(intent.body, Intent):
+        intent = self._holdings.get(event.intent.id, Intent)
+        if intent is None:
             raise LocalProtocolError("an intent that was filed here does not verify")
         known = self.pursuit(intent.id)
         if known is not None:
@@ -284,8 +284,8 @@ class Requester:
             # A record of another kind would be held but not stored, and then ignored when another peer sends it.
             return ()
         self._holdings.admit((event.vote,))
-        vote = self._holdings.get(event.vote.id)
-        if vote is None or not isinstance(vote.body, Vote):
+        vote = self._holdings.get(event.vote.id, Vote)
+        if vote is None:
             return ()
         if not countable((vote,), pursuit.ask, pursuit.intent, self._holdings.epoch):
             pursuit.declined.setdefault(vote.member, "vote_wrong")

@@ -34,21 +34,12 @@ def columns_withheld(
     Returns:
         The names in the order of the version. Empty if the version was made under the same policies.
     """
-    permit = holdings.get(made.body.permit)
-    intent = holdings.get(made.body.intent)
+    permit = holdings.get(made.body.permit, Permit)
+    intent = holdings.get(made.body.intent, Intent)
     state = made.header.governance
-    if (
-        not made.body.content.columns
-        or state is None
-        or intent is None
-        or not isinstance(intent.body, Intent)
-    ):
+    if not made.body.content.columns or state is None or intent is None:
         return ()
-    epoch = (
-        holdings.epochs.get(permit.body.epoch)
-        if permit is not None and isinstance(permit.body, Permit)
-        else None
-    )
+    epoch = holdings.epochs.get(permit.body.epoch) if permit is not None else None
     if epoch is not None and set(epoch.body.policies) == {bundle.digest for bundle in governance.bundles}:
         return ()
     found = _withheld(holdings, governance, made, intent, state)

@@ -211,8 +211,8 @@ class Succession:
         listed = epoch.ballot_key(member)
         if listed in self._signers:
             return self._signers[listed], b""
-        own = self._holdings.get(self._certificate) if self._certificate is not None else None
-        if own is None or not isinstance(own.body, NodeCertificate) or listed is None:
+        own = self._holdings.get(self._certificate, NodeCertificate)
+        if own is None or listed is None:
             return None
         signer = self._author.signer
         given = [r for r in self._holdings.state.of_kind("node_certificate") if r.member == member]

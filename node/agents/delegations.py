@@ -167,13 +167,9 @@ def agent_under(core: Core, text: str) -> tuple[Agent, list[AnyRecord]]:
     tickets: list[AnyRecord] = []
     for record in tickets_in(base64.b64decode(text, validate=True))[: len(cores)]:
         there = cores.get(record.header.coalition or b"", core)
-        held = there.holdings.get(record.header.authority or b"")
+        held = there.holdings.get(record.header.authority, Credential)
         tickets.append(verify(record, there.holdings.directory))
-        if (
-            held is None
-            or not isinstance(held.body, Credential)
-            or not isinstance(tickets[-1].body, LaunchTicket)
-        ):
+        if held is None or not isinstance(tickets[-1].body, LaunchTicket):
             raise ValueError("a record is not the launch ticket of a credential")
         credentials[there] = held
     holders = {(each.member, each.body.subject_kind, each.body.subject) for each in credentials.values()}

@@ -34,6 +34,7 @@ from comity.node.intents.joint_decisions import governs
 from comity.node.store.agent_requests import AgentRequest
 from comity.node.store.head_names import assets_below, filed_as
 from comity.protocol.editions import Edition
+from comity.protocol.execution import Intent, Permit
 from comity.protocol.extracts import ORCHESTRATOR, extract_of, source_of
 from comity.protocol.identifiers import PRODUCTION, AssetId, member_of, sha256
 from comity.protocol.limits import INPUTS_MAX
@@ -106,7 +107,7 @@ class Table:
         return Described(newest.opened(), made.id.hex(), realm, replace(permitted, columns=kept))
 
     def _obligations(self, core: Core, intent: bytes, permit: bytes) -> tuple[Obligation, ...]:
-        asked, decided = core.holdings.get(intent), core.holdings.get(permit)
+        asked, decided = core.holdings.get(intent, Intent), core.holdings.get(permit, Permit)
         if asked is None or decided is None:
             return ()
         claims = (each for each in decided.body.claims if asked.body.classes[each.index].asset == self.asset)
@@ -259,7 +260,7 @@ def asset_to_make(agent: Agent, name: str) -> str:
         )
     made = versions_of(agent, asset)
     for holder, version in made.records() if made is not None else ():
-        intent = holder.holdings.get(version.body.intent)
+        intent = holder.holdings.get(version.body.intent, Intent)
         if intent is None or intent.body.run.orchestrator != ORCHESTRATOR:
             raise Refused("asset_wrong", f"another program makes {name}", 409, "choose another name")
     return asset

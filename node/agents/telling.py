@@ -38,6 +38,7 @@ from comity.node.intents.drafts import asset_id, named_here
 from comity.node.intents.entitlements import classes_held
 from comity.node.messages.catalogue import page_for
 from comity.node.views import lineage as ancestry
+from comity.protocol.execution import Actuation, Vote
 from comity.protocol.extracts import source_of
 from comity.protocol.identifiers import member_of, pattern_matches
 from comity.protocol.outcome import Mode, union
@@ -136,14 +137,14 @@ def newest_of(agent: Agent, name: str) -> tuple[Core, bytes]:
 
 def why_made(core: Core, version: bytes) -> WhyAnswer:
     """The votes under which a version was made, as far as they are held here."""
-    made = core.holdings.get(version)
+    made = core.holdings.get(version, Actuation)
     permit, intent = (
         core.holdings.get(getattr(made.body, n)) if made else None for n in ("permit", "intent")
     )
     if made is None or permit is None or intent is None:
         return WhyAnswer(message="the records of the decision have not arrived at this node")
     place = class_of(intent.body, made.body.asset, made.body.partition)
-    votes = (vote for each in permit.body.votes if (vote := core.holdings.get(each)) is not None)
+    votes = core.holdings.get_all(permit.body.votes, Vote)
     outcomes = {vote.member: vote.body.judgements[place].outcome for vote in votes}
     causes = causes_shown(core, union(*(each.causes for each in outcomes.values())))
     is_whole = all(each.mode is Mode.EXECUTE for each in permit.body.claims if each.index == place)
@@ -216,7 +217,7 @@ def _columns_made(agent: Agent, done: Done, asset: str) -> list[AgentColumn]:
     """The columns of a version, with the classes that its record gives them."""
     version = bytes.fromhex(done.version)
     core = agent.core.coalitions.holder(version, agent.core)
-    made, names = core.holdings.get(version), [name for name, _ in done.columns]
+    made, names = core.holdings.get(version, Actuation), [name for name, _ in done.columns]
     classes = Table(asset, {"": Version({core: made})}).classes_of(names) if made is not None else {}
     return [AgentColumn(name, kind, classes.get(name, [])) for name, kind in done.columns]
 

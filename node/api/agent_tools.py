@@ -19,13 +19,7 @@ from comity.node.agents.tables import TABLES_MAX, Table
 from comity.node.api import step_requests
 from comity.node.api.context import RequestContext, brought
 from comity.node.client import agent_forms as forms
-from comity.node.client.agent_forms import (
-    AgentForm,
-    AssetsAnswer,
-    Cell,
-    ResultAnswer,
-    ToolAnswer,
-)
+from comity.node.client.agent_forms import AgentForm, AssetsAnswer, Cell, ResultAnswer, ToolAnswer
 from comity.node.client.forms import ContextForm, ExplainAnswer, InputForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Describe, Described, Done, Job, Parse, Permitted, Run
@@ -36,6 +30,7 @@ from comity.node.intents.joint_forecasts import explain_jointly
 from comity.node.messages.misfits import misfit
 from comity.node.store.agent_requests import AgentRequest
 from comity.protocol.errors import ComityError
+from comity.protocol.execution import Intent
 from comity.protocol.extracts import Statement, extract_of
 from comity.protocol.identifiers import member_of
 from comity.protocol.limits import ASK_AGE_S_MAX, INPUTS_MAX, SALT_BYTES
@@ -301,7 +296,7 @@ class _Call:
         """An answer with the outcome and the reasons of a decision."""
         core = self.at.core
         asked = core.coalitions.holder(bytes.fromhex(said.intent), core).holdings.get(
-            bytes.fromhex(said.intent)
+            bytes.fromhex(said.intent), Intent
         )
         assets = [group.asset for group in asked.body.classes] if asked is not None else []
         outcome = telling.outcome_of(said)

@@ -71,7 +71,7 @@ def _intent_of(core: Core, start: str) -> bytes:
         Refused: `start_unknown`.
     """
     start_id = id_in_form(start, "start")
-    started = core.coalitions.holder(start_id, core).holdings.get(start_id)
-    if started is None or not isinstance(started.body, Start) or started.member != core.identity.member:
+    started = core.coalitions.holder(start_id, core).holdings.get(start_id, Start)
+    if started is None or started.member != core.identity.member:
         raise Refused("start_unknown", "no such start of this organization", 404)
     return started.body.intent

@@ -28,7 +28,7 @@ from comity.node.intents.permit_use import require_nothing_adverse
 from comity.node.intents.unconfirmed_lists import require_lists
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
-from comity.protocol.execution import Actuation, Start
+from comity.protocol.execution import Actuation, Intent, Start
 from comity.protocol.extracts import source_of
 from comity.protocol.values import LISTS, OWN, PSEUDONYM, SHARED, WITHOUT_LISTED
 from comity.protocol.verified import AnyRecord
@@ -52,7 +52,7 @@ async def values(at: At, form: ValuesForm) -> Response:
 def _values(core: Core, home: Home, intent: bytes) -> PermitValues:
     """Raises: Refused: as `_require_in_force` and `StepValues`; `not_permitted`, `key_not_shared`, `list_unusable`."""
     core = core.coalitions.holder(intent, core)
-    answer, asked = joint_decisions.answer(core, intent), core.holdings.get(intent)
+    answer, asked = joint_decisions.answer(core, intent), core.holdings.get(intent, Intent)
     if answer.outcome not in ("execute", "restrict") or asked is None:
         raise Refused("not_permitted", "the intent has no permit")
     terms = [term for output in answer.outputs for term in output.obligations]

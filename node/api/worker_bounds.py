@@ -77,12 +77,12 @@ def _(asked: LaunchForm, core: Core, worker: WorkerToken) -> None:
 @_check.register
 def _(asked: bytes, core: Core, worker: WorkerToken) -> None:
     """The id of an intent. If it is not held here, the route says so."""
-    record = core.holdings.get(asked)
-    if record is None or not isinstance(record.body, Intent):
+    record = core.holdings.get(asked, Intent)
+    if record is None:
         return
     _require_assets(core, worker, (group.asset for group in record.body.classes))
-    credential = core.holdings.get(record.body.credential)
-    known = credential is not None and isinstance(credential.body, Credential)
+    credential = core.holdings.get(record.body.credential, Credential)
+    known = credential is not None
     # In a less harmful way the work has another realm than its credential.
     _require_realm(worker, realm_under(credential.body) if known and credential else record.header.realm)
 
@@ -121,8 +121,8 @@ def _(asked: ReadForm, core: Core, worker: WorkerToken) -> None:
 @_check.register(PublishedForm)
 @_check.register(ReleaseForm)
 def _(asked: CheckForm | PublishedForm | ReleaseForm, core: Core, worker: WorkerToken) -> None:
-    made = core.holdings.get(id_in_form(asked.actuation, "actuation"))
-    if made is not None and isinstance(made.body, Actuation):
+    made = core.holdings.get(id_in_form(asked.actuation, "actuation"), Actuation)
+    if made is not None:
         _require_assets(core, worker, (made.body.asset,))
         _check(made.body.intent, core, worker)
 
@@ -132,8 +132,8 @@ def _(asked: RefusalForm, core: Core, worker: WorkerToken) -> None:
     _require_assets(core, worker, asked.assets)
     known = _read_in(core, worker, asked.run) if asked.inputs else frozenset[bytes]()
     for read in asked.inputs:
-        made = core.holdings.get(id_in_form(read.actuation, "actuation"))
-        if made is not None and isinstance(made.body, Actuation) and made.id not in known:
+        made = core.holdings.get(id_in_form(read.actuation, "actuation"), Actuation)
+        if made is not None and made.id not in known:
             _require_assets(core, worker, (made.body.asset,))
 
 

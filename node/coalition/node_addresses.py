@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.core.core import Core
 from comity.node.home.address import dial_address
-from comity.protocol.governance import Address
+from comity.protocol.governance import Address, NodeCertificate
 from comity.protocol.limits import ADDRESSES_MAX
 from comity.protocol.verified import VerifiedRecord
 
@@ -41,7 +41,7 @@ def state_addresses(core: Core, addresses: tuple[str, ...]) -> None:
     Without an address, the record before ends.
     """
     author, now = core.identity.author, core.clock.now()
-    certificate = core.holdings.get(author.authority or b"")
+    certificate = core.holdings.get(author.authority, NodeCertificate)
     if certificate is None or core.identity.member not in core.holdings.epoch.members:
         return
     said = _newest(core).get(core.identity.node)
@@ -61,7 +61,7 @@ def _newest(core: Core) -> dict[str, VerifiedRecord[Address]]:
     """The record of each node with the highest number. Records with the same number do not count."""
     found: dict[str, VerifiedRecord[Address]] = {}
     for record in core.holdings.state.of_kind("address"):
-        certificate = core.holdings.get(record.authority or b"")
+        certificate = core.holdings.get(record.authority, NodeCertificate)
         if certificate is None or core.holdings.state.rivals(record):
             continue
         before = found.get(certificate.body.node)

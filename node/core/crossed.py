@@ -16,7 +16,7 @@ from comity.attestation.machines.aftermath import FAILED, against, is_wrong
 from comity.node.core.intent_state import IntentState, decode_state
 from comity.protocol.contradictions import Slot, slot_of
 from comity.protocol.encoding import encode
-from comity.protocol.execution import Observation, Verification
+from comity.protocol.execution import Intent, Observation, Verification
 from comity.protocol.identifiers import sha256
 from comity.protocol.outcome import Cause
 from comity.protocol.verified import AnyRecord
@@ -50,7 +50,7 @@ def crossed_by(core: Core, intent: bytes) -> dict[bytes, list[Slot]]:
 def crossed_into(core: Core, made: AnyRecord) -> Iterator[tuple[bytes, Slot]]:
     """The versions of other coalitions that a version of this organization is made from, each with its origin."""
     is_own = core.coalitions.are_several and made.member == core.identity.member
-    intent = core.holdings.get(made.body.intent) if is_own else None
+    intent = core.holdings.get(made.body.intent, Intent) if is_own else None
     groups = (group for group in intent.body.classes if group.asset == made.body.asset) if intent else ()
     origins = {crossing.origin for group in groups for crossing in group.crossings}
     for origin, slots in crossed_by(core, made.body.intent).items() if origins else ():

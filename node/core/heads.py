@@ -87,8 +87,8 @@ def own_heads(store: Store, holdings: Holdings, asset: str, partition: str | Non
 
 def _is_over(holdings: Holdings, version: bytes) -> bool:
     """Whether the preview that made a version has ended. Its credential is revoked then, and its data are deleted."""
-    made = holdings.get(version)
-    intent = holdings.get(made.body.intent) if made is not None else None
+    made = holdings.get(version, Actuation)
+    intent = holdings.get(made.body.intent, Intent) if made is not None else None
     if intent is None:
         return False
     return any(each.header.kind == "revocation" for each in holdings.adverse_about({intent.body.credential}))
@@ -110,8 +110,8 @@ def standing(holdings: Holdings, head: Head) -> Head | None:
     version = standing_version(holdings, head.actuation)
     if version == head.actuation:
         return head
-    made = holdings.get(version) if version is not None else None
-    if made is None or not isinstance(made.body, Actuation):
+    made = holdings.get(version, Actuation)
+    if made is None:
         return None
     return Head(head.coalition, head.asset, head.partition, made.body.generation, made.id)
 
@@ -139,12 +139,10 @@ def _is_carried(holdings: Holdings, coalition: bytes, record: VerifiedRecord[Act
         return False
     if holdings.epoch.writer_of(body.asset) != record.member:
         return False
-    permit, intent = holdings.get(body.permit), holdings.get(body.intent)
+    permit, intent = holdings.get(body.permit, Permit), holdings.get(body.intent, Intent)
     if permit is None or intent is None:
         return False
     said, asked = permit.body, intent.body
-    if not isinstance(said, Permit) or not isinstance(asked, Intent):
-        return False
     return (
         permit.member == intent.member == record.member
         and said.intent == intent.id
@@ -186,8 +184,8 @@ def _has_no_authority(holdings: Holdings, intent: VerifiedRecord[Intent], now: i
 def has_newer_inputs(store: Store, holdings: Holdings, intent: VerifiedRecord[Intent]) -> bool:
     """Whether an input that an intent names has a newer version, which the work would read instead."""
     for read in intent.body.inputs():
-        made = holdings.get(read)
-        if made is None or not isinstance(made.body, Actuation):
+        made = holdings.get(read, Actuation)
+        if made is None:
             continue
         newest = standing_heads(store, holdings, made.body.asset, made.body.partition, intent.header.realm)
         if newest and newest[0].actuation != read:

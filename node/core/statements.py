@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from comity.node.core.core import Core
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Intent
+from comity.protocol.execution import Actuation, Intent
 from comity.protocol.extracts import ORCHESTRATOR, Statement
 from comity.protocol.frames import AskStatementFrame, StatementFrame, decode_answer, encode_frame
 
@@ -29,7 +29,9 @@ def statement_for_peer(core: Core, intent: bytes) -> Statement | None:
     request = requests.with_statement(body.code.digest)
     is_asked = any(need.code == "approval" for need in pursuit.needs)
     is_approved = any(each.header.outcome == "approved" for each in core.holdings.about(intent))
-    known = {made.body.asset for each in body.inputs() if (made := core.holdings.get(each)) is not None}
+    known = {
+        made.body.asset for each in body.inputs() if (made := core.holdings.get(each, Actuation)) is not None
+    }
     if request is None or not (is_asked or is_approved) or not known.issuperset(request.versions):
         return None
     return request.statement

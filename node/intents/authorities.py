@@ -21,9 +21,7 @@ from comity.node.intents.unnamed_runs import automation_in, automation_of, realm
 from comity.node.messages.escaping import word
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import (
-    RunReference,
-)
+from comity.protocol.execution import RunReference
 from comity.protocol.governance import Credential
 from comity.protocol.identifiers import PRODUCTION
 from comity.protocol.limits import RECORD_BYTES_MAX
@@ -57,8 +55,10 @@ def realm_foreseen(core: Core, credential: str, ticket: str) -> str:
     named = None
     with contextlib.suppress(Refused):
         named = id_in_form(credential, "credential") if credential else _signed_under(core, ticket)
-    record = core.coalitions.holder(named, core).holdings.get(named) if named is not None else None
-    if record is None or not isinstance(record.body, Credential):
+    record = (
+        core.coalitions.holder(named, core).holdings.get(named, Credential) if named is not None else None
+    )
+    if record is None:
         return usual_realm(core)
     return realm_under(record.body)
 
@@ -135,8 +135,8 @@ def credential_of(core: Core, form: StepForm, defaults: Defaults) -> VerifiedRec
             f"issue one: comity credential issue{_option(core)} --kind automation --node-key --subject NAME --class"
             " CLASS; a run of a preview has to name the preview's credential",
         )
-    record = core.holdings.get(wanted)
-    if record is None or not isinstance(record.body, Credential):
+    record = core.holdings.get(wanted, Credential)
+    if record is None:
         raise Refused(
             "credential_unknown",
             f"this node holds no credential {wanted.hex()[:16]}",
@@ -153,8 +153,8 @@ def _counterpart(core: Core, credential: bytes) -> bytes:
     The credential for automation never takes its place, because it may allow what the holder may not.
     """
     holder = core.coalitions.holder(credential, core)
-    named = holder.holdings.get(credential) if holder is not core else None
-    if named is None or not isinstance(named.body, Credential):
+    named = holder.holdings.get(credential, Credential) if holder is not core else None
+    if named is None:
         return credential
     wanted, now = named.body, core.clock.now()
     same = [

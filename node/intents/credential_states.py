@@ -41,9 +41,7 @@ def replaced_since(core: Core, now: int) -> dict[bytes, int]:
         if not record.body.previous or _why_ended(core, record, now):
             continue
         later = record
-        while (
-            before := core.holdings.get(later.body.previous or b"")
-        ) is not None and before.id not in found:
+        while (before := core.holdings.get(later.body.previous)) is not None and before.id not in found:
             if (before.member, getattr(before.body, "subject", "")) != (later.member, later.body.subject):
                 break
             found[before.id] = max(later.header.at, later.body.not_before)

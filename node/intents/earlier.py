@@ -32,6 +32,7 @@ from comity.node.intents.replacements import (
 from comity.node.intents.unnamed_runs import realm_under
 from comity.protocol.column_classes import column_key
 from comity.protocol.extracts import ORCHESTRATOR, source_of
+from comity.protocol.governance import Credential
 from comity.protocol.identifiers import PRODUCTION
 from comity.protocol.outcome import Obligation
 from comity.protocol.spelling import column_spelled
@@ -51,7 +52,7 @@ from comity.protocol.ways import APART
 
 def realm_of_keys(core: Core, asked: AnyRecord) -> str:
     """The realm whose keys a step gets. Work in a less harmful way has those of its credential."""
-    credential = core.holdings.get(asked.body.credential) if asked.header.realm in APART else None
+    credential = core.holdings.get(asked.body.credential, Credential) if asked.header.realm in APART else None
     return realm_under(credential.body) if credential is not None else asked.header.realm
 
 

@@ -363,8 +363,8 @@ def author_of(core: Core, record: AnyRecord) -> Statement:
 
 def credential_of(core: Core, record: AnyRecord) -> Credential | None:
     """The credential under which a record was signed; None if it is not held."""
-    held = core.holdings.get(record.authority) if record.authority is not None else None
-    return held.body if held is not None and isinstance(held.body, Credential) else None
+    held = core.holdings.get(record.authority, Credential)
+    return held.body if held is not None else None
 
 
 def approvals_by(core: Core, public: str) -> Json:
@@ -381,8 +381,8 @@ def approvals_by(core: Core, public: str) -> Json:
             if each.header.key != signer or each.header.outcome != "approved":
                 continue
             record = core.holdings.get(each.id)
-            asked = core.holdings.get(each.header.subject[0]) if each.header.subject else None
-            if record is None or asked is None or not isinstance(asked.body, Intent):
+            asked = core.holdings.get(each.header.subject[0], Intent) if each.header.subject else None
+            if record is None or asked is None:
                 continue
             if len(rows) == APPROVALS_MAX:
                 return {"approvals": rows, "older": True}

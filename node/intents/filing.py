@@ -44,13 +44,7 @@ from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.node.store.port import IntentRow, RunRow
 from comity.protocol.column_classes import WITHOUT_CLASS, keys_withheld
 from comity.protocol.editions import Edition
-from comity.protocol.execution import (
-    Actuation,
-    Claim,
-    Intent,
-    Permit,
-    Start,
-)
+from comity.protocol.execution import Actuation, Claim, Intent, Permit, Start, Vote
 from comity.protocol.governance import Revocation
 from comity.protocol.outcome import Cause, Mode, Need, Obligation, full_extent, indices_of, union
 from comity.protocol.records import decode_body
@@ -256,7 +250,7 @@ def may_begin(core: Core, intent: bytes, run: str) -> bool:
 
     Knowing the id of an intent is not enough to take its permit away from the run that waits for it.
     """
-    asked = core.holdings.get(intent)
+    asked = core.holdings.get(intent, Intent)
     if asked is not None and asked.body.run.run in ("", run[:RUN_CHARS]):
         return True
     try:
@@ -396,7 +390,7 @@ def _for_bridge(core: Core, asked: AnyRecord, permit: Permit) -> list[PermittedO
 
 def _left_waiting(core: Core, intent: Intent, permit: Permit) -> list[SlotForm]:
     """The slots that a permit leaves out although no vote refuses them. Something that is named is missing for them."""
-    votes = [vote for i in permit.votes if (vote := core.holdings.get(i)) is not None]
+    votes = core.holdings.get_all(permit.votes, Vote)
     out = refused_classes(votes) | {claim.index for claim in permit.claims}
     left = (group for index, group in enumerate(intent.classes) if index not in out)
     return [SlotForm(group.asset, item.partition) for group in left for item in group.items]

@@ -13,7 +13,7 @@ from comity.node.core.core import Core
 from comity.node.core.crossed import together
 from comity.node.intents.drafts import asset_id
 from comity.protocol.encoding import decode, encode
-from comity.protocol.execution import Actuation
+from comity.protocol.execution import Actuation, Intent
 from comity.protocol.governance import Policy
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.protocol.values import LISTS
@@ -65,7 +65,7 @@ def list_read(core: Core, intent: bytes, name: str) -> tuple[Core, AnyRecord] | 
     """The version of a list that a step reads, in any of its coalitions; None if there is not exactly one."""
     asset, found = asset_id(core, name), dict[str, tuple[Core, AnyRecord]]()
     for holder, each in together(core, intent):
-        asked = holder.holdings.get(each)
+        asked = holder.holdings.get(each, Intent)
         for made in map(holder.holdings.get, asked.body.inputs() if asked is not None else ()):
             if made is not None and isinstance(made.body, Actuation) and made.body.asset == asset:
                 found[made.body.partition] = holder, made

@@ -34,20 +34,15 @@ def columns_outdated(core: Core, version: bytes, kept: frozenset[str] | None) ->
 @lru_cache(maxsize=VERSIONS_KEPT_MAX)
 def _withheld(holdings: Holdings, epoch: bytes, version: bytes) -> tuple[str, ...]:
     """The columns of a version that the policies of an epoch, the newest one, have come to withhold."""
-    governance, made = holdings.governance(), holdings.get(version)
-    if (
-        governance is None
-        or governance.epoch.id != epoch
-        or made is None
-        or not isinstance(made.body, Actuation)
-    ):
+    governance, made = holdings.governance(), holdings.get(version, Actuation)
+    if governance is None or governance.epoch.id != epoch or made is None:
         return ()
     return columns_withheld(holdings, governance, made)
 
 
 def said_outdated(core: Core, version: bytes, kept: frozenset[str] | None = None) -> str:
     """Name the columns as in `columns_outdated`, and who makes the version again. Empty if there are none."""
-    made, columns = core.holdings.get(version), columns_outdated(core, version, kept)
+    made, columns = core.holdings.get(version, Actuation), columns_outdated(core, version, kept)
     if made is None or not columns:
         return ""
     slot = made.body.asset + (f"@{made.body.partition}" if made.body.partition else "")

@@ -22,6 +22,7 @@ from comity.node.core.heads import replaced
 from comity.node.intents.standings import newest_decision
 from comity.protocol.execution import (
     Actuation,
+    Ask,
     Claim,
     ClassJudgement,
     Intent,
@@ -31,6 +32,7 @@ from comity.protocol.execution import (
     Permit,
     Start,
     Verification,
+    Vote,
 )
 from comity.protocol.relied import relied_on
 from comity.protocol.verified import AnyRecord, VerifiedRecord
@@ -42,7 +44,7 @@ def doubtful(holdings: Holdings, permit: AnyRecord) -> tuple[str, ...]:
     Nothing is started under such a permit.
     """
     epoch = holdings.epochs.get(permit.body.epoch)
-    votes = [vote for i in permit.body.votes if (vote := holdings.get(i)) is not None]
+    votes = holdings.get_all(permit.body.votes, Vote)
     return doubtful_voters(votes, epoch, holdings.discounted(epoch.id)) if epoch is not None else ()
 
 
@@ -55,7 +57,7 @@ def is_spoken_against(holdings: Holdings, intent: AnyRecord, permit: AnyRecord) 
     Raises:
         Refused: `not_permitted`, `governance_missing`: records that are needed for the answer are missing here.
     """
-    ask = holdings.get(permit.body.ask)
+    ask = holdings.get(permit.body.ask, Ask)
     if ask is None:
         raise Refused("not_permitted", "the permit's ask is gone")
     governance = holdings.governance()
@@ -66,7 +68,7 @@ def is_spoken_against(holdings: Holdings, intent: AnyRecord, permit: AnyRecord) 
     if holdings.sets_aside(intent.body.credential) or has_approval_set_aside(asked_with, holdings):
         return True
     case = build_case(governance, holdings, intent, ask, relied)
-    votes = (vote for i in permit.body.votes if (vote := holdings.get(i)) is not None)
+    votes = holdings.get_all(permit.body.votes, Vote)
     named = {i for vote in votes for i in vote.body.adverse}
     known = replace(case, candidates=tuple(r for r in case.candidates if r.id in named))
     effects, words = _effects(case)
@@ -144,7 +146,7 @@ def require_free_slot(core: Core, intent: AnyRecord, asset: str, partition: str)
             item = group.items[index]
             before = replaced(core.store, core.holdings, asset, partition, intent.header.realm).get(partition)
             if before != item.previous:
-                newest = core.holdings.get(before) if before is not None else None
+                newest = core.holdings.get(before)
                 generation = newest.body.generation if newest is not None else 0
                 raise Refused(
                     "slot_taken",

@@ -68,14 +68,14 @@ def note(core: Core, form: RefusalForm, since: int | None = None) -> RefusalAnsw
 
 def _withheld_from(core: Core, read: InputRead) -> str:
     """Name the columns and rows that a version lacks, with the rules that withheld them. Empty if it lacks nothing."""
-    made = core.holdings.get(id_in_form(read.actuation, "actuation"))
-    if made is None or not isinstance(made.body, Actuation):
+    made = core.holdings.get(id_in_form(read.actuation, "actuation"), Actuation)
+    if made is None:
         return ""
     body = made.body
-    permit, intent = core.holdings.get(body.permit), core.holdings.get(body.intent)
+    permit, intent = core.holdings.get(body.permit, Permit), core.holdings.get(body.intent, Intent)
     causes: tuple[Cause, ...] = ()
     columns: set[str] = set()
-    if permit is not None and isinstance(permit.body, Permit) and intent is not None:
+    if permit is not None and intent is not None:
         causes, columns = _restricted(core, body, permit.body, intent.body)
     said = [with_columns(cause_form(cause, core.sentences())) for cause in causes]
     unnamed = sorted(set(read.columns) - columns)
@@ -97,10 +97,8 @@ def _restricted(
         partitions = (group.items[i].partition for i in indices_of(claim.extent.items))
         if group.asset != made.asset or made.partition not in partitions or claim.mode is not Mode.RESTRICT:
             continue
-        votes = (vote.body for i in permit.votes if (vote := core.holdings.get(i)) is not None)
-        causes = union(
-            *(vote.judgements[claim.index].outcome.causes for vote in votes if isinstance(vote, Vote))
-        )
+        votes = core.holdings.get_all(permit.votes, Vote)
+        causes = union(*(vote.body.judgements[claim.index].outcome.causes for vote in votes))
         kept = indices_of(claim.extent.columns)
         return causes, {column_as_written(name) for i, name in enumerate(group.columns) if i not in kept}
     return (), set()

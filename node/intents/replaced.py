@@ -33,7 +33,11 @@ def withdraw_replaced(core: Core, form: StepForm, intent: str) -> None:
     for each, own in together(core, bytes.fromhex(intent)):
         newer = each.holdings.get(own)
         for row in each.store.intents(run=run, step=form.step):
-            old = each.holdings.get(row.intent) if row.intent != own and row.status in UNDECIDED else None
+            old = (
+                each.holdings.get(row.intent, Intent)
+                if row.intent != own and row.status in UNDECIDED
+                else None
+            )
             if old is not None and newer is not None and _is_same_work(old, newer, by_generation=False):
                 older.add(together(each, old.id)[0][1].hex())
     withdraw_unwanted(core, frozenset((run,)), frozenset(older))

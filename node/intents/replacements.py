@@ -16,7 +16,7 @@ from comity.node.client.earlier_values import OLDER_ROWS, Replaced, after, list_
 from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_by, crossed_into, together
 from comity.node.intents.drafts import asset_id, named_here
-from comity.protocol.execution import Permit, Start
+from comity.protocol.execution import Intent, Permit, Start
 from comity.protocol.extracts import ORCHESTRATOR, source_of
 from comity.protocol.identifiers import PRODUCTION
 from comity.protocol.outcome import Obligation
@@ -86,7 +86,7 @@ def lists_applied(core: Core, terms: Iterable[Obligation], read: Sequence[Held])
 
 def obligations_of(core: Core, made: AnyRecord) -> tuple[Obligation, ...]:
     """The obligations of a version's own permit. Its restrictions also have conditions of its inputs."""
-    asked, permit = core.holdings.get(made.body.intent), core.holdings.get(made.body.permit)
+    asked, permit = core.holdings.get(made.body.intent, Intent), core.holdings.get(made.body.permit, Permit)
     if asked is None or permit is None:
         return tuple(each for each in restrictions_of(made) if each.code in REPLACEMENTS)
     return _claimed(asked, permit, made.body.asset)
@@ -117,7 +117,7 @@ def outputs_of(core: Core, intent: bytes) -> dict[str, Wanted]:
     """The assets that a step makes, each with the versions that it is made from."""
     found: dict[str, Wanted] = {}
     for holder, each in together(core, intent):
-        asked, crossed = holder.holdings.get(each), crossed_by(holder, each)
+        asked, crossed = holder.holdings.get(each, Intent), crossed_by(holder, each)
         for group in asked.body.classes if asked is not None else ():
             wanted = found.setdefault(group.asset, Wanted(columns=columns_in(group.columns)))
             ids = {*group.inputs, *(version for item in group.items for version in item.inputs)}
@@ -212,7 +212,7 @@ class Tracer:
     def _traced(self, core: Core, made: AnyRecord, depth: int) -> Trace:
         read, is_whole = read_for(core, made) if depth < DEPTH_MAX else ([], True)
         terms, name = obligations_of(core, made), named_here(core, made.body.asset)
-        asked, state = core.holdings.get(made.body.intent), made.header.governance
+        asked, state = core.holdings.get(made.body.intent, Intent), made.header.governance
         realm = PRODUCTION if made.header.realm in APART else made.header.realm
         example = Replaced(FIXED, name, "", made.member, state.purpose if state is not None else "", realm)
         lists = (
@@ -271,8 +271,8 @@ def _with_extracts(found: frozenset[Replaced], made: AnyRecord, example: Replace
 
 def _lists_of_extracts(core: Core, made: AnyRecord, tables: Collection[str]) -> set[str] | None:
     """The lists that the extracts had met from which an agent has made a version; None if that is not known here."""
-    started, requests = core.holdings.get(made.body.start), core.coalitions.agent_requests
-    is_own = started is not None and isinstance(started.body, Start) and made.member == core.identity.member
+    started, requests = core.holdings.get(made.body.start, Start), core.coalitions.agent_requests
+    is_own = started is not None and made.member == core.identity.member
     request = requests.get(started.body.run.run) if started and requests and is_own else None
     if request is None or not request.version or not request.intents:
         return None
@@ -294,7 +294,7 @@ def _claimed_always(
 ) -> Iterator[tuple[str, list[Obligation]]]:
     """The obligations that each permit of an intent had for an asset. The members may have been asked several times."""
     for holder, each in together(core, intent):
-        asked = holder.holdings.get(each)
+        asked = holder.holdings.get(each, Intent)
         permits = [one for one in holder.holdings.about(each) if isinstance(one.body, Permit)]
         for asset in outputs if asked is not None and permits else ():
             first, *others = (_claimed(asked, permit, asset) for permit in permits if asked is not None)

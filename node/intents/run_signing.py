@@ -88,15 +88,15 @@ def take_ticket(core: Core, record: SignedRecord) -> None:
     Raises:
         Refused: the credential does not cover such a run. With the ticket it would end as refused, so it stays held.
     """
-    ticket = core.holdings.get(record.id)
-    if ticket is None or not isinstance(ticket.body, LaunchTicket) or not ticket.body.run:
+    ticket = core.holdings.get(record.id, LaunchTicket)
+    if ticket is None or not ticket.body.run:
         return
     if ticket.member != core.identity.member:
         return
     named = [
         held for held in held_runs(core) if held.origin == ticket.body.run and not _is_signed(core, held)
     ]
-    credential = core.holdings.get(ticket.authority) if ticket.authority is not None else None
+    credential = core.holdings.get(ticket.authority, Credential)
     for held in named:
         why = (
             _why_not(core, held, credential) if credential is not None else "its credential is not known here"

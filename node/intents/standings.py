@@ -130,8 +130,8 @@ def inputs_shown(core: Core, intent: Intent, most: int | None = None) -> dict[st
 
 
 def _input_shown(core: Core, record_id: bytes) -> IntentInput:
-    made = core.holdings.get(record_id)
-    if made is None or not isinstance(made.body, Actuation):
+    made = core.holdings.get(record_id, Actuation)
+    if made is None:
         return {"held": False}
     state = made.header.governance
     return {
@@ -184,5 +184,5 @@ def data_classes_of(core: Core, intent: Intent, governance: Governance | None) -
 
 def _classes_of_inputs(core: Core, group: ItemClass) -> set[str]:
     wanted = {*group.inputs, *(i for item in group.items for i in item.inputs)}
-    states = (made.header.governance for i in wanted if (made := core.holdings.get(i)) is not None)
+    states = (made.header.governance for i in wanted if (made := core.holdings.get(i, Actuation)) is not None)
     return {name for state in states if state is not None for name in state.data_classes}

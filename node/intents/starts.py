@@ -248,7 +248,7 @@ def _to_put_back(core: Core, asset: str, partition: str, realm: str) -> str:
     stands = standing(core.holdings, newest[0]) if newest else None
     if stands is None or stands.actuation == newest[0].actuation or realm in APART:
         return ""
-    made = core.holdings.get(stands.actuation)
+    made = core.holdings.get(stands.actuation, Actuation)
     return made.body.content.digest.hex() if made is not None else ""
 
 

@@ -19,7 +19,7 @@ from comity.node.core.core import Core
 from comity.protocol.column_classes import column_key
 from comity.protocol.contradictions import Slot
 from comity.protocol.editions import Edition
-from comity.protocol.execution import ItemClass
+from comity.protocol.execution import Intent, ItemClass, Permit
 from comity.protocol.limits import COLUMNS_MAX
 from comity.protocol.spelling import column_as_written, column_spelled
 from comity.protocol.verified import AnyRecord
@@ -130,7 +130,7 @@ def _of_version(core: Core, made: AnyRecord, names: set[str]) -> dict[bytes, str
     if governance is None or state is None:
         return {}
     names.update(made.body.content.columns)
-    asked, permit = core.holdings.get(made.body.intent), core.holdings.get(made.body.permit)
+    asked, permit = core.holdings.get(made.body.intent, Intent), core.holdings.get(made.body.permit, Permit)
     if asked is None or permit is None:
         return _by_key(unpacked(governance, state.column_classes))
     for group in (each for each in asked.body.classes if each.asset == made.body.asset):

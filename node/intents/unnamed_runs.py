@@ -28,10 +28,8 @@ def automation_of(core: Core) -> bytes | None:
 def usual_realm(core: Core) -> str:
     """The realm in which runs that name no credential work. Requests that name no realm are shown its versions."""
     credential = automation_of(core)
-    record = core.holdings.get(credential) if credential is not None else None
-    return (
-        realm_under(record.body) if record is not None and isinstance(record.body, Credential) else PRODUCTION
-    )
+    record = core.holdings.get(credential, Credential)
+    return realm_under(record.body) if record is not None else PRODUCTION
 
 
 def is_apart(core: Core, realm: str) -> bool:

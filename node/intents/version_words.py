@@ -5,7 +5,7 @@ from __future__ import annotations
 from comity.node.client.forms import ReadAnswer, TermForm
 from comity.node.core.core import Core
 from comity.node.messages.escaping import named
-from comity.protocol.execution import Actuation, RunReference
+from comity.protocol.execution import Actuation, RunReference, Start
 from comity.protocol.toml_values import date_of
 from comity.protocol.verified import AnyRecord
 
@@ -32,7 +32,7 @@ def whereabouts(core: Core, found: AnyRecord, wanted: AnyRecord) -> str:
 
 def run_of(core: Core, made: AnyRecord) -> RunReference:
     """The run that made a version: the one that began the work. It may continue the run of the intent."""
-    started = core.holdings.get(made.body.start)
+    started = core.holdings.get(made.body.start, Start)
     return started.body.run if started is not None else RunReference(orchestrator="", run="")
 
 

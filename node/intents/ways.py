@@ -26,6 +26,7 @@ from comity.node.intents.purposes import purpose_of
 from comity.node.intents.shares import Share
 from comity.node.messages.terms import need_form
 from comity.node.store.port import IntentRow
+from comity.protocol.execution import Intent
 from comity.protocol.outcome import Mode, union
 from comity.protocol.ways import Way, least_harmful_first, way_in
 
@@ -101,7 +102,7 @@ def way_for_all(shares: Mapping[Core, StepForm], defaults: Defaults) -> Way:
         raise Refused("way_not_possible", f"the policies of {names} name no common way for the purpose", 409)
     (first, form), *_ = shares.items()
     for row in first.store.intents(run=run_of(form), step=form.step, limit=1) if len(ways) > 1 else ():
-        asked = first.holdings.get(row.intent)
+        asked = first.holdings.get(row.intent, Intent)
         if asked is not None and way_in(asked.header.realm) in ways:
             return way_in(asked.header.realm)
     outcomes: dict[Way, WayTried] = {way: WayTried(way, "execute") for way in ways}

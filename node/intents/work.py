@@ -114,8 +114,8 @@ def read(core: Core, form: ReadForm, wanted: bytes | None = None) -> ReadAnswer:
         wanted = heads[0].actuation if heads else pointed
     if wanted is None:
         return _not_admitted("lineage_missing", asset=asset)
-    actuation = core.holdings.get(wanted)
-    if actuation is None or not isinstance(actuation.body, Actuation):
+    actuation = core.holdings.get(wanted, Actuation)
+    if actuation is None:
         return _not_admitted("lineage_missing", asset=asset)
     passed_over = _FAILED_CHECK if form.to_check and not form.intent else frozenset[str]()
     problem = lineage_problem(core, actuation, passed_over)
@@ -146,8 +146,8 @@ def _changed(core: Core, form: ReadForm, wanted: AnyRecord, pointed: bytes | Non
     parameters |= {"generation": body.generation, "run": run_of(core, wanted).run}
     message = f"the bytes of {words} are not those that {wanted.member} made: {version_words(core, wanted)}"
     cause = TermForm("content_changed", parameters, message=message)
-    beside = core.holdings.get(pointed) if pointed is not None else None
-    if beside is None or not isinstance(beside.body, Actuation):
+    beside = core.holdings.get(pointed, Actuation)
+    if beside is None:
         return ReadAnswer(admitted=False, actuation=wanted.id.hex(), causes=[cause])
     other, back = beside.body, ""
     if (other.content.digest.hex(), other.content.size) == (form.digest, form.size):
@@ -193,12 +193,8 @@ def read_by(core: Core, intent: Intent, asset: str, partition: str) -> bytes | N
     # Mostly it is the newest. A search would load the records of all partitions, for each partition.
     heads = core.store.heads(asset, partition, coalition=core.coalition)
     for actuation_id in [head.actuation for head in heads if head.actuation in inputs] or sorted(inputs):
-        record = core.holdings.get(actuation_id)
-        if (
-            record is not None
-            and isinstance(record.body, Actuation)
-            and (record.body.asset, record.body.partition) == (asset, partition)
-        ):
+        record = core.holdings.get(actuation_id, Actuation)
+        if record is not None and (record.body.asset, record.body.partition) == (asset, partition):
             return actuation_id
     return None
 
@@ -217,7 +213,7 @@ def lineage_problem(
         passed_over: codes of findings that are ignored here.
     """
     body: Actuation = actuation.body
-    permit, intent = core.holdings.get(body.permit), core.holdings.get(body.intent)
+    permit, intent = core.holdings.get(body.permit, Permit), core.holdings.get(body.intent, Intent)
     if actuation.header.outcome != "promoted" or permit is None or intent is None:
         return refuse("lineage_missing", asset=body.asset)
     epochs: Epochs = core.holdings.epochs
@@ -460,11 +456,11 @@ def _begun(core: Core, form: ActuationForm | DiscardForm) -> tuple[str, AnyRecor
     """
     intent_id = id_in_form(form.intent, "intent")
     asset = asset_id(core, form.asset)
-    started = core.holdings.get(id_in_form(form.start, "start"))
-    if started is None or not isinstance(started.body, Start) or started.body.intent != intent_id:
+    started = core.holdings.get(id_in_form(form.start, "start"), Start)
+    if started is None or started.body.intent != intent_id:
         raise Refused("start_unknown", "no such start of this intent", 404)
-    permit = core.holdings.get(started.body.permit)
-    asked = core.holdings.get(intent_id)
+    permit = core.holdings.get(started.body.permit, Permit)
+    asked = core.holdings.get(intent_id, Intent)
     if permit is None or asked is None or started.body.asset != asset:
         raise Refused("start_unknown", "the start is of another asset", 409)
     if not started.body.covers(form.partition):
@@ -559,8 +555,8 @@ def sidecar_for(core: Core, actuation: bytes, *, own: bool = False) -> str:
         own: whether it lies beside the organization's own version. A partner may lack the other records, so the
             sidecar of a copy always has all.
     """
-    made = core.holdings.get(actuation)
-    start = core.holdings.get(made.body.start) if made is not None else None
+    made = core.holdings.get(actuation, Actuation)
+    start = core.holdings.get(made.body.start, Start) if made is not None else None
     if made is not None and start is not None and own and _is_repeated(core, made.body):
         records = [made.record, start.record]
     else:
@@ -571,7 +567,7 @@ def sidecar_for(core: Core, actuation: bytes, *, own: bool = False) -> str:
 
 def _is_repeated(core: Core, made: Actuation) -> bool:
     """Whether the sidecar of another output has the intent of a version, with all its items."""
-    intent = core.holdings.get(made.intent)
+    intent = core.holdings.get(made.intent, Intent)
     classes = intent.body.classes if intent is not None else ()
     if sum(len(each.items) for each in classes) <= ITEMS_REPEATED:
         return False

@@ -29,7 +29,7 @@ from comity.node.views.releases import copy_lacks
 from comity.protocol.execution import Actuation
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import sha256
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.verified import VerifiedRecord, is_a
 
 
 def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAnswer:
@@ -137,7 +137,7 @@ def published(core: Core, home: Home, actuation: bytes, form: PublishedForm) -> 
 def _own_version(core: Core, actuation: bytes) -> tuple[VerifiedRecord[Actuation], GovernanceState]:
     made = core.holdings.get(actuation)
     state = made.header.governance if made is not None and made.member == core.identity.member else None
-    if made is None or state is None or not isinstance(made.body, Actuation):
+    if not is_a(made, Actuation) or state is None:
         kind = made.header.kind if made is not None else ""
         missing = f"no version {actuation.hex()[:16]} of this organization is held here"
         raise not_found(actuation, kind, "a version of this organization", missing, "")

@@ -148,7 +148,7 @@ def _start_in(other: _Share, source: _Share, made: Actuation) -> str:
     Raises:
         Refused: `start_unknown`.
     """
-    started = source.core.holdings.get(made.start)
+    started = source.core.holdings.get(made.start, Start)
     found = other.starts.get((made.asset, made.partition, started.body.run.run)) if started else None
     if not found:
         raise Refused("start_unknown", f"the work on {made.asset} has no start there")
@@ -242,8 +242,8 @@ def _repair_checks(core: Core) -> None:
     """Record the newest result of each check for the twins that have fewer results of it."""
     results = (header for header, body in _newest(core, "observation") if body.claim == ASSET_CHECK)
     for version in islice(dict.fromkeys(i for header in results for i in header.subject), NEWEST_MAX):
-        made = core.holdings.get(version)
-        if made is None or not isinstance(made.body, Actuation):
+        made = core.holdings.get(version, Actuation)
+        if made is None:
             continue
         for other, twin in core.coalitions.twins(core, made):
             there = checks_of(other, twin)

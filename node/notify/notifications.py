@@ -25,7 +25,7 @@ from comity.node.notify.webhook import Webhook
 from comity.node.views import node_state as views
 from comity.node.views import waiting_list
 from comity.node.views.wrong_versions import own_wrong, wrong_version
-from comity.protocol.execution import Intent
+from comity.protocol.execution import Actuation, Intent
 from comity.protocol.verified import VerifiedRecord
 
 Event: TypeAlias = Literal["waits", "held", "declined", "refused", "decided", "taken_back", "marked"]
@@ -82,7 +82,7 @@ def situation(core: Core, known: Collection[str], wrong: AbstractSet[str] | None
     waiting = {_name_of(row): row for row in rows if row["standing"] != "asking"}
     refused: dict[str, Json] = {}
     for row in core.store.intents(status={"refused"}, limit=REFUSED_MAX):
-        record = core.holdings.get(row.intent)
+        record = core.holdings.get(row.intent, Intent)
         if record is not None:
             refused[row.intent.hex()] = views.intent_row(core, record)
     settled: dict[str, Json] = {}
@@ -90,8 +90,8 @@ def situation(core: Core, known: Collection[str], wrong: AbstractSet[str] | None
     for each in known:
         if _UNASKED in each:
             continue
-        record = core.holdings.get(bytes.fromhex(each))
-        if record is None or not isinstance(record.body, Intent):
+        record = core.holdings.get(bytes.fromhex(each), Intent)
+        if record is None:
             continue
         if _is_settled(core, record):
             settled[each] = views.intent_row(core, record)
@@ -112,9 +112,9 @@ def situation(core: Core, known: Collection[str], wrong: AbstractSet[str] | None
 
 def _wrong_row(core: Core, version: bytes) -> Json:
     """The row of the intent that a wrong version was made for, with the version; None if there is nothing to report."""
-    made = core.holdings.get(version)
+    made = core.holdings.get(version, Actuation)
     told = wrong_version(core, made) if made is not None else None
-    asked = core.holdings.get(made.body.intent) if made is not None else None
+    asked = core.holdings.get(made.body.intent, Intent) if made is not None else None
     if told is None or asked is None:
         return None
     return views.intent_row(core, asked) | {"causes": told["causes"], "version": told}

@@ -24,7 +24,7 @@ from comity.node.views.why import why
 from comity.node.views.wrong_versions import own_wrong, wrong_version
 from comity.protocol.execution import Intent, Permit, Refusal
 from comity.protocol.governance import Credential
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord
 
 Json: TypeAlias = Any
 
@@ -92,20 +92,19 @@ def _asked(core: Core, record: AnyRecord) -> Json:
         {o for group in record.body.classes for each in group.crossings for o in each.state.owners}
     )
     first = dict(list(inputs.items())[:INPUTS_MAX])
-    return _requester_kind(core, record) | {
+    return _requester_kind(core, record.body) | {
         "inputs": first,
         "inputs_more": len(inputs) > INPUTS_MAX,
         "crossed": crossed,
     }
 
 
-def _requester_kind(core: Core, record: AnyRecord) -> Json:
+def _requester_kind(core: Core, intent: Intent) -> Json:
     """Return whether a person, an agent or an automation asks, by its credential; empty if that is not held."""
-    held = core.holdings.get(record.body.credential)
-    body = held.body if held is not None else None
-    if not isinstance(body, Credential) or body.subject != record.body.requester:
+    credential = core.holdings.get(intent.credential, Credential)
+    if credential is None or credential.body.subject != intent.requester:
         return {"requester_kind": ""}
-    return {"requester_kind": body.subject_kind}
+    return {"requester_kind": credential.body.subject_kind}
 
 
 def _wrong(core: Core) -> dict[str, Any]:
@@ -130,8 +129,8 @@ def told(core: Core, name: str) -> Json:
     """
     found = why(core, name)
     for each in cast("list[Any]", found["intents"]):
-        asked = core.holdings.get(bytes.fromhex(each["intent"]["intent"]))
-        each["intent"] |= _requester_kind(core, asked) if asked is not None else {}
+        asked = core.holdings.get(bytes.fromhex(each["intent"]["intent"]), Intent)
+        each["intent"] |= _requester_kind(core, asked.body) if asked is not None else {}
     return found | {"codes": codes_in(found)} | _here(core)
 
 
@@ -164,18 +163,17 @@ def intent(core: Core, intent_id: bytes, public: str) -> Json:
         Refused: `not_found`, `form_invalid`.
     """
     shown = views.intent(core, intent_id)
-    record = core.holdings.get(intent_id)
-    if record is None or not isinstance(record.body, Intent):
+    asked = core.holdings.get(intent_id, Intent)
+    if asked is None:
         raise Refused("not_found", f"no intent {intent_id.hex()[:16]} is held here", 404)
-    asked = cast("VerifiedRecord[Intent]", record)
     # Approvals that were withdrawn or have expired are needed again, even before the members are asked again.
     ended = (row for row in shown["approvals"] if row["state"] in ("withdrawn", "expired"))
     wanted = classes_wanted(shown.get("needs", ())).union(*(row["classes"] for row in ended))
     return (
         shown
-        | _requester_kind(core, record)
+        | _requester_kind(core, asked.body)
         | {
-            "record": base64.b64encode(record.record.encoded()).decode(),
+            "record": base64.b64encode(asked.record.encoded()).decode(),
             "wanted": sorted(wanted),
             "entitlements": entitlements(core, asked, public, wanted) if public else [],
             "signing": signable(core, asked, shown.get("needs", ()), public),

@@ -226,5 +226,5 @@ def _needs(open_ones: list[Pursuit]) -> dict[str, int]:
 def _certificate_expires(core: Core) -> int:
     """Return when the certificate that this node uses ends; 0 if it is not held. A new one is used after a restart."""
     authority = core.identity.author.authority
-    held = core.holdings.get(authority) if authority is not None else None
-    return held.body.not_after if held is not None and isinstance(held.body, NodeCertificate) else 0
+    held = core.holdings.get(authority, NodeCertificate)
+    return held.body.not_after if held is not None else 0

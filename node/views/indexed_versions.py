@@ -28,7 +28,7 @@ def indexed_page(core: Core, asset: str, after: int) -> IndexedPage:
     versions: list[IndexedVersion] = []
     rows = indexed_after(core, after, PAGE_RECORDS)
     for row in rows:
-        made = core.holdings.get(row.id) if row.member == core.identity.member else None
+        made = core.holdings.get(row.id, Actuation) if row.member == core.identity.member else None
         if made is not None and made.header.outcome == "promoted" and wanted in ("", made.body.asset):
             versions.append(_version(core, made))
             inputs += len(versions[-1]["inputs"])
@@ -39,8 +39,8 @@ def indexed_page(core: Core, asset: str, after: int) -> IndexedPage:
 
 def _version(core: Core, made: AnyRecord) -> IndexedVersion:
     body: Actuation = made.body
-    asked = core.holdings.get(body.intent)
-    intent = asked.body if asked is not None and isinstance(asked.body, Intent) else None
+    asked = core.holdings.get(body.intent, Intent)
+    intent = asked.body if asked is not None else None
     crossed = (core.coalitions.versions_in(slot)[:1] for _, slot in crossed_into(core, made))
     return {
         **_named(made.id, made),

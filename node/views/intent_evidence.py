@@ -13,7 +13,7 @@ from comity.node.client.plain_values import plain
 from comity.node.core.core import Core
 from comity.node.intents.revocations import state_of
 from comity.node.intents.standings import governance_of, newest_decision
-from comity.protocol.execution import Attestation, Intent
+from comity.protocol.execution import Ask, Attestation, Intent
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 
@@ -31,7 +31,7 @@ def evidence_shown(core: Core, intent: VerifiedRecord[Intent]) -> list[dict[str,
     holdings, decision = core.holdings, newest_decision(core, intent)
     pursuit = core.requester.peek(intent.id)
     is_decided = decision is not None and (pursuit is None or pursuit.standing not in UNDECIDED)
-    ask = holdings.get(decision.body.ask) if is_decided and decision is not None else None
+    ask = holdings.get(decision.body.ask, Ask) if is_decided and decision is not None else None
     governance = governance_of(core, intent, decision) if ask is not None else holdings.governance()
     named = (holdings.get(i) for i in ask.body.relied) if ask is not None else holdings.about(intent.id)
     relied: dict[bytes, AnyRecord] = {each.id: each for each in named if each is not None}

@@ -28,11 +28,11 @@ from comity.node.store.port import Head
 from comity.node.views.published_assets import governance_form
 from comity.protocol.bundle import close, dependencies
 from comity.protocol.errors import VerificationError
-from comity.protocol.execution import Actuation, Intent, Observation, Permit
+from comity.protocol.execution import Actuation, Intent, Observation, Permit, Vote
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import DIGEST_BYTES
 from comity.protocol.outcome import indices_of
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.verified import VerifiedRecord, is_a
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import NamedRecord
@@ -175,7 +175,7 @@ def partitions(core: Core, slots: list[Head]) -> PartitionList:
     """The newest version of each partition of an asset."""
     rows: list[PartitionVersion] = []
     for slot in slots:
-        made = core.holdings.get(slot.actuation)
+        made = core.holdings.get(slot.actuation, Actuation)
         rows.append(
             {
                 "partition": slot.partition,
@@ -219,7 +219,7 @@ def lineage(core: Core, target: bytes, choose: Choice | None = None) -> Lineage:
         Refused: `not_found`: this node holds no such actuation.
     """
     first = core.holdings.get(target)
-    if first is None or not isinstance(first.body, Actuation):
+    if not is_a(first, Actuation):
         what = f"no actuation {target.hex()[:16]} is held here"
         if first is not None:
             what = f"{target.hex()[:16]} is of kind {first.header.kind}, and only an actuation has a lineage"
@@ -228,8 +228,8 @@ def lineage(core: Core, target: bytes, choose: Choice | None = None) -> Lineage:
     missing: list[str] = []
     cores = {target: core}
     for wanted in (queue := [target]):
-        made = cores[wanted].holdings.get(wanted)
-        if made is None or not isinstance(made.body, Actuation):
+        made = cores[wanted].holdings.get(wanted, Actuation)
+        if made is None:
             missing.append(wanted.hex())
             continue
         versions.append(made)
@@ -273,12 +273,12 @@ def version_row(core: Core, made: VerifiedRecord[Actuation]) -> MadeVersion:
     """One version with its governance state, its permit, and what speaks against it."""
     holdings = core.holdings
     body, state = made.body, made.header.governance
-    permit, intent = holdings.get(body.permit), holdings.get(body.intent)
+    permit, intent = holdings.get(body.permit, Permit), holdings.get(body.intent)
     known: KnownOfVersion = {}
     permitted: PermittedAs = {}
     if state is not None:
         known["governance"] = _governance(state)
-    if permit is not None and isinstance(permit.body, Permit):
+    if permit is not None:
         known["voters"] = sorted(_voters(holdings, permit.body.votes))
         if intent is not None and isinstance(intent.body, Intent):
             permitted = _permitted(permit.body, intent.body, body)
@@ -376,7 +376,7 @@ def _permitted(permit: Permit, intent: Intent, made: Actuation) -> PermittedAs:
 
 
 def _voters(holdings: Holdings, votes: Iterable[bytes]) -> set[str]:
-    return {vote.member for i in votes if (vote := holdings.get(i)) is not None}
+    return {vote.member for i in votes if (vote := holdings.get(i, Vote)) is not None}
 
 
 def bundle(core: Core, target: bytes) -> bytes:

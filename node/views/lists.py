@@ -12,13 +12,7 @@ from comity.node.core.core import Core
 from comity.node.intents import revocations as taken_back
 from comity.node.intents.entitlements import approvals_of, credential_of
 from comity.node.intents.listings import Filter, page_of_records, page_of_rows, place_of
-from comity.node.intents.standings import (
-    SEEN,
-    data_classes_of,
-    governance_at,
-    governance_of,
-    newest_decision,
-)
+from comity.node.intents.standings import SEEN, data_classes_of, governance_at, governance_of, newest_decision
 from comity.node.views import lineage as ancestry
 from comity.node.views import node_state as views
 from comity.node.views import owner_statements, waiting_list
@@ -43,7 +37,7 @@ def intents(core: Core, wanted: Selection) -> Listed:
     chosen = Filter.of(core, wanted, (*_OUTCOMES, "defer", *get_args(IntentStanding)))
 
     def row(record: SignedRecord) -> object:
-        if not _may_be_wanted(record, chosen) or (asked := core.holdings.get(record.id)) is None:
+        if not _may_be_wanted(record, chosen) or (asked := core.holdings.get(record.id, Intent)) is None:
             return None
         shown = views.intent_row(core, asked) if _was_wanted(core, asked, chosen) else None
         return shown if shown is None or chosen.of_outcome(*_words_for(core, shown)) else None
@@ -59,7 +53,7 @@ def _words_for(core: Core, row: IntentSummary) -> Iterator[str]:
     elif row["standing"] == "deferred":
         yield "defer"
     elif row["standing"] in {"permitted", "refused"}:
-        intent = core.holdings.get(bytes.fromhex(row["intent"]))
+        intent = core.holdings.get(bytes.fromhex(row["intent"]), Intent)
         decision = newest_decision(core, intent) if intent is not None else None
         if intent is not None and decision is not None:
             yield views.outcome_of(decision.body, intent.body)
@@ -79,7 +73,7 @@ def decisions(core: Core, wanted: Selection) -> Listed:
         held = core.holdings.get(record.id)
         if held is None:
             return None
-        intent = core.holdings.get(held.body.intent)
+        intent = core.holdings.get(held.body.intent, Intent)
         if wanted != only_by_record and (intent is None or not _was_wanted(core, intent, chosen, held)):
             return None
         shown = views.decision_row(core, held)
@@ -264,7 +258,7 @@ def lineage(core: Core, target: bytes, wanted: Selection) -> Lineage:
 
     def is_wanted(made: VerifiedRecord[Actuation]) -> bool:
         holder = core.coalitions.holder(made.id, core)
-        state, intent = made.header.governance, holder.holdings.get(made.body.intent)
+        state, intent = made.header.governance, holder.holdings.get(made.body.intent, Intent)
         if not (
             chosen.of_member(made.member)
             and chosen.of_assets([made.body.asset])

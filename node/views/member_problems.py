@@ -15,6 +15,7 @@ from comity.gossip.transport import Fault, PeerFault
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import Core
 from comity.node.core.presence import Seen
+from comity.protocol.governance import NodeCertificate
 from comity.protocol.identifiers import member_of
 from comity.protocol.toml_values import date_of
 
@@ -59,7 +60,7 @@ def voting_members(core: Core) -> frozenset[str]:
     """
     holdings, own = core.holdings, core.identity
     voting = {r.member for r in certificates_in_force(holdings, core.clock.now()) if is_rooted(r, holdings)}
-    used = holdings.get(own.author.authority) if own.author.authority is not None else None
+    used = holdings.get(own.author.authority)
     if used is not None and not is_rooted(used, holdings):
         # The node uses a newer certificate after its next start.
         voting.discard(own.member)
@@ -134,7 +135,7 @@ def _rooted(core: Core, member: str) -> MemberProblem:
 
 def _own(core: Core, seen: Mapping[str, Seen]) -> MemberProblem:
     now, own = core.clock.now(), core.identity
-    certificate = core.holdings.get(own.author.authority) if own.author.authority is not None else None
+    certificate = core.holdings.get(own.author.authority, NodeCertificate)
     ends = certificate_end(core)
     newest = max(
         (r for r in core.holdings.state.of_kind("node_certificate") if r.header.name == own.node),

@@ -10,8 +10,6 @@ from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-import msgspec
-
 from comity import __version__
 from comity.attestation.machines.pursuit import UNDECIDED
 from comity.node.client.governance_forms import GovernedForm
@@ -48,7 +46,7 @@ from comity.protocol.execution import Intent, Permit, Refusal, Vote
 from comity.protocol.governance import AssetRule, Credential, NodeCertificate, Policy
 from comity.protocol.identifiers import member_of
 from comity.protocol.records import decode_body
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, B, VerifiedRecord, is_a
 
 if TYPE_CHECKING:
     from comity.node.client.answers import (
@@ -440,7 +438,7 @@ def outcome_of(
 
 def decision_row(core: Core, record: AnyRecord) -> DecisionSummary:
     body: Permit | Refusal = record.body
-    asked = core.holdings.get(body.intent)
+    asked = core.holdings.get(body.intent, Intent)
     return {
         "decision": record.id.hex(),
         "kind": record.header.kind,
@@ -475,7 +473,7 @@ def decision(core: Core, decision_id: bytes) -> DecisionDetails:
             "`comity decision list` shows what this node holds. For the votes of an undecided intent, add --working",
         )
     body = record.body
-    asked = core.holdings.get(body.intent)
+    asked = core.holdings.get(body.intent, Intent)
     votes: list[AnyRecord] = [v for i in body.votes if (v := core.holdings.get(i)) is not None]
     votes.sort(key=lambda vote: vote.member)
     outputs: list[PermittedPart] = []
@@ -552,9 +550,9 @@ def record(core: Core, record_id: bytes) -> RecordDetails:
     }
 
 
-def _held(core: Core, record_id: bytes, what: str, form: type[msgspec.Struct]) -> AnyRecord:
+def _held(core: Core, record_id: bytes, what: str, form: type[B]) -> VerifiedRecord[B]:
     found = core.holdings.get(record_id)
-    if found is None or not isinstance(found.body, form):
+    if not is_a(found, form):
         raise not_found(
             record_id,
             found.header.kind if found is not None else "",

@@ -170,7 +170,11 @@ def _tried(core: Core, record: SignedRecord, supposed: Core) -> list[OtherDecisi
     judgement = judge(case)
     if isinstance(judgement, Fault):
         return UnjudgedDecision(named, judgement.code, judgement.detail)
-    read = [made.body.asset for i in case.intent.body.inputs() if (made := core.holdings.get(i)) is not None]
+    read = [
+        made.body.asset
+        for i in case.intent.body.inputs()
+        if (made := core.holdings.get(i, Actuation)) is not None
+    ]
     if not any(map(draft.governs, [*read, *(group.asset for group in case.intent.body.classes)])):
         return [
             OtherDecision(
@@ -218,8 +222,8 @@ def _vote(core: Core, votes: Iterable[bytes]) -> VerifiedRecord[Vote] | None:
     """This organization's own vote among those that carry a decision, or else the first that is held."""
     first: VerifiedRecord[Vote] | None = None
     for vote_id in votes:
-        vote = core.holdings.get(vote_id)
-        if vote is not None and isinstance(vote.body, Vote):
+        vote = core.holdings.get(vote_id, Vote)
+        if vote is not None:
             if vote.member == core.identity.member:
                 return vote
             first = first or vote
@@ -276,8 +280,8 @@ def outdated_assets(core: Core, governance: Governance) -> list[OutdatedAsset]:
 
 def _outdated(core: Core, governance: Governance, head: Head) -> OutdatedAsset | None:
     stands = standing(core.holdings, head)
-    made = core.holdings.get(stands.actuation) if stands is not None else None
-    if made is None or not isinstance(made.body, Actuation):
+    made = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
+    if made is None:
         return None
     withheld = columns_withheld(core.holdings, governance, made)
     copied = [
@@ -286,7 +290,7 @@ def _outdated(core: Core, governance: Governance, head: Head) -> OutdatedAsset |
         if released(core.holdings, made, member) is not None
         and lacking(core.holdings, governance, made, member, core.clock.now()).withheld
     ]
-    intent = core.holdings.get(made.body.intent) if withheld or copied else None
-    if intent is None or not isinstance(intent.body, Intent):
+    intent = core.holdings.get(made.body.intent, Intent) if withheld or copied else None
+    if intent is None:
         return None
     return OutdatedAsset(made.body.asset, list(withheld), copied, intent.body.run.orchestrator)

@@ -35,8 +35,8 @@ def partner_assets(core: Core) -> list[PartnerAsset]:
     rows: list[PartnerAsset] = []
     for head in _partner_heads(core)[0]:
         stands = standing(core.holdings, head)
-        made = core.holdings.get(stands.actuation) if stands is not None else None
-        if made is None or not isinstance(made.body, Actuation) or made.header.governance is None:
+        made = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
+        if made is None or made.header.governance is None:
             continue
         if lineage_problem(core, made) is None:
             rows.append(_partner_asset(made, made.header.governance))

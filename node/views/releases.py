@@ -16,6 +16,7 @@ from comity.node.intents.entitlements import credential_of
 from comity.node.intents.unnamed_runs import usual_realm
 from comity.node.store.head_names import filed_as, heads_by_asset
 from comity.node.views.node_state import intent_row
+from comity.protocol.execution import Actuation, Intent
 from comity.protocol.verified import AnyRecord
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ def copies_waiting(core: Core) -> list[WaitingSummary]:
         needs.setdefault(asset, []).extend(copy_lacks(asset, member, lacks))
     rows: dict[tuple[str, str], WaitingSummary] = {}
     for asset, lacked in needs.items():
-        asked = core.holdings.get(newest[asset].body.intent)
+        asked = core.holdings.get(newest[asset].body.intent, Intent)
         if asked is None:
             continue
         said = intent_row(core, asked)
@@ -71,7 +72,7 @@ def copies_waiting(core: Core) -> list[WaitingSummary]:
 
 def copies_lacking(core: Core, made: AnyRecord) -> list[BridgeRefusal]:
     """Why partners get no copy of a version yet, as the code location would say it. It says so only when it copies."""
-    asset, asked = made.body.asset, core.holdings.get(made.body.intent)
+    asset, asked = made.body.asset, core.holdings.get(made.body.intent, Intent)
     lacks = [
         term for _, member, each in _lacking(core, {asset: made}) for term in copy_lacks(asset, member, each)
     ]
@@ -96,7 +97,7 @@ def _newest_versions(core: Core, domains: Iterable[str]) -> dict[str, AnyRecord]
     for domain in domains:
         for heads in heads_by_asset(core.store, filed_as(domain, realm), core.coalition):
             stands = next(filter(None, (standing(core.holdings, head) for head in reversed(heads))), None)
-            made = core.holdings.get(stands.actuation) if stands is not None else None
+            made = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
             if made is not None:
                 found[made.body.asset] = made
     return found

@@ -38,8 +38,8 @@ SAID_MAX: Final = 200
 
 
 def _held(core: Core, target: bytes) -> VerifiedRecord[Actuation]:
-    made = core.holdings.get(target)
-    if made is None or not isinstance(made.body, Actuation):
+    made = core.holdings.get(target, Actuation)
+    if made is None:
         raise Refused("not_found", f"this node holds no version with the id {target.hex()[:16]}", 404)
     return made
 
@@ -103,9 +103,9 @@ def checked(core: Core, form: CheckForm, since: int | None = None) -> CheckAnswe
     Raises:
         Refused: `not_found`, `form_invalid`.
     """
-    made = core.holdings.get(id_in_form(form.actuation, "actuation"))
+    made = core.holdings.get(id_in_form(form.actuation, "actuation"), Actuation)
     slot = (asset_id(core, form.asset), form.partition)
-    if made is None or not isinstance(made.body, Actuation) or (made.body.asset, made.body.partition) != slot:
+    if made is None or (made.body.asset, made.body.partition) != slot:
         raise Refused("not_found", f"this node holds no version {form.actuation[:16]} of {slot[0]}", 404)
     outcome = "passed" if form.passed else "failed" if form.severity == "error" else "observed"
     parameters: dict[str, int | str] = {"check": form.check, "severity": form.severity}

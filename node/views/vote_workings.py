@@ -148,16 +148,16 @@ def missing_for(core: Core, named: bytes) -> tuple[bytes, ...]:
 
 
 def _held(core: Core, vote_id: bytes) -> VoteRecord | None:
-    found = core.holdings.get(vote_id)
-    return found if found is not None and isinstance(found.body, Vote) else None
+    found = core.holdings.get(vote_id, Vote)
+    return found if found is not None else None
 
 
 def missing_behind(core: Core, vote: VoteRecord) -> tuple[bytes, ...]:
     """The ids of missing records that a vote rests on."""
-    ask = core.holdings.get(vote.body.ask)
-    if ask is None or not isinstance(ask.body, Ask):
+    ask = core.holdings.get(vote.body.ask, Ask)
+    if ask is None:
         return (vote.body.ask,)
-    intent = core.holdings.get(vote.body.intent)
+    intent = core.holdings.get(vote.body.intent, Intent)
     _, lacking = relied_on(ask, intent, core.holdings.get)
     named = (vote.body.intent, *vote.body.adverse)
     return tuple(dict.fromkeys((*(i for i in named if core.holdings.get(i) is None), *lacking)))
@@ -223,7 +223,7 @@ def case_behind(core: Core, vote: VoteRecord) -> Case | None:
     """The case that a vote judged, under the epoch of that time."""
     epoch = core.holdings.epochs.get(vote.body.epoch)
     governance = core.holdings.governance_at(epoch) if epoch is not None else None
-    ask = core.holdings.get(vote.body.ask)
+    ask = core.holdings.get(vote.body.ask, Ask)
     if governance is None or ask is None:
         return None
     held, _ = relied_on(ask, core.holdings.get(vote.body.intent), core.holdings.get)

@@ -98,8 +98,8 @@ def told_apart(core: Core, rows: list[WaitingSummary]) -> list[WaitingIntent]:
     reads: dict[str, frozenset[bytes]] = {}
     same: defaultdict[frozenset[tuple[str, str]], list[str]] = defaultdict(list)
     for row in rows:
-        record = core.holdings.get(bytes.fromhex(row["intent"])) if row["intent"] else None
-        if record is not None and isinstance(record.body, Intent):
+        record = core.holdings.get(bytes.fromhex(row["intent"]), Intent) if row["intent"] else None
+        if record is not None:
             reads[row["intent"]] = record.body.inputs()
             same[_slots_made(record.body)].append(row["intent"])
     apart: dict[str, frozenset[bytes]] = {}
@@ -120,8 +120,8 @@ def _slots_made(intent: Intent) -> frozenset[tuple[str, str]]:
 
 def _version(core: Core, actuation: bytes) -> NamedVersion:
     """A version in short. It has no name if this node does not hold the actuation."""
-    made = core.holdings.get(actuation)
-    body = made.body if made is not None and isinstance(made.body, Actuation) else None
+    made = core.holdings.get(actuation, Actuation)
+    body = made.body if made is not None else None
     return {
         "actuation": actuation.hex(),
         "asset": body.asset if body is not None else "",

@@ -19,7 +19,7 @@ from comity.node.core.heads import standing_heads
 from comity.node.intents.listings import newest_of_each
 from comity.node.store.head_names import filed_as
 from comity.node.views.verifications import said_of
-from comity.protocol.execution import Actuation
+from comity.protocol.execution import Actuation, Intent
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 from comity.protocol.ways import APART
 
@@ -65,8 +65,8 @@ def own_wrong(core: Core) -> list[WrongVersion]:
     marks = [r for r in held.of_kind("observation") if r.body.claim == ANCESTOR_FAILED]
     for said in newest_of_each(marks, LOOKED_AT_MAX):
         for version in said.header.subject:
-            made = core.holdings.get(version) if version not in found else None
-            if made is None or made.member != member or not isinstance(made.body, Actuation):
+            made = core.holdings.get(version, Actuation) if version not in found else None
+            if made is None or made.member != member:
                 continue
             # Weigh it as a voter does: a member without a say can neither mark a version nor hide a mark.
             weighed = against(core.holdings, made, core.clock.now())
@@ -174,12 +174,12 @@ def _cause(core: Core, made: Made, row: VersionReport) -> TermForm:
 def _input_named(core: Core, made: Made, beginning: str) -> str:
     """An input in words. A mark names it by the beginning of its id."""
     named = next((i for i in made.body.inputs if beginning and short(i) == beginning), None)
-    source = core.holdings.get(named) if named is not None else None
-    if source is None or not isinstance(source.body, Actuation):
+    source = core.holdings.get(named, Actuation)
+    if source is None:
         inside = next(
             (slot[1] for origin, slot in crossed_into(core, made) if short(origin) == beginning), ""
         )
-        intent = core.holdings.get(made.body.intent)
+        intent = core.holdings.get(made.body.intent, Intent)
         crossings = (each for group in intent.body.classes for each in group.crossings) if intent else ()
         is_crossing = any(short(each.origin) == beginning for each in crossings)
         return inside or (f"internal data of {made.member}" if is_crossing else beginning or "something")
