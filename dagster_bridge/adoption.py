@@ -25,15 +25,7 @@ from comity.dagster_bridge.dagster_facts.internals import gate_of, ops_of
 from comity.dagster_bridge.dagster_facts.project_managers import ValuesThrough
 from comity.dagster_bridge.dev_selection import ProjectError, selections_of
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
-from comity.dagster_bridge.gate.kept_content import (
-    UNREAD,
-    DataPlace,
-    declared_content,
-    kept_by,
-    paired,
-    place_of,
-    shaped,
-)
+from comity.dagster_bridge.gate.kept_content import kept_by, place_of
 from comity.dagster_bridge.gate.output_stores import BindsContent
 from comity.dagster_bridge.project_program import definitions_in
 from comity.node.client import (
@@ -60,6 +52,7 @@ from comity.steps.node_access.permitted_work import (
     record_kept,
 )
 from comity.steps.node_access.preview_choice import preview_of
+from comity.steps.project_stores.kept_content import UNREAD, DataPlace, declared_content, paired, shaped
 from comity.steps.storage.loaded_content import UNBOUND
 from comity.steps.storage.port import Measured
 from comity.steps.tables.formats import UnhashableError

@@ -43,7 +43,6 @@ from comity.dagster_bridge.dev_selection import (
 )
 from comity.dagster_bridge.gate.govern import govern
 from comity.dagster_bridge.gate.governed_step import CONTENT
-from comity.dagster_bridge.gate.kept_content import DATA
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial, with_samples
 from comity.dagster_bridge.io_managers.files_io_manager import GovernedFilesIOManager
 from comity.dagster_bridge.project_tables import tables_of
@@ -51,6 +50,7 @@ from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
 from comity.node.client.local_node import local_node_for
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.measurement import code_root
+from comity.steps.project_stores.kept_content import DATA
 from comity.steps.storage.files import SIDECAR_ENDING
 
 LoadAssets: TypeAlias = Callable[[Sequence[ModuleType]], Sequence[Any]]

@@ -1,6 +1,6 @@
 """The obligations that replace values, or that leave out rows by a list or a flag.
 
-Voters, lint and the bridge read them in the same way. `steps/tables/replacing.py` meets them.
+Voters, lint and the bridge read them in the same way. `steps/permits/replacing.py` meets them.
 
 Spec: docs/spec/policy.md section 6.6.
 """

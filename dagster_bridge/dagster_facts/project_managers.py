@@ -10,10 +10,10 @@ import contextlib
 import copy
 import gc
 import re
-from collections.abc import Generator, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Generator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 
 import dagster as dg
 from dagster._core.execution.plan.outputs import StepOutputHandle
@@ -31,10 +31,10 @@ from comity.dagster_bridge.dagster_facts.internals import (
 )
 from comity.node.client import TermForm
 from comity.protocol.identifiers import sha256
+from comity.steps.project_stores.kept_content import KeptTable
+from comity.steps.project_stores.lake_tables import changes_schema, columns_behind, columns_in_files
 from comity.steps.tables.formats import UnwritableError
-
-AnyPath: TypeAlias = Any
-"""A `UPath`: a file in any file system, with the methods of `pathlib.Path`."""
+from comity.steps.tables.open_file import AnyPath
 
 _ASKED_BY: Final = ("execute", "cursor", "query")
 """How connections of databases are asked: DuckDB and SQLAlchemy, DB-API, BigQuery."""
@@ -44,6 +44,8 @@ _CATALOGUES: Final = (
     "(SELECT name column_name, iif(\"notnull\", 'NO', 'YES') is_nullable FROM pragma_table_info('{table}'))",
 )
 """The lists of the columns of a table: in most databases, in BigQuery, and in SQLite."""
+_OF_DATABASES: Final = ("duckdb", "snowflake", "bigquery")
+"""Clients that are not asked: a connection to them takes time, and they have no such table."""
 _BY_POSITION: Final = (".csv", ".tsv")
 """Files in which the cells of an added row belong to columns by their position."""
 _ERROR_CHARS: Final = 300
@@ -147,20 +149,6 @@ def is_database(manager: object) -> bool:
     return isinstance(manager, DbIOManager)
 
 
-@dataclass(frozen=True, slots=True)
-class KeptTable:
-    """A table that exists: its name, its columns in their order, and the columns that take no missing value.
-
-    Attributes:
-        may_differ: whether the store may take a table with other columns, as a file does that is replaced.
-    """
-
-    name: str
-    columns: tuple[str, ...]
-    required: frozenset[str] = frozenset()
-    may_differ: bool = False
-
-
 def table_kept(
     manager: Any, context: StepExecutionContext, output: dg.Output[Any], withheld: Sequence[str]
 ) -> KeptTable | None:
@@ -207,20 +195,25 @@ def storing_context(
     return given.get_output_context(StepOutputHandle(context.step.key, output_name), metadata)
 
 
-@contextlib.contextmanager
-def connected(manager: Any, storing: Any, without: Sequence[str]) -> Generator[tuple[Any, str]]:
-    """The connection of an IO manager for databases, and the name of its table. Other IO managers give None.
+def fixed_columns(manager: Any, context: StepExecutionContext, output_name: str) -> tuple[str, list[str]]:
+    """The name and the columns of the table that an IO manager writes to.
 
-    Args:
-        without: parts of the names of clients that are not connected to, in small letters.
+    There are no columns if it is not such a table, does not exist, cannot be read, or may change its columns.
     """
-    client = getattr(manager._db_client, "_client", manager._db_client) if is_database(manager) else None
-    if client is None or any(each in type(client).__name__.lower() for each in without):
-        yield None, ""
-        return
-    table = manager._get_table_slice(storing, storing)
-    with client.connect(storing, table) as connection:
-        yield connection, f"{table.schema}.{table.table}"
+    # Each library has errors of its own. The write reports them.
+    with contextlib.suppress(Exception):
+        storing = storing_context(context, output_name, None)
+        if changes_schema(storing.definition_metadata) or changes_schema(storing.resource_config):
+            return "", []
+        for path in (files_of(manager, storing) or {}).values():
+            if found := columns_in_files(path):
+                return found
+        client = getattr(manager._db_client, "_client", manager._db_client) if is_database(manager) else None
+        if client is not None and not any(each in type(client).__name__.lower() for each in _OF_DATABASES):
+            table = manager._get_table_slice(storing, storing)
+            with client.connect(storing, table) as connection:
+                return columns_behind(connection, f"{table.schema}.{table.table}")
+    return "", []
 
 
 def _table_loaded(manager: Any, storing: Any, value: object) -> KeptTable | None:
@@ -370,15 +363,6 @@ def _begins(connection: Any) -> bool:
     except Exception:  # noqa: BLE001  # each library has its own error for a transaction that has begun
         return False
     return True
-
-
-def files_below(path: AnyPath) -> Iterator[tuple[str, AnyPath]]:
-    """Yield every file of a folder with its name below the folder, in the order of the names; or the file itself."""
-    if not path.is_dir():
-        yield "", path
-        return
-    found = {each.relative_to(path).as_posix(): each for each in path.rglob("*") if each.is_file()}
-    yield from sorted(found.items())
 
 
 def folder_of_values(manager: object) -> str:

@@ -29,7 +29,7 @@ from comity.steps.storage.loaded_content import UNBOUND
 from comity.steps.storage.port import Measured
 
 if TYPE_CHECKING:
-    from comity.steps.tables.restriction import Restricted
+    from comity.steps.permits.restriction import Restricted
 
 LEFT_OUT_SAID_MAX: Final = 50
 """Models that the run's log names as left out, each with its reason. `comity why` has all of them."""
@@ -114,8 +114,8 @@ def restriction_of(built: Built, permitted: PermittedOutput) -> Restricted:
 
     The database counts the rows for all obligations together, so one entry names all of them.
     """
-    from comity.steps.tables.replacing import changes_in
-    from comity.steps.tables.restriction import Obliged, Restricted, all_obliged
+    from comity.steps.permits.obligations import Obliged, all_obliged, changes_in
+    from comity.steps.permits.restriction import Restricted
 
     withheld: tuple[WithheldForm, ...] = ()
     if built.rows_withheld:

@@ -1,175 +1,25 @@
-"""Refuses an output that Comity could not hold to its permit: before the work if that can be known, or else after it.
-
-A permit that withholds something needs a table from which Comity can take it out. A policy's list of columns only needs
-a look at the result. Columns that the asset's own definition declares are checked wherever Comity sees them. They need
-a look, too, if a class would end by them.
-"""
+"""Refuses a step with an output that Comity could not hold to its permit (`steps/project_stores/enforceable.py`)."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from pathlib import PurePath
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import NoneType
-from typing import Final
 
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import asset_name, declared_columns
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, assets_defs_of
-from comity.dagster_bridge.dagster_facts.lake_tables import fixed_columns
+from comity.dagster_bridge.dagster_facts.project_managers import fixed_columns
 from comity.dagster_bridge.dagster_facts.returned_values import origins_in, origins_of
 from comity.dagster_bridge.gate.failures import GovernanceFailure, WriteRefused, refused_locally
-from comity.dagster_bridge.gate.kept_content import DATA, DataPlace, is_spark, place_of
+from comity.dagster_bridge.gate.kept_content import place_of
 from comity.dagster_bridge.gate.output_stores import BindsContent
-from comity.node.client import PermittedOutput, StepAnswer, TermForm
+from comity.node.client import TermForm
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.held_to_permit import NAMED_MAX, withholds
-
-NOT_ENFORCEABLE: Final = "restriction_not_enforceable"
-_NO_ROWS: Final = (NoneType, int, float, str, bytes, PurePath)
-"""Classes of values that only tell of data which the function has stored by itself."""
-
-
-@dataclass(frozen=True, slots=True)
-class Held:
-    """An output under its permit.
-
-    Attributes:
-        permitted: its strictest partition.
-        declared: the columns that its definition declares. Without any, the permit's columns are a policy's list.
-        place: the declared place of its data.
-    """
-
-    answer: StepAnswer
-    permitted: PermittedOutput
-    declared: Collection[str]
-    place: DataPlace | None
-
-    @property
-    def is_declared(self) -> bool:
-        return bool(self.declared)
-
-    @property
-    def restricts(self) -> bool:
-        return withholds(self.permitted)
-
-    @property
-    def is_strict(self) -> bool:
-        """Whether a policy limits the content, so that a result which nobody has seen gets no record."""
-        return self.restricts or (bool(self.permitted.columns) and not self.is_declared)
-
-    @property
-    def must_see(self) -> bool:
-        """Whether a result gets no record unless Comity has seen its columns."""
-        return self.is_strict or bool(self.permitted.ended)
-
-    def needs_place(self, kind: type) -> bool:
-        """Whether only the declared place can show the columns of an output with such a value."""
-        return self.must_see and not self.restricts and issubclass(kind, _NO_ROWS)
-
-    def obstacle(self, kind: type, manager: object) -> str:
-        """Why an output with a value of this class cannot be held to the permit; empty if it may be possible.
-
-        Args:
-            kind: `NoneType` if there is no value, and `object` if the class is not known.
-        """
-        what = "its function returns no value" if kind is NoneType else f"a {kind.__name__} is no table"
-        if self.needs_place(kind) and self.place is None:
-            return self.unseen(what)
-        if self._undeclared() and self.place is None and issubclass(kind, _NO_ROWS) and self._has_declared():
-            return self.unseen(what)
-        if not self.restricts or kind is object:
-            return ""
-        if isinstance(manager, BindsContent) and manager.holds(kind, self.permitted):
-            return ""
-        said = f"{what}, so nothing can be taken out of it: return a table"
-        if kind is not NoneType:
-            from comity.steps.tables.data_frames import Wanted
-
-            said = no_restriction_of(kind, self.permitted) or ("" if Wanted.of(kind, None).kind else said)
-        return said and f"{self.permitted.asset} may be written only in part, and {said}"
-
-    def unseen(self, why: str) -> str:
-        """The sentence for a result whose columns Comity cannot compare with those of the permit."""
-        asset = self.permitted.asset
-        cure = f"return a table, or name the place of the table in the asset's metadata ({DATA})"
-        if not (classed := self._undeclared()):
-            listed = f"the policy lists the columns of {asset}"
-            return f"{listed}, and {why}, so Comity cannot see which columns it has: {cure}"
-        other = (
-            "Or make it from a table without such columns, or let the owner list them as plain in the policy's entry"
-            " of the asset"
-            if self.restricts
-            else "Or declare such columns, too, so that they keep their classes"
-        )
-        return (
-            f"{asset} may have {classed}, which its definition does not declare, and {why}, so Comity cannot"
-            f" see that the values are gone: {cure}. {other}"
-        )
-
-    def _undeclared(self) -> str:
-        """The classed columns that the definition leaves out, in words."""
-        declared = {name.casefold() for name in self.declared}
-        said = [
-            f"the column {name!r} of the class {given}" if name else f"a column of the class {given}"
-            for name, given in self.permitted.ended.items()
-            if declared and name.casefold() not in declared
-        ]
-        return ", ".join(said[:NAMED_MAX])
-
-    def _has_declared(self) -> bool:
-        """Whether the permit allows all that the definition declares."""
-        return not self.permitted.obligations and set(self.permitted.columns).issuperset(self.declared)
-
-    def refused(self, text: str) -> GovernanceFailure:
-        """The failure of a step whose function has not run."""
-        cause = TermForm(NOT_ENFORCEABLE, {"asset": self.permitted.asset})
-        return refused_locally(WriteRefused, f"{text}. The step does not begin", [cause], self.answer)
-
-    def refused_late(
-        self, text: str, value: object = None, cause: TermForm | None = None
-    ) -> GovernanceFailure:
-        """The failure of a step whose function has run, and may have stored data by itself."""
-        place = value if isinstance(value, PurePath) else self.place
-        where = "wherever the function writes"
-        if place is not None:
-            where = f"in the place that {DATA} names" if callable(place) else f"in {place}"
-        text += (
-            ". The function has run, and its result is not recorded. Comity has taken nothing out of data that the"
-            f" function has stored by itself: look for them {where.replace('{partition}', self.permitted.partition)}"
-        )
-        cause = cause or TermForm(NOT_ENFORCEABLE, {"asset": self.permitted.asset})
-        return refused_locally(WriteRefused, text, [cause], self.answer)
-
-    def rules(self) -> str:
-        """The reasons for which columns are left out, with the names of their rules."""
-        said = {
-            each.in_words()
-            + (f" (rule {each.rule})" if each.rule and each.rule not in each.in_words() else ""): None
-            for each in self.answer.causes
-        }
-        return "; ".join(said) or f"the {'definition' if self.is_declared else 'policy'} lists other columns"
-
-
-def no_restriction_of(kind: type, permitted: PermittedOutput) -> str:
-    """Why a table of this class cannot be restricted and stay in its class; empty if it can, or is no table."""
-    from comity.steps.tables.data_frames import RELATION, Wanted
-
-    known = Wanted.of(kind, None).kind
-    if known == RELATION and permitted.obligations:
-        return (
-            "Comity cannot replace values or leave out rows in a relation of DuckDB, which belongs to its connection:"
-            " return its rows as a table of pandas, polars or Arrow"
-        )
-    if known is None and (is_spark(kind) or hasattr(kind, "columns")):
-        name = "data frame of Spark" if is_spark(kind) else f"{kind.__module__}.{kind.__name__}"
-        return (
-            f"Comity cannot take anything out of a {name}: return a table of pandas, polars or Arrow to an IO manager"
-            " that takes it"
-        )
-    return ""
+from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE
+from comity.steps.project_stores.enforceable import NO_ROWS, Held
+from comity.steps.project_stores.kept_content import DataPlace
 
 
 def unseen_assets(definitions: dg.Definitions, places: Mapping[str, DataPlace]) -> Iterator[str]:
@@ -183,7 +33,7 @@ def unseen_assets(definitions: dg.Definitions, places: Mapping[str, DataPlace]) 
                 if (
                     origin.key in declaring
                     and place_of("/".join(origin.key.path), metadata[origin.key], places) is None
-                    and issubclass(origin.kind(), _NO_ROWS)
+                    and issubclass(origin.kind(), NO_ROWS)
                 ):
                     yield asset_name(origin.key, metadata[origin.key])
 
@@ -202,8 +52,9 @@ def require_enforceable(context: StepExecutionContext, held_of: Callable[[dg.Ass
         # An op of a graph does not have the IO managers of the other ops.
         is_own = origin.op.name == context.op_def.name
         manager = getattr(context.resources, origin.output.io_manager_key, None)
-        if (manager is not None or kind is NoneType) and (text := held.obstacle(kind, manager)):
-            raise held.refused(text)
+        is_held = held.restricts and isinstance(manager, BindsContent) and manager.holds(kind, held.permitted)
+        if (manager is not None or kind is NoneType) and (text := held.obstacle(kind, is_held=is_held)):
+            raise _refused(held, f"{text}. The step does not begin")
         if is_own and held.is_strict and kind is not NoneType and not isinstance(manager, BindsContent):
             _require_fit(held, *fixed_columns(manager, context, origin.output.name))
 
@@ -217,4 +68,16 @@ def _require_fit(held: Held, table: str, columns: Sequence[str]) -> None:
             " column, and takes no rows without it. Remove the column from the table, or let the IO manager overwrite"
             " the table's schema, and make the asset again. The step does not begin"
         )
-        raise refused_locally(WriteRefused, text, [TermForm("columns_changed", message=text)], held.answer)
+        raise _refused(held, text, TermForm("columns_changed", message=text))
+
+
+def refused_late(
+    held: Held, text: str, value: object = None, cause: TermForm | None = None
+) -> GovernanceFailure:
+    """The failure of a step whose function has run, and may have stored data by itself."""
+    return _refused(held, held.after_work(text, value), cause)
+
+
+def _refused(held: Held, text: str, cause: TermForm | None = None) -> GovernanceFailure:
+    cause = cause or TermForm(NOT_ENFORCEABLE, {"asset": held.permitted.asset})
+    return refused_locally(WriteRefused, text, [cause], held.answer)

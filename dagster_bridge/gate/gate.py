@@ -42,7 +42,6 @@ from comity.dagster_bridge.gate.failures import (
     unavailable,
 )
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.dagster_bridge.gate.kept_content import DataPlace
 from comity.dagster_bridge.gate.local_step import begin_locally
 from comity.dagster_bridge.gate.output_stores import Unbound
 from comity.dagster_bridge.gate.preview_writes import written_in_place
@@ -71,6 +70,7 @@ from comity.steps.node_access.preview_choice import (
     is_branch_deployment,
 )
 from comity.steps.node_access.requester import Requester, TicketFacts, encoded_ticket
+from comity.steps.project_stores.kept_content import DataPlace
 
 WAIT_MAX_S: Final = 3_600.0
 """Longest `wait_max_s`. A step that waits longer only blocks a worker: run it again later."""

@@ -27,7 +27,6 @@ from comity.dagster_bridge.dagster_facts.purposes import purposes_of
 from comity.dagster_bridge.dagster_facts.stores import stores_of, warn_of_misspelled
 from comity.dagster_bridge.gate.enforceable import unseen_assets
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
-from comity.dagster_bridge.gate.kept_content import DataPlace
 from comity.dagster_bridge.gate.output_stores import PreviewWrites, Reads, Unbound, Writes
 from comity.dagster_bridge.gate.project_stores import ProjectStores
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial, with_samples
@@ -46,6 +45,7 @@ from comity.steps.node_access.attesting_client import with_device
 from comity.steps.node_access.node_place import NodePlace, local_place, node_place
 from comity.steps.node_access.preview_choice import PREVIEW, preview_of, require_filled
 from comity.steps.node_access.requester import Requester, ticket_from_file
+from comity.steps.project_stores.kept_content import DataPlace
 from comity.steps.storage.local_paths import local_path
 
 TICKET_VARIABLE: Final = "COMITY_TICKET"

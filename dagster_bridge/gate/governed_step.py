@@ -24,7 +24,7 @@ from comity.dagster_bridge.dagster_facts.step_facts import (
 )
 from comity.dagster_bridge.gate.check_reports import CheckReports
 from comity.dagster_bridge.gate.dbt_models import DbtModels, dbt_models, say_left_out
-from comity.dagster_bridge.gate.enforceable import Held, require_enforceable
+from comity.dagster_bridge.gate.enforceable import require_enforceable
 from comity.dagster_bridge.gate.failures import (
     INTENT,
     OUTCOME,
@@ -37,7 +37,7 @@ from comity.dagster_bridge.gate.failures import (
     term_values,
     unanswered,
 )
-from comity.dagster_bridge.gate.kept_content import DATA, DataPlace, KeptInput, declared_content, place_of
+from comity.dagster_bridge.gate.kept_content import place_of
 from comity.dagster_bridge.gate.output_stores import (
     BindsContent,
     Unbound,
@@ -61,7 +61,9 @@ from comity.steps.evidence.loaded_files import LoadedFiles, require_unchanged
 from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.permitted_work import BegunOutput, NotBegunError, begin_work
-from comity.steps.storage.held_to_permit import withholds
+from comity.steps.permits.obligations import withholds
+from comity.steps.project_stores.enforceable import Held
+from comity.steps.project_stores.kept_content import DATA, DataPlace, KeptInput, declared_content
 from comity.steps.storage.unpromoted import kept_in
 from comity.steps.tables.formats import UnwritableError
 
@@ -437,7 +439,7 @@ class GovernedStep:
         declared = {column for output in self.answer.outputs for column in output.columns}
         if not declared:
             return False
-        from comity.dagster_bridge.gate.seen_tables import columns_in
+        from comity.steps.tables.seen_tables import columns_in
 
         carries = isinstance(result, (dg.Output, dg.MaterializeResult))
         return not declared.issuperset(columns_in(value_of(result) if carries else result) or ())

@@ -1,89 +1,18 @@
-"""The content of an asset as the project keeps it: in files, behind an IO manager, or wherever a function wrote it."""
+"""The content of an asset behind an IO manager, and the place that its definition declares for its data."""
 
 from __future__ import annotations
 
-import contextlib
-import hashlib
-import os
-import pickle
-import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from datetime import date, datetime
-from decimal import Decimal
+from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+from typing import Any
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.project_managers import AnyPath, files_below, files_of, partitions_in
-from comity.protocol.encoding import pack
+from comity.dagster_bridge.dagster_facts.project_managers import files_of, partitions_in
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.dataset_names import file_dataset
-from comity.steps.storage.input_asset import Found, words_of
-from comity.steps.storage.loaded_content import UNBOUND, value_content
+from comity.steps.project_stores.kept_content import DATA, UNREAD, DataPlace, file_content, loaded_content
 from comity.steps.storage.port import Measured
-from comity.steps.tables.formats import FORMATS
-
-if TYPE_CHECKING:
-    from comity.steps.tables.restriction import Restricted
-
-DATA: Final = "comity/data"
-"""Metadata of an asset whose function stores the data itself: a path, or a function that returns data or a digest."""
-FILE: Final = "application/octet-stream"
-PICKLE: Final = "application/vnd.python.pickle"
-FOLDER: Final = "application/vnd.comity.folder.v1"
-
-_FETCHES: Final = ("collect", "compute", "to_batches", "open", "__next__", "__fspath__")
-"""The methods of values that only lead to data, whichever library they are of."""
-_PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes, date, datetime, Decimal})
-_PARTS_MAX: Final = 100_000
-"""Most parts of a value that are searched, which takes less than a second. A larger value is data itself."""
-_URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]{0,30}://\S+")
-
-UNREAD: Final = object()
-"""Stands for the value of an input that was hashed as bytes, and is not loaded yet."""
-
-DataPlace: TypeAlias = "Path | str | Callable[..., object]"
-"""The place of an asset's data. A path can contain `{partition}`. A function is called with the partition."""
-
-
-@dataclass(frozen=True, slots=True)
-class KeptInput:
-    """An input in a store of the project, which keeps one version. Implements `InputAsset`.
-
-    `content` finds the content of a partition, and perhaps its value.
-    """
-
-    name: str
-    content: Callable[[str], tuple[Measured, object]]
-    partners: bool = False
-
-    def find(self, partition: str) -> Found[object]:
-        measured, value = self.content(partition)
-        return Found(value, measured.digest, measured.size, "in the project's own store", b"")
-
-    def apart(self, way: str) -> KeptInput:
-        del way
-        return self
-
-    def unfinished(self, partition: str) -> Iterator[Found[object]]:
-        del partition
-        return iter(())
-
-    def finish(self, partition: str, found: Found[object], sidecar: bytes) -> None:
-        """Never called: no version is unfinished."""
-
-    def sweep(self, partition: str, found: Found[object]) -> None:
-        """Never called: no version is unfinished."""
-
-    def put_back(self, partition: str, digest: str) -> bool:
-        del partition, digest
-        return False
-
-    def words(self, partition: str) -> str:
-        return words_of(self.name, partition)
 
 
 def kept_by(manager: Any, context: dg.InputContext) -> tuple[Measured, object]:
@@ -107,128 +36,6 @@ def kept_by(manager: Any, context: dg.InputContext) -> tuple[Measured, object]:
     return loaded_content(manager.load_input(context))
 
 
-def loaded_content(value: object) -> tuple[Measured, object]:
-    """The content of a value that a store returned, and the value to use. The content is `UNBOUND` if nothing binds it.
-
-    A query is executed here, once: the step gets the rows that were hashed.
-    """
-    from comity.steps.tables.arrow import is_query, is_reader
-
-    given: Any = value
-    if is_spark(type(value)):
-        return UNBOUND, value
-    if is_query(value):
-        frame = given.collect()
-        return value_content(frame), frame.lazy()
-    if is_reader(value):
-        table = given.read_all()
-        return value_content(table), table.to_reader()
-    # A value's own class may raise anything.
-    with contextlib.suppress(Exception):
-        if not leads_elsewhere(value):
-            return value_content(value), value
-    return UNBOUND, value
-
-
-def is_spark(kind: type) -> bool:
-    """Whether a class is Spark's. Comity never collects the rows of its data frames."""
-    return any(each.__module__.partition(".")[0] == "pyspark" for each in kind.__mro__)
-
-
-def leads_elsewhere(value: object) -> bool:
-    """Whether a value, or a part of it, only leads to data: a query, a path, an open file, or an iterator.
-
-    Such values have methods that fetch the data. Their pickled form holds the way to the data, and not the data.
-    """
-    from comity.steps.tables.arrow import is_table
-
-    pending, seen = [value], dict[int, object]()
-    while pending and len(seen) < _PARTS_MAX:
-        part: Any = pending.pop()
-        if id(part) in seen or is_table(part):
-            continue
-        kind = cast("type[object]", type(part))
-        seen[id(part)] = part
-        if any(callable(getattr(kind, name, None)) for name in _FETCHES) and not hasattr(kind, "getvalue"):
-            return True
-        parts = _parts_of(part)
-        if not parts and kind not in _PLAIN and not hasattr(kind, "dtype"):
-            # A value without a pickled form has no digest either, so `value_content` finds it.
-            with contextlib.suppress(Exception):
-                parts = part.__reduce_ex__(4)[1:3]
-        pending += [each for each in parts if type(each) not in _PLAIN]
-    return False
-
-
-def names_place(value: object) -> bool:
-    """Whether a value is nothing but the path of a file or folder that exists, or a URL; or several of them."""
-    texts = _parts_of(value) or (value,)
-    return all(isinstance(text, str) and _is_place(text) for text in texts)
-
-
-def _parts_of(value: object) -> Collection[object]:
-    """The values in a container of Python; none for any other value."""
-    if isinstance(value, Mapping):
-        return cast("Mapping[object, object]", value).values()
-    return cast("Collection[object]", value) if isinstance(value, (list, tuple, set, frozenset)) else ()
-
-
-def _is_place(text: str) -> bool:
-    # Unlike those of `Path`, these functions take any text.
-    is_path = os.path.isfile(text) or ("/" in text and os.path.isdir(text))  # noqa: PTH112, PTH113
-    return is_path or _URL.fullmatch(text) is not None
-
-
-def shaped(found: Measured, value: object, restricted: Restricted | None) -> Measured:
-    """The content with the rows and columns of a table. The levels of a named index count as columns.
-
-    If a value is no table and only leads to its data, this is `UNBOUND`.
-
-    Raises:
-        UnwritableError: a column has no name.
-    """
-    from comity.steps.tables.arrow import column_names, is_table, pd, unwritable
-
-    if not is_table(value) or is_spark(type(value)):
-        # A store that pickles keeps a value as it is. Others write the data to which it leads.
-        is_kept = restricted is None and (found.media_type == PICKLE or found.bound_by == "value")
-        return UNBOUND if is_kept and (names_place(value) or leads_elsewhere(value)) else found
-    table: Any = value
-    names = column_names(table)
-    if "" in names:
-        raise unwritable("columns_not_named", f"column {names.index('') + 1} has no name: give it one")
-    levels: list[Any] = list(table.index.names) if isinstance(table, pd.DataFrame) else []
-    levels = [name for name in levels if isinstance(name, str) and name and name not in names]
-    return replace(found, rows=len(table), columns=[*levels, *names])
-
-
-def paired(kept: Sequence[str], made: Sequence[str]) -> dict[str, str]:
-    """By column of a stored table: the column that a step made for it. Many databases do not tell `ID` from `id`."""
-    left = {name.casefold(): name for name in made if name not in kept}
-    found = {name: name if name in made else left.get(name.casefold()) for name in kept}
-    return {name: source for name, source in found.items() if source is not None}
-
-
-def file_content(path: AnyPath) -> Measured:
-    """The content of a file, or of a folder with all files below it.
-
-    Raises:
-        OSError: a file cannot be read.
-    """
-    found: dict[str, list[Any]] = {}
-    begins = b""
-    for name, each in files_below(path):
-        with each.open("rb") as file:
-            begins = file.read(1)
-            file.seek(0)
-            found[name] = [hashlib.file_digest(file, "sha256").digest(), file.tell()]
-    size = sum(size for _, size in found.values())
-    place = file_dataset(path)
-    if list(found) == [""]:
-        return Measured(found[""][0].hex(), size, PICKLE if begins == pickle.PROTO else FILE, dataset=place)
-    return Measured(hashlib.sha256(pack(found)).hexdigest(), size, FOLDER, dataset=place)
-
-
 def place_of(name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, DataPlace]) -> DataPlace | None:
     """The place that is declared for an asset's data, or None.
 
@@ -243,42 +50,3 @@ def place_of(name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, Da
     if not isinstance(place, (str, Path)) and not callable(place):
         raise ConfigError(f"{DATA} of {name} is {place!r:.80}, neither a path nor a function")
     return place
-
-
-def data_at(place: DataPlace, partition: str) -> object:
-    """The path of one partition in its declared place, or the value that the function of the place returns."""
-    value: object = place
-    if callable(place):
-        value = place(partition) if partition else place()
-        is_path = isinstance(value, Path) or (isinstance(value, str) and os.path.exists(value))  # noqa: PTH110  # any text
-        if not is_path:
-            return value
-    return Path(str(value).replace("{partition}", partition))
-
-
-def declared_content(place: DataPlace, partition: str) -> tuple[Measured, object]:
-    """The content of one partition in its declared place, and `UNREAD`.
-
-    Raises:
-        OSError: a file cannot be read.
-        Exception: whatever the function raises.
-    """
-    path = data_at(place, partition)
-    if not isinstance(path, Path):
-        return loaded_content(path)[0], UNREAD
-    rows, columns = _shape(path)
-    return replace(file_content(path), rows=rows, columns=columns), UNREAD
-
-
-def _shape(path: Path) -> tuple[int, tuple[str, ...]]:
-    """The rows and columns of a table in a file; none for another file. The permit may withhold columns."""
-    form = FORMATS.get(path.suffix.removeprefix(".").lower())
-    if form is None or not path.is_file():
-        return 0, ()
-    from comity.steps.tables.arrow import parse_table, pq
-
-    if form == "parquet":
-        described = pq.read_metadata(path)
-        return described.num_rows, tuple(described.schema.to_arrow_schema().names)
-    table: Any = parse_table(path.read_bytes(), form, as_arrow=True)
-    return table.num_rows, tuple(table.column_names)

@@ -33,7 +33,7 @@ from comity.dagster_bridge.dagster_facts.project_managers import (
 )
 from comity.dagster_bridge.dagster_facts.step_facts import input_key, name_in, partitions_of
 from comity.dagster_bridge.gate.dbt_models import content_of, restriction_of, say_set_aside
-from comity.dagster_bridge.gate.enforceable import NOT_ENFORCEABLE, Held
+from comity.dagster_bridge.gate.enforceable import refused_late
 from comity.dagster_bridge.gate.failures import (
     Metadata,
     ReadRefused,
@@ -44,7 +44,7 @@ from comity.dagster_bridge.gate.failures import (
 )
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import CONTENT, NOT_BOUND, GovernedStep
-from comity.dagster_bridge.gate.kept_content import UNREAD, KeptInput, data_at, declared_content, kept_by
+from comity.dagster_bridge.gate.kept_content import kept_by
 from comity.dagster_bridge.gate.output_stores import BindsContent, manager_of
 from comity.dagster_bridge.gate.subject_columns import require_no_subjects, say_not_indexed, subjects_of
 from comity.dagster_bridge.gate.verified_read import Reader
@@ -53,14 +53,17 @@ from comity.dagster_bridge.gate.withheld_metadata import bare_output
 from comity.dagster_bridge.gate.written import Written, say_left_out, written_metadata
 from comity.node.client import NodeError, PermittedOutput
 from comity.steps.node_access.permitted_work import record_kept
+from comity.steps.permits.obligations import NOT_ENFORCEABLE
+from comity.steps.project_stores.enforceable import Held
+from comity.steps.project_stores.kept_content import UNREAD, KeptInput, data_at, declared_content
 from comity.steps.storage.loaded_content import UNBOUND, with_older_rows
 from comity.steps.storage.port import Measured, WrittenFile
 from comity.steps.tables.formats import UnhashableError, UnwritableError
 
 if TYPE_CHECKING:
-    from comity.dagster_bridge.gate.stored_table import Given
     from comity.node.client.subject_index import Subjects
-    from comity.steps.tables.restriction import Restricted
+    from comity.steps.permits.restriction import Restricted
+    from comity.steps.project_stores.stored_table import Given
 
 
 class ProjectStores:
@@ -160,8 +163,8 @@ class ProjectStores:
         manager, held = _keeper(context, key, output), step.held(context, key)
         if step.dbt is None and held is not None:
             kind: type[object] = NoneType if manager is None else output.value.__class__
-            if not isinstance(manager, BindsContent) and (text := held.obstacle(kind, manager)):
-                raise held.refused_late(text, output.value)
+            if not isinstance(manager, BindsContent) and (text := held.obstacle(kind)):
+                raise refused_late(held, text, output.value)
         if manager is None:
             require_no_subjects(context, key, step.answer)
             if step.dbt is None:
@@ -171,7 +174,7 @@ class ProjectStores:
             if held is not None and held.must_see:
                 _require_placed_beside(held, output.value)
             return output
-        from comity.dagster_bridge.gate.narrowed_value import narrowed
+        from comity.dagster_bridge.gate.stored_table import value_to_store
 
         name, at = name_in(context, key), (context.run_id, context.step.key)
         step.require_apart(name, f"its IO manager ({type(manager).__name__})")
@@ -181,13 +184,13 @@ class ProjectStores:
             step.require_same_code()
             step.checks.require_none_bars(name)
             self._opened[at] = keep_open(manager, context, output)
-            value, given = narrowed(context, manager, output, permitted, held)
+            value, given = value_to_store(context, manager, output, permitted, held)
             value, self._subjects[at] = subjects_of(
                 context, key, value, keeps_class=given.restricted is not None
             )
         except UnwritableError as exc:
             if exc.cause.code == NOT_ENFORCEABLE:
-                raise held.refused_late(f"{name} is not written: {exc}", output.value, exc.cause) from exc
+                raise refused_late(held, f"{name} is not written: {exc}", output.value, exc.cause) from exc
             text = f"{name} is not written: {exc}; what was there before stays"
             raise refused_locally(WriteRefused, text, [exc.cause], step.answer) from exc
         replace_at_once(manager)
@@ -222,8 +225,8 @@ class ProjectStores:
             say_set_aside(context.log, name, built)
         elif step.dbt is not None:
             # Another program has built the model, such as dbt Cloud. Nothing has held it to its permit.
-            if text := held.obstacle(NoneType, None):
-                raise held.refused_late(text)
+            if text := held.obstacle(NoneType):
+                raise refused_late(held, text)
             step.require_storable(step_context, output.output_name, key, has_value=False)
 
         def content(partition: str) -> Measured:
@@ -242,7 +245,7 @@ class ProjectStores:
         except UnwritableError as exc:
             text = f"{name} was stored and is not recorded: {exc}"
             if manager is None or held.place is not None:
-                raise held.refused_late(text, cause=exc.cause) from exc
+                raise refused_late(held, text, cause=exc.cause) from exc
             text += f". The data stay in the store of {type(manager).__name__}"
             raise refused_locally(WriteRefused, text, [exc.cause], step.answer) from exc
         if subjects := self._subjects.get((step_context.run_id, step_context.step.key)):
@@ -300,7 +303,8 @@ def _content(
     place, partition = held.place, held.permitted.partition
     if given is None and (place is None or not held.permitted.columns):
         return declared_content(place, partition)[0] if place is not None else UNBOUND
-    from comity.dagster_bridge.gate.stored_table import Given, placed_content, require_placed, stored_content
+    from comity.dagster_bridge.gate.stored_table import stored_content
+    from comity.steps.project_stores.stored_table import Given, placed_content, require_placed
 
     if place is not None and given is None:
         return placed_content(place, held, Given(), must_see=held.must_see)
@@ -334,12 +338,12 @@ def _require_placed_beside(held: Held, value: object) -> None:
     if Path(f"{path}.comity").exists():
         # The place is the IO manager's own file, which still has the version before.
         return
-    from comity.dagster_bridge.gate.stored_table import Given, require_placed
+    from comity.steps.project_stores.stored_table import Given, require_placed
 
     try:
         require_placed(held, Given(), must_see=False)
     except UnwritableError as exc:
-        raise held.refused_late(f"{held.permitted.asset} is not written: {exc}", cause=exc.cause) from exc
+        raise refused_late(held, f"{held.permitted.asset} is not written: {exc}", cause=exc.cause) from exc
 
 
 def _keeper(context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]) -> Any:

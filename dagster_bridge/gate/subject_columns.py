@@ -1,6 +1,6 @@
 """Assets with decisions about single people: which can be indexed, and their subjects in a project's store.
 
-Comity's own stores find the subjects when they read a staged version back (`storage/held_to_permit.py`).
+Comity's own stores find the subjects when they read a staged version back (`steps/storage/declared.py`).
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
 from comity.dagster_bridge.dagster_facts.step_facts import name_in, partitions_of
 from comity.dagster_bridge.gate.failures import WriteRefused, refused_locally
-from comity.dagster_bridge.gate.kept_content import is_spark
 from comity.dagster_bridge.gate.output_stores import manager_of
 from comity.node.client import StepAnswer, TermForm
 from comity.node.client.subject_index import Subjects
+from comity.steps.tables.formats import is_spark
 
 
 def _metadata(context: StepExecutionContext, key: dg.AssetKey) -> Mapping[str, Any]:
@@ -78,10 +78,11 @@ def subjects_of(
     column, partitions = subject_column(_metadata(context, key)), partitions_of(context, key)
     if not column:
         return value, {}
-    from comity.steps.tables.arrow import arrow_table, gives_table, is_query, is_reader, unwritable
+    from comity.steps.tables.arrow import arrow_table, gives_table, is_query, is_reader
     from comity.steps.tables.columns import split
     from comity.steps.tables.data_frames import READER, in_kind, kind_of
     from comity.steps.tables.duckdb_types import is_relation
+    from comity.steps.tables.formats import unwritable
     from comity.steps.tables.subjects import NOT_INDEXED
 
     if not gives_table(value):

@@ -14,7 +14,7 @@ from comity.node.client import PermittedOutput
 from comity.protocol.values import REPLACEMENTS
 
 if TYPE_CHECKING:
-    from comity.steps.tables.restriction import Restricted
+    from comity.steps.permits.restriction import Restricted
 
 RECORD: Final = "comity/record"
 COLUMNS_WITHHELD: Final = "comity/columns_withheld"

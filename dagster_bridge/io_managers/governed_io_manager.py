@@ -52,10 +52,10 @@ from comity.node.client.connections import HOME_VARIABLE
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import NodePlace, node_place
+from comity.steps.permits.obligations import changes_values, obliged_columns
 from comity.steps.storage.declared import Declared
 from comity.steps.storage.file_system import make_private
 from comity.steps.storage.files import FileError, FileMissingError
-from comity.steps.storage.held_to_permit import changes_values, obliged_columns
 from comity.steps.storage.input_asset import Found, InputAsset, finish_recorded
 from comity.steps.storage.port import (
     TOGETHER_BYTES,
@@ -71,7 +71,7 @@ from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
     # Loading definitions must not cost the import of pandas and pyarrow: what needs them imports them.
-    from comity.steps.tables.restriction import Restricted
+    from comity.steps.permits.restriction import Restricted
 
 VERSIONS_KEPT: Final = 2
 VERSIONS_MAX: Final = 1_000
@@ -164,7 +164,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         Raises:
             WriteRefused: the store has no place for an output, or this version cannot meet an obligation of its permit.
         """
-        from comity.steps.tables.restriction import require_known
+        from comity.steps.permits.obligations import require_known
 
         name = "/".join(key.path)
         try:
@@ -361,8 +361,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         self, step: GovernedStep, storage: Storage[Any, Any], slot: Slot, value: object, declared: Declared
     ) -> _New:
         """A partition as its permit allows it, in the form that the store keeps."""
+        from comity.steps.permits.restriction import restricted as within
         from comity.steps.tables.data_frames import kind_of, marked
-        from comity.steps.tables.restriction import restricted as within
 
         permitted = step.permitted(slot.name, slot.partition)
         publish = self._publication(permitted, slot) if kept_in(step.answer) == IN_PLACE else None

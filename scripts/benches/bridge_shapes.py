@@ -31,7 +31,7 @@ ROWS: Final = 100
 """Rows of each day."""
 AT_FIRST_USE: Final = (
     "duckdb",
-    "comity.dagster_bridge.gate.narrowed_value",
+    "comity.steps.project_stores.narrowed_value",
     "comity.steps.tables.columns",
     "comity.steps.tables.content_digest",
     "comity.steps.tables.kept_types",

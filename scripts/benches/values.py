@@ -13,7 +13,7 @@ import pyarrow as pa
 from benches.figures import figure, lines, machine
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.value_forms import PermitValues
-from comity.steps.tables.restriction import restrict
+from comity.steps.permits.restriction import restrict
 
 
 def main() -> None:

@@ -18,9 +18,10 @@ from typing import Any, Final, TypeAlias
 
 from comity.node.client import PermittedOutput
 from comity.steps.agent_queries.sql_types import RESULT_TYPES, literal, nested_type, quoted, selection_file
-from comity.steps.tables.arrow import Table, arrow_table, pa, pc, pd, shows_no_value, unwritable
+from comity.steps.tables.arrow import Table, arrow_table, pa, pc, pd, shows_no_value
 from comity.steps.tables.batches import Batches
 from comity.steps.tables.data_frames import PANDAS, of_pandas
+from comity.steps.tables.formats import unwritable
 from comity.steps.tables.leaves import inner_fields, leaf_types, mapped, nesting_of
 from comity.steps.tables.pandas_types import KIND, schema_metadata
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of

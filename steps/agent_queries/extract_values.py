@@ -34,10 +34,8 @@ from comity.protocol.values import (
     columns_of,
     for_columns,
 )
-from comity.steps.tables.arrow import Table, pa, pq, unwritable
-from comity.steps.tables.formats import UnwritableError
-from comity.steps.tables.replacing import (
-    changes_in,
+from comity.steps.permits.obligations import changes_in
+from comity.steps.permits.replacing import (
     chosen_by_agent,
     has_pseudonyms,
     is_pseudonym,
@@ -45,6 +43,8 @@ from comity.steps.tables.replacing import (
     stays,
     texts_in,
 )
+from comity.steps.tables.arrow import Table, pa, pq
+from comity.steps.tables.formats import UnwritableError, unwritable
 
 
 @dataclass(frozen=True, slots=True)

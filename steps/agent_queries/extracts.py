@@ -22,6 +22,7 @@ from comity.steps.agent_queries.extract_values import Result, Served, served, st
 from comity.steps.agent_queries.sources import Source, Wanted
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.permitted_work import BegunOutput, begin_work, listed
+from comity.steps.permits.restriction import restricted
 from comity.steps.storage.declared import NOTHING
 from comity.steps.storage.files import AssetFolder, read_own
 from comity.steps.storage.files_input import FileInput
@@ -29,10 +30,9 @@ from comity.steps.storage.files_storage import FilesStorage
 from comity.steps.storage.input_asset import decoded_sidecar, finish_recorded
 from comity.steps.storage.port import Measured, Slot
 from comity.steps.storage.unpromoted import is_kept_apart, kept_in
-from comity.steps.tables.arrow import arrow_table, pa, pq, unwritable
-from comity.steps.tables.formats import MEDIA_TYPES, UnwritableError
+from comity.steps.tables.arrow import arrow_table, pa, pq
+from comity.steps.tables.formats import MEDIA_TYPES, UnwritableError, unwritable
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet
-from comity.steps.tables.restriction import restricted
 
 VERSIONS: Final = 2
 """Earlier versions that are kept of a table that an agent makes."""

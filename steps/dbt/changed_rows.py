@@ -1,8 +1,8 @@
 """Replace values of a query, and leave out its rows by a list or a flag, in DuckDB and in PostgreSQL.
 
-`tables/replacing.py` changes the distinct values of a column, and the database joins the results from temporary tables.
-So no key reaches the database. The statements go through the driver, past dbt's log, and none contains a value.
-Importing this module imports pandas and pyarrow.
+`permits/replacing.py` changes the distinct values of a column, and the database joins the results from temporary
+tables. So no key reaches the database. The statements go through the driver, past dbt's log, and none contains a
+value. Importing this module imports pandas and pyarrow.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from typing import Any, Final
 
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.values import CONDITIONS, FIXED, Change
-from comity.steps.tables.arrow import pa, pc, unwritable
-from comity.steps.tables.formats import UnwritableError
-from comity.steps.tables.replacing import fixed_value, replaced, require_replaced, row_test
+from comity.steps.permits.replacing import fixed_value, replaced, require_replaced, row_test
+from comity.steps.tables.arrow import pa, pc
+from comity.steps.tables.formats import UnwritableError, unwritable
 
 _IN_ARROW: Final = {
     "bool": pa.bool_(),

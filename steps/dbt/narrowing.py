@@ -1,6 +1,6 @@
 """The query of a model, narrowed to what its permit allows. Nothing that is withheld is ever built.
 
-The obligations mean the same as in `tables/restriction.py`, which removes rows from tables in memory.
+The obligations mean the same as in `permits/restriction.py`, which removes rows from tables in memory.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
     from comity.steps.dbt.internals import Model
-    from comity.steps.tables.restriction import Obliged
+    from comity.steps.permits.obligations import Obliged
 
 PASSES: Final = 8
 """Removing a group of one column can make a group of another column too small. So several columns need several passes.
@@ -126,7 +126,8 @@ def _changed(
 ) -> tuple[str, int]:
     """A temporary table with the changed rows of a model, and the number of rows that conditions have left out."""
     from comity.steps.dbt.changed_rows import Changer
-    from comity.steps.tables.replacing import changes_in, for_table
+    from comity.steps.permits.obligations import changes_in
+    from comity.steps.permits.replacing import for_table
 
     try:
         found = for_table(changes_in(permitted.obligations), names, is_listed=bool(permitted.columns))
@@ -147,7 +148,7 @@ def require_changed(model: Model, permitted: ModelPlan, values: PermitValues | N
         UnwritableError: the table has values or rows that the permit does not allow.
     """
     from comity.steps.dbt.changed_rows import Changer
-    from comity.steps.tables.replacing import changes_in
+    from comity.steps.permits.obligations import changes_in
 
     allowed = permitted_names(model.columns(f"select * from {model.name}"), permitted, model.folded)
     changes = [
@@ -212,7 +213,7 @@ def known_obligations(
     """
     if not permitted.obligations:
         return []
-    from comity.steps.tables.restriction import all_obliged
+    from comity.steps.permits.obligations import all_obliged
 
     try:
         found = all_obliged(permitted.obligations)
@@ -234,7 +235,8 @@ def within_obligations(
     Raises:
         UnwritableError: the rows lack a column.
     """
-    from comity.steps.tables.restriction import MIN_COUNT, require_columns
+    from comity.steps.permits.obligations import MIN_COUNT
+    from comity.steps.permits.restriction import require_columns
 
     require_columns(types, obligations)
     names = ", ".join(map(quote, types))

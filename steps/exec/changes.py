@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 from comity.node.client import PermittedOutput, TermForm
 from comity.protocol.values import CONDITIONS
-from comity.steps.storage.held_to_permit import obliged_columns
+from comity.steps.permits.obligations import obliged_columns
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
     from comity.steps.exec.plan import PlannedOutput
-    from comity.steps.tables.restriction import Restricted
+    from comity.steps.permits.restriction import Restricted
 
 
 def changes_of(kept: Restricted, permitted: PermittedOutput, planned: PlannedOutput) -> list[str]:
@@ -34,7 +34,7 @@ def changes_of(kept: Restricted, permitted: PermittedOutput, planned: PlannedOut
         f" of {each.column!r}"
         for each in kept.withheld
     ]
-    from comity.steps.tables.replacing import changes_in
+    from comity.steps.permits.obligations import changes_in
 
     written = {name.casefold() for name in kept.table.schema.names}
     return said + [

@@ -22,6 +22,7 @@ from typing import ClassVar, Final
 from comity.node.client import NodeClient, PermittedOutput, ReadAnswer, ReadForm, TermForm
 from comity.node.client.lineage_forms import DatasetForm
 from comity.steps.exec.plan import VERSIONS_MAX, PlannedInput, PlannedOutput
+from comity.steps.permits.obligations import withholds
 from comity.steps.storage import input_asset
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.declared import Declared
@@ -36,7 +37,6 @@ from comity.steps.storage.files import (
 )
 from comity.steps.storage.files_input import FileInput, FoundFile, PartnerInput
 from comity.steps.storage.files_storage import FilesStorage, StagedFile
-from comity.steps.storage.held_to_permit import withholds
 from comity.steps.storage.large_files import LargeFile, ReadFile
 from comity.steps.storage.locks import WriterLock, is_left
 from comity.steps.storage.port import Measured, Slot

@@ -60,10 +60,10 @@ from comity.steps.node_access.permitted_work import (
     say_failed,
 )
 from comity.steps.node_access.preview_choice import authority, is_branch_deployment, preview_of
+from comity.steps.permits.obligations import require_narrowed_here
 from comity.steps.storage.declared import NOTHING
 from comity.steps.storage.files import AssetFolder, FileError, read_file
 from comity.steps.storage.files_storage import FilesStorage, PreparedFile
-from comity.steps.storage.held_to_permit import require_narrowed_here
 from comity.steps.storage.input_asset import NotAdmittedError, decoded_sidecar
 from comity.steps.storage.port import Measured, Slot
 from comity.steps.storage.unpromoted import is_kept_apart, kept_in, sample_of

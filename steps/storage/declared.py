@@ -6,14 +6,16 @@ is not the table that was asked for.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.client import TermForm
+from comity.node.client import PermittedOutput, TermForm
+from comity.steps.permits.checking import require_within
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
+    from comity.node.client.subject_index import Subjects
     from comity.steps.tables.arrow import Table
     from comity.steps.tables.columns import Window
 
@@ -35,6 +37,22 @@ class Declared:
 
 
 NOTHING: Final = Declared()
+
+
+def require_staged(
+    names: Sequence[str],
+    schema: Any,
+    rows_of: Callable[[Sequence[str]], Iterable[Table]],
+    permitted: PermittedOutput,
+    declared: Declared,
+) -> Subjects | None:
+    """Check a staged table against its permit and its declaration. Returns its declared subjects."""
+    from comity.steps.tables.subjects import subjects_in
+
+    require_within(names, rows_of, permitted)
+    belongs = [name for name in names if name in declared.belongs]
+    require_declared(schema, rows_of(belongs) if belongs else [], declared)
+    return subjects_in(declared.subject, names, rows_of) if declared.subject else None
 
 
 def require_declared(schema: Any, parts: Iterable[Table], declared: Declared) -> None:

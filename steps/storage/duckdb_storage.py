@@ -14,9 +14,11 @@ from typing import TYPE_CHECKING, Any, Final
 from comity.node.client import TermForm
 from comity.node.client.lineage_forms import DatasetForm
 from comity.protocol.errors import ConfigError
+from comity.steps.permits.checking import require_within
+from comity.steps.permits.obligations import require_narrowed_here
 from comity.steps.storage import duckdb_large, duckdb_versions
 from comity.steps.storage.dataset_names import table_dataset
-from comity.steps.storage.declared import Declared
+from comity.steps.storage.declared import Declared, require_staged
 from comity.steps.storage.duckdb_connection import (
     BUSY_MAX_S,
     Connection,
@@ -40,7 +42,6 @@ from comity.steps.storage.duckdb_versions import (
 )
 from comity.steps.storage.files import APART_FOLDER, LEFT_OVER_S, FileError
 from comity.steps.storage.generations import generation_of
-from comity.steps.storage.held_to_permit import require_narrowed_here, require_within
 from comity.steps.storage.port import TOGETHER_BYTES, TOGETHER_MAX, Measured, Reversibility, Slot
 from comity.steps.tables.duckdb_types import require_whole_in_arrow
 from comity.steps.tables.formats import UnwritableError
@@ -241,7 +242,7 @@ class DuckDBStorage:
             if permitted is not None:
                 try:
                     require_narrowed_here(permitted)
-                    require_within(schema.names, schema, table.tables, permitted)
+                    require_within(schema.names, table.tables, permitted)
                 except UnwritableError as exc:
                     # Rows stay in a database file even after their table is dropped. So this table is never written.
                     return replace(prepared, beyond=exc)
@@ -275,7 +276,7 @@ class DuckDBStorage:
                 # The next reader finds out whether somebody else has changed the table since it was written.
                 stored = StoredTable(connection, table_of(staged.name))
                 schema = stored.schema
-                subjects = require_within(schema.names, schema, stored.tables, permitted, declared)
+                subjects = require_staged(schema.names, schema, stored.tables, permitted, declared)
                 return replace(_measured(staged, len(stored), schema.names), subjects=subjects)
             table = rows_of(connection, table_of(staged.name))
         if table_digest(table) != staged.digest:
@@ -284,7 +285,7 @@ class DuckDBStorage:
                 TermForm("staged_bytes_changed", message="what was staged is not what was written")
             )
         names: list[str] = table.column_names
-        subjects = require_within(names, table.schema, lambda some: [table.select(some)], permitted, declared)
+        subjects = require_staged(names, table.schema, lambda some: [table.select(some)], permitted, declared)
         return replace(_measured(staged, int(table.num_rows), names), subjects=subjects)
 
     def describe(self, staged: StagedTable) -> Measured:

@@ -13,18 +13,11 @@ from typing import TYPE_CHECKING, BinaryIO, ClassVar, cast
 
 from comity.node.client import TermForm
 from comity.node.client.lineage_forms import DatasetForm
+from comity.steps.permits.checking import require_within
+from comity.steps.permits.obligations import changes_values, obliged_columns, require_narrowed_here, withholds
 from comity.steps.storage.dataset_names import file_dataset
-from comity.steps.storage.declared import Declared
+from comity.steps.storage.declared import Declared, require_staged
 from comity.steps.storage.files import AssetFolder, FileError, holds, read_file, read_own
-from comity.steps.storage.held_to_permit import (
-    changes_values,
-    obliged_columns,
-    parquet_cells,
-    require_narrowed_here,
-    require_within,
-    withholds,
-    written_cells,
-)
 from comity.steps.storage.large_files import Hashing, LargeFile, Written, copy_of, opened_large
 from comity.steps.storage.local_paths import require_room
 from comity.steps.storage.locks import WriterLock
@@ -34,9 +27,9 @@ from comity.steps.tables.open_file import OpenFile
 
 if TYPE_CHECKING:
     from comity.node.client import PermittedOutput
+    from comity.steps.permits.restriction import Restricted
     from comity.steps.tables.arrow import Table
     from comity.steps.tables.batches import Batches
-    from comity.steps.tables.restriction import Restricted
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,8 +176,8 @@ class FilesStorage:
         Raises:
             UnwritableError: it is beyond its permit, and is not to be restricted or cannot be.
         """
+        from comity.steps.permits.restriction import restricted
         from comity.steps.tables.arrow import described
-        from comity.steps.tables.restriction import restricted
 
         try:
             if self.form != "csv":
@@ -193,7 +186,7 @@ class FilesStorage:
             require_narrowed_here(permitted)
             if narrows:
                 texts = described(whole.data, obliged_columns(permitted), adopted=True)
-                require_within(texts.names, None, lambda some: [texts.some.select(some)], permitted)
+                require_within(texts.names, lambda some: [texts.some.select(some)], permitted)
         except UnwritableError:
             if not narrows:
                 raise
@@ -242,7 +235,7 @@ class FilesStorage:
             wanted |= {*described(data, ()).names} if changes_values(permitted) else set()
             texts = described(data, wanted, adopted=adopted)
             names, rows = list(texts.names), texts.rows
-            subjects = require_within(
+            subjects = require_staged(
                 names, None, lambda some: [texts.some.select(some)], permitted, declared
             )
         else:
@@ -252,7 +245,7 @@ class FilesStorage:
             for _ in table.tables() if adopted else ():
                 # All of it can be read.
                 pass
-            subjects = require_within(names, table.schema, table.rows_of, permitted, declared)
+            subjects = require_staged(names, table.schema, table.rows_of, permitted, declared)
         return Measured(staged.digest, staged.size, MEDIA_TYPES[self.form], rows, names, subjects=subjects)
 
     def describe(self, staged: StagedFile) -> Measured:
@@ -276,3 +269,47 @@ class FilesStorage:
 
     def leave(self, staged: StagedFile) -> None:
         staged.lock.leave()
+
+
+def parquet_cells(file: OpenFile | bytes, permitted: PermittedOutput) -> Table | Batches:
+    """The cells of a Parquet file that the work has made itself, and nothing else. A large table comes in batches.
+
+    Metadata, unused categories and the bytes between pages may hold withheld data. A check of columns and rows does not
+    see these parts.
+
+    Raises:
+        UnwritableError: the file is not a table, it exceeds its permit, or a column can hide withheld data.
+    """
+    from comity.steps.permits.restriction import restricted
+    from comity.steps.tables.arrow import check_names, column_names
+    from comity.steps.tables.pandas_types import without_row_numbers
+    from comity.steps.tables.parquet_batches import ParquetTable, reader_of
+
+    table = ParquetTable(file)
+    names = column_names(without_row_numbers(table.schema.empty_table()))
+    check_names(names)
+    require_narrowed_here(permitted)
+    require_within(names, table.rows_of, permitted)
+    # The groups are checked already. `restricted` only has to know that the permit withholds something.
+    mode = "restrict" if permitted.obligations else permitted.mode
+    cells = table.select(names)
+    value = cells.whole() if isinstance(file, bytes) else reader_of(cells)
+    return restricted(value, replace(permitted, mode=mode, obligations=[])).table
+
+
+def written_cells(file: OpenFile | bytes, form: str) -> object:
+    """The cells of a file that the work has made, as a value that can be restricted. Cells of CSV stay texts.
+
+    Raises:
+        UnwritableError: the file is not a table.
+    """
+    from comity.steps.tables.arrow import column_names, described
+    from comity.steps.tables.pandas_types import without_row_numbers
+    from comity.steps.tables.parquet_batches import ParquetTable, reader_of
+
+    if form == "csv" and isinstance(file, bytes):
+        names = described(file, ()).names
+        return described(file, names, adopted=True).some.select(names)
+    table = ParquetTable(file)
+    cells = table.select(column_names(without_row_numbers(table.schema.empty_table())))
+    return cells.whole() if isinstance(file, bytes) else reader_of(cells)

@@ -1,4 +1,4 @@
-"""Tables in Arrow: restrict, write, read, digest.
+"""Tables in Arrow: write, read, digest.
 
 Begin with `arrow`.
 """

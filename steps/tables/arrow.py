@@ -15,12 +15,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
 
-from comity.node.client import TermForm
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
 from comity.protocol.spelling import column_spelled
 from comity.steps.tables import csv_cells, csv_types
 from comity.steps.tables.duckdb_types import is_relation, marked_as, require_whole_in_arrow
-from comity.steps.tables.formats import Format, UnwritableError
+from comity.steps.tables.formats import Format, UnwritableError, unwritable
 from comity.steps.tables.pandas_types import (
     check_index,
     kept_metadata,
@@ -365,10 +364,6 @@ def no_table(form: Format) -> UnwritableError:
         "parquet": ': for a CSV file, set `format = "csv"`',
     }
     return unwritable("not_a_table", f"the bytes are no {form} table{hints[form]}")
-
-
-def unwritable(code: str, message: str, **parameters: int | str) -> UnwritableError:
-    return UnwritableError(TermForm(code, parameters, message=message))
 
 
 def check_names(names: Sequence[object], *, recorded: bool = True) -> None:

@@ -14,17 +14,9 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
-from comity.steps.tables.arrow import (
-    Table,
-    arrow_table,
-    names_of,
-    pa,
-    pc,
-    pd,
-    shows_no_value,
-    unwritable,
-)
+from comity.steps.tables.arrow import Table, arrow_table, names_of, pa, pc, pd, shows_no_value
 from comity.steps.tables.data_frames import in_kind, kind_of
+from comity.steps.tables.formats import unwritable
 
 Window: TypeAlias = tuple[datetime, datetime]
 """A time from the first to before the second."""

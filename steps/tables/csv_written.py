@@ -25,7 +25,7 @@ from itertools import chain, dropwhile, islice
 from typing import Any, Final, NoReturn
 
 from comity.steps.tables import csv_cells, csv_types
-from comity.steps.tables.arrow import pc, shows_no_value, unwritable
+from comity.steps.tables.arrow import pc, shows_no_value
 from comity.steps.tables.csv_header import (
     BETWEEN,
     MINUS,
@@ -36,7 +36,7 @@ from comity.steps.tables.csv_header import (
     doubt,
     may_be_number,
 )
-from comity.steps.tables.formats import CsvSettings, UnwritableError
+from comity.steps.tables.formats import CsvSettings, UnwritableError, unwritable
 from comity.steps.tables.pandas_types import pandas_frame
 
 SAMPLE_ROWS: Final = 100

@@ -24,8 +24,8 @@ from comity.steps.tables.arrow import (
     pd,
     shows_no_value,
     streams_itself,
-    unwritable,
 )
+from comity.steps.tables.formats import unwritable
 from comity.steps.tables.pandas_types import KIND, pa, schema_metadata
 from comity.steps.tables.parquet_batches import ParquetTable, query_of, reader_of, relation_of
 

@@ -68,3 +68,12 @@ class CsvSettings:
 
 class UnhashableError(ComityError):
     """The content of a value cannot be hashed in a way that another process would repeat."""
+
+
+def unwritable(code: str, message: str, **parameters: int | str) -> UnwritableError:
+    return UnwritableError(TermForm(code, parameters, message=message))
+
+
+def is_spark(kind: type) -> bool:
+    """Whether a class is Spark's. Comity never collects the rows of its data frames."""
+    return any(each.__module__.partition(".")[0] == "pyspark" for each in kind.__mro__)

@@ -5,8 +5,12 @@ from __future__ import annotations
 import hashlib
 import io
 import os
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, TypeAlias
+
+AnyPath: TypeAlias = Any
+"""A `UPath`: a file in any file system, with the methods of `pathlib.Path`."""
 
 PART_BYTES: Final = 4 * 1_048_576
 """Bytes that are hashed or copied at once."""
@@ -90,3 +94,12 @@ class FileView(io.RawIOBase):
             raise OSError("the file was changed while it was read")
         self._at += len(data)
         return data
+
+
+def files_below(path: AnyPath) -> Iterator[tuple[str, AnyPath]]:
+    """Yield every file of a folder with its name below the folder, in the order of the names; or the file itself."""
+    if not path.is_dir():
+        yield "", path
+        return
+    found = {each.relative_to(path).as_posix(): each for each in path.rglob("*") if each.is_file()}
+    yield from sorted(found.items())

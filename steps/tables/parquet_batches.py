@@ -15,17 +15,9 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Any, BinaryIO, Final
 
-from comity.steps.tables.arrow import (
-    ROW_GROUP_ROWS,
-    Table,
-    bare_fields,
-    no_table,
-    pa,
-    pq,
-    shows_no_value,
-    unwritable,
-)
+from comity.steps.tables.arrow import ROW_GROUP_ROWS, Table, bare_fields, no_table, pa, pq, shows_no_value
 from comity.steps.tables.batches import BATCH_ROWS, Batches, groups
+from comity.steps.tables.formats import unwritable
 from comity.steps.tables.open_file import OpenFile
 from comity.steps.tables.pandas_types import kept_metadata
 

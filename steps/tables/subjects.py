@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from comity.node.client.subject_index import SUBJECTS_MAX, Subjects, subject_text
-from comity.steps.tables.arrow import Table, shows_no_value, unwritable
+from comity.steps.tables.arrow import Table, shows_no_value
+from comity.steps.tables.formats import unwritable
 
 NOT_INDEXED: Final = "subjects_not_indexed"
 

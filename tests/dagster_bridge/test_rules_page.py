@@ -17,7 +17,7 @@ from comity.node.client import PermittedOutput, TermForm
 from comity.node.coalition.governance_files import TAXONOMY_TEMPLATE, read_policy, read_taxonomy
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.outcome import Mode, Outcome, indices_of
-from comity.steps.tables.restriction import restrict
+from comity.steps.permits.restriction import restrict
 
 PAGE = (Path(__file__).parents[2] / "docs" / "rules.md").read_text()
 RULE = re.compile(

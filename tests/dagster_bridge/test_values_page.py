@@ -19,10 +19,10 @@ from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.value_forms import ListedValues, PermitValues
 from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.values import VALUE_OBLIGATIONS
-from comity.steps.storage.held_to_permit import require_within
+from comity.steps.permits.checking import require_within
+from comity.steps.permits.restriction import restrict
 from comity.steps.tables.data_frames import in_kind, kind_of
 from comity.steps.tables.formats import UnwritableError
-from comity.steps.tables.restriction import restrict
 from world import policy_body
 
 PAGE = (Path(__file__).parents[2] / "docs/values.md").read_text()
@@ -84,10 +84,10 @@ def test_an_obligation_does_what_the_page_shows(obliges: str, shown: str) -> Non
     assert rows == [row for row in after if row]
     assert problems(obliges, *names) == []
     table = pa.table(made)
-    require_within(names, table.schema, lambda some: [table.select(some)], permit(obliges, names))
+    require_within(names, lambda some: [table.select(some)], permit(obliges, names))
     if obliges.startswith(("pseudonym", "coarser", "fixed")):
         with pytest.raises(UnwritableError, match="that its permit replaces"):
-            require_within(names, None, lambda some: [pa.table(columns).select(some)], permit(obliges, names))
+            require_within(names, lambda some: [pa.table(columns).select(some)], permit(obliges, names))
 
 
 def test_the_page_has_every_obligation() -> None:

@@ -19,9 +19,10 @@ from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.dagster_bridge.gate import kept_content, project_stores
-from comity.dagster_bridge.gate.kept_content import declared_content, leads_elsewhere
-from comity.steps.tables.restriction import Restricted
+from comity.dagster_bridge.gate import project_stores
+from comity.steps.permits.restriction import Restricted
+from comity.steps.project_stores import kept_content
+from comity.steps.project_stores.kept_content import declared_content, leads_elsewhere
 from dagster_runs import failure, materialize, materialized, run_beside
 from fake_node import FakeNode, execute, restricted, ungoverned
 from houses import RunningHouse

@@ -20,9 +20,9 @@ from upath import UPath
 
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile, govern
-from comity.dagster_bridge.gate.same_kind import arranged, restricted_in_kind
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.value_forms import PermitValues
+from comity.steps.permits.same_kind import arranged, restricted_in_kind
 from comity.steps.tables.formats import UnwritableError
 from dagster_runs import failure, materialize, materialized
 from fake_node import FakeNode, execute, restricted

@@ -19,9 +19,9 @@ import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.client.forms import ActuationForm, PermittedOutput, ReadForm, StepAnswer, StepForm, TermForm
+from comity.steps.permits.restriction import restrict
 from comity.steps.tables.arrow import ReadBounds, arrow_table, parse_table, table_bytes
 from comity.steps.tables.formats import UnwritableError
-from comity.steps.tables.restriction import restrict
 from dagster_runs import failure, materialize, materialized
 from fake_node import MEMBER, FakeNode, Refusal, execute, intent_of, restricted
 

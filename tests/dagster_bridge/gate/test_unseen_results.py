@@ -13,7 +13,7 @@ import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.dagster_bridge.dagster_facts.returned_values import Origin
-from comity.dagster_bridge.gate.seen_tables import columns_in
+from comity.steps.tables.seen_tables import columns_in
 from dagster_runs import failure, materialize, materialized
 from fake_node import FakeNode, execute, restricted
 

@@ -17,10 +17,10 @@ import pytest
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, WrittenFile
 from comity.node.client import TermForm
+from comity.steps.permits.restriction import restrict
 from comity.steps.storage import large_files
 from comity.steps.tables import batches
 from comity.steps.tables.arrow import table_bytes
-from comity.steps.tables.restriction import restrict
 from dagster_runs import failure, materialize
 from fake_node import FakeNode, execute, fake_home, restricted
 

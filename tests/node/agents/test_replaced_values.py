@@ -17,13 +17,13 @@ from comity.node.home.data_keys import derived_key, shared_key, shared_place
 from comity.node.home.home import Home
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.permitted_work import NotBegunError, begin_work
+from comity.steps.permits.restriction import restrict
 from comity.steps.storage.declared import Declared
 from comity.steps.storage.files import AssetFolder
 from comity.steps.storage.files_storage import FilesStorage
 from comity.steps.storage.input_asset import decoded_sidecar
 from comity.steps.storage.port import Slot
 from comity.steps.tables.formats import UnwritableError
-from comity.steps.tables.restriction import restrict
 from patient_values import pseudonym
 from studies import Member, policy, studies
 

@@ -21,13 +21,13 @@ from comity.node.client.value_forms import PermitValues
 from comity.steps.agent_queries.column_types import ColumnTypes, result_in
 from comity.steps.agent_queries.sandbox import RESULT, Sandbox
 from comity.steps.agent_queries.sources import Wanted, sources_at, table_in
+from comity.steps.permits.restriction import restricted
 from comity.steps.storage.files import read_file
 from comity.steps.storage.loaded_content import value_content
 from comity.steps.tables.arrow import arrow_table, table_bytes
 from comity.steps.tables.data_frames import kind_of, marked
 from comity.steps.tables.formats import UnwritableError
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet
-from comity.steps.tables.restriction import restricted
 from studies import studies
 
 ALL = PermittedOutput("a.example/t", "", "execute", [], True, [])

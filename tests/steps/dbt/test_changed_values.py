@@ -26,10 +26,10 @@ from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitVal
 from comity.steps.dbt.internals import Model
 from comity.steps.dbt.narrowing import narrow, require_changed
 from comity.steps.dbt.plan import ModelPlan, Plan, read_plan, write_plan
-from comity.steps.storage.held_to_permit import written_cells
+from comity.steps.permits.restriction import restrict, restricted
+from comity.steps.storage.files_storage import written_cells
 from comity.steps.tables import batches
 from comity.steps.tables.formats import UnwritableError
-from comity.steps.tables.restriction import restrict, restricted
 from postgresql import postgresql
 
 pytestmark = pytest.mark.xdist_group("dbt")

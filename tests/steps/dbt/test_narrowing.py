@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 
 from comity.node.client import PermittedOutput, TermForm
 from comity.steps.dbt.narrowing import within_obligations
-from comity.steps.tables.restriction import MIN_COUNT, MIN_GROUP_ROWS, Obliged, restrict
+from comity.steps.permits.obligations import MIN_COUNT, MIN_GROUP_ROWS, Obliged
+from comity.steps.permits.restriction import restrict
 
 NUMBERS = st.one_of(st.none(), st.sampled_from([0.0, 1.0, 2.0, 3.0, float("nan"), float("inf")]))
 ROWS = st.lists(st.tuples(st.sampled_from(["a", "b", "nan", None]), NUMBERS), max_size=12)

@@ -23,9 +23,9 @@ from comity.node.home.subject_indexes import listed, search
 from comity.protocol.errors import ConfigError
 from comity.protocol.values import Change
 from comity.steps.dbt.changed_rows import Changer
-from comity.steps.storage.held_to_permit import written_cells
+from comity.steps.permits.restriction import restrict
+from comity.steps.storage.files_storage import written_cells
 from comity.steps.tables.data_frames import in_kind, kind_of
-from comity.steps.tables.restriction import restrict
 
 ONE = UUID("5b1f0c3e-7a2d-4e9b-8c41-d06fa3be92c7")
 SPELLINGS = [

@@ -10,11 +10,11 @@ import pyarrow as pa
 import pytest
 
 from comity.node.client import PermittedOutput
-from comity.steps.storage.held_to_permit import written_cells
+from comity.steps.permits.restriction import restrict
+from comity.steps.storage.files_storage import written_cells
 from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
 from comity.steps.tables.csv_written import uniform_csv
 from comity.steps.tables.formats import CsvSettings, UnwritableError
-from comity.steps.tables.restriction import restrict
 
 CODES = ["250.1", "250.10"]
 

@@ -23,10 +23,10 @@ from hypothesis import strategies as st
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager
 from comity.node.client.forms import PermittedOutput, TermForm
+from comity.steps.permits.restriction import restrict
 from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
 from comity.steps.tables.data_frames import ARROW, Wanted
 from comity.steps.tables.formats import Format, UnwritableError
-from comity.steps.tables.restriction import restrict
 from dagster_runs import failure, materialize
 from fake_node import FakeNode, execute, restricted
 

@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.node.client.forms import ModeForm, PermittedOutput, TermForm, WithheldForm
+from comity.steps.permits.restriction import restrict
 from comity.steps.tables.arrow import parse_table, table_bytes
 from comity.steps.tables.formats import Format, UnwritableError
-from comity.steps.tables.restriction import restrict
 
 
 def permitted(

@@ -14,8 +14,10 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Any, Final
 
-from comity.node.client import PermittedOutput, TermForm, WithheldForm
-from comity.protocol.values import CONDITIONS, VALUE_OBLIGATIONS
+from comity.node.client import PermittedOutput, WithheldForm
+from comity.protocol.values import CONDITIONS
+from comity.steps.permits.obligations import MIN_COUNT, MIN_GROUP_ROWS, Obliged, all_obliged, changes_in
+from comity.steps.permits.replacing import Changing
 from comity.steps.tables.arrow import (
     Table,
     arrow_table,
@@ -26,11 +28,10 @@ from comity.steps.tables.arrow import (
     pc,
     pd,
     shows_no_value,
-    unwritable,
 )
 from comity.steps.tables.batches import Batches, begun, source_of
+from comity.steps.tables.formats import unwritable
 from comity.steps.tables.pandas_types import without_attributes
-from comity.steps.tables.replacing import Changing, changes_in
 
 ROUNDS_MAX: Final = 64
 """Most passes over all obligations. Passes are repeated until none removes a row."""
@@ -38,22 +39,6 @@ GROUPS_TOGETHER: Final = 1_048_576
 """Groups of single batches that are held at least, before they are added up."""
 VALUES_MAX: Final = 10_000
 """Most values that the report of one obligation names. The report stays in the node's own store."""
-
-MIN_GROUP_ROWS: Final = "min_group_rows"
-"""Obligation: every group of rows that share a value of `column` has at least `rows` rows."""
-MIN_COUNT: Final = "min_count"
-"""Obligation: every row has a number of at least `least` in `column`, for example the number of persons it is about."""
-_LEAST: Final = {MIN_GROUP_ROWS: "rows", MIN_COUNT: "least"}
-"""The parameter of each obligation that is a number."""
-
-
-@dataclass(frozen=True, order=True, slots=True)
-class Obliged:
-    """An obligation that this version can meet."""
-
-    code: str
-    column: str
-    least: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,48 +171,6 @@ def within_columns(
     if permitted.mode == "restrict" or permitted.obligations or dropped or gone:
         table = without_attributes(_without_unused_values(table))
     return table, gone
-
-
-def require_known(obligations: Iterable[TermForm]) -> None:
-    """Check that this version can meet the obligations of a permit.
-
-    Raises:
-        UnwritableError: `obligation_unknown`, `obligation_invalid`.
-    """
-    terms = list(obligations)
-    all_obliged(terms)
-    changes_in(terms)
-
-
-def all_obliged(terms: Iterable[TermForm]) -> list[Obliged]:
-    """The obligations of a permit about groups and counts. For one column, the largest number counts.
-
-    `replacing.changes_in` has the others.
-
-    Raises:
-        UnwritableError: `obligation_unknown`, `obligation_invalid`.
-    """
-    largest = {
-        (each.code, each.column): each
-        for each in sorted(obliged(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
-    }
-    return sorted(largest.values())
-
-
-def obliged(term: TermForm) -> Obliged:
-    number = _LEAST.get(term.code)
-    if number is None:
-        raise unwritable(
-            "obligation_unknown",
-            f"the permit asks for {term.code}, which this version cannot do",
-            obligation=term.code,
-        )
-    column, least = term.parameters.get("column"), term.parameters.get(number)
-    if set(term.parameters) != {"column", number} or not isinstance(column, str):
-        raise unwritable("obligation_invalid", f"{term.code} takes a column and `{number}`")
-    if not isinstance(least, int) or isinstance(least, bool) or least < 1:
-        raise unwritable("obligation_invalid", f"{term.code} has {number}={least!r}, not one or more")
-    return Obliged(term.code, column, least)
 
 
 def require_columns(names: Iterable[str], obligations: Iterable[Obliged]) -> None:

@@ -1,56 +1,50 @@
-"""Bring a value within its permit, in the class and the columns that its IO manager expects.
+"""Bring a value within its permit, in the class and the columns that its store expects.
 
 Importing this module imports pandas and pyarrow.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence, Sized
+from collections.abc import Callable, Sequence, Sized
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any
 
-import dagster as dg
-
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
-from comity.dagster_bridge.dagster_facts.project_managers import (
-    KeptTable,
-    has_files,
-    is_database,
-    table_kept,
-)
-from comity.dagster_bridge.gate.enforceable import NOT_ENFORCEABLE, Held, no_restriction_of
-from comity.dagster_bridge.gate.kept_content import paired
-from comity.dagster_bridge.gate.same_kind import arranged, restricted_in_kind
-from comity.dagster_bridge.gate.seen_tables import columns_in, is_columnar
-from comity.dagster_bridge.gate.stored_table import Given, distinct_values
 from comity.node.client import PermittedOutput
-from comity.steps.tables.arrow import pd, unwritable
+from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE
+from comity.steps.permits.restriction import Restricted
+from comity.steps.permits.same_kind import arranged, restricted_in_kind
+from comity.steps.project_stores.enforceable import Held, no_restriction_of
+from comity.steps.project_stores.kept_content import KeptTable, paired
+from comity.steps.project_stores.stored_table import Given, distinct_values
+from comity.steps.tables.arrow import pd
 from comity.steps.tables.data_frames import Wanted
 from comity.steps.tables.duckdb_types import is_relation
-from comity.steps.tables.restriction import Restricted
-
-_SHOWN: Final = 8
-"""Most columns that an error names."""
+from comity.steps.tables.formats import unwritable
+from comity.steps.tables.seen_tables import columns_in, is_columnar
 
 
 def narrowed(
-    context: StepExecutionContext,
-    manager: object,
-    output: dg.Output[Any],
+    value: Any,
     permitted: Sequence[PermittedOutput],
     held: Held,
+    table_kept: Callable[[Sequence[str]], KeptTable | None],
+    *,
+    had_data: bool,
 ) -> tuple[Any, Given]:
     """The part of a value that may be stored, and its description. A value that may be stored whole stays the same.
+
+    Args:
+        table_kept: gives the table that the store has, if new rows must fit it. It gets the withheld columns.
+        had_data: as in `Given`.
 
     Raises:
         UnwritableError: the value cannot be held to the permit, the permit differs by partition, or the table that
             exists has other columns.
     """
-    value, first = output.value, held.permitted
+    first = held.permitted
     is_known = Wanted.of(_class_of(value), None).kind is not None
     names = columns_in(value) if is_known or first.columns else None
     beyond = [name for name in names or () if first.columns and name not in first.columns]
-    had_data = has_files(manager, context, output)
     if not is_known:
         value, restricted = _other_value(value, held, names, beyond)
         rows = len(value) if _class_of(value) is list else 0
@@ -69,7 +63,7 @@ def narrowed(
         # The step lasts as long as its run, and the table does not have to.
         restricted, rows = replace(restricted, table=None), restricted.table.num_rows
     withheld = restricted.columns_withheld if restricted is not None else ()
-    kept = table_kept(manager, context, output, withheld) if withheld or is_database(manager) else None
+    kept = table_kept(withheld)
     if kept is not None:
         value = _fitted(value, kept, withheld, has_rows=bool(rows) or is_relation(value))
     return value, Given(restricted, names, rows, had_data or kept is not None, distinct, is_counted)
@@ -106,7 +100,7 @@ def _other_value(
             rows = [{n: cell for n, cell in row.items() if str(n) not in gone} for row in value]
             return rows, Restricted(None, tuple(beyond), ())
     # The keys of a dict may be values.
-    shown = f" ({', '.join(map(repr, beyond[:_SHOWN]))})" if len(beyond) < len(names) else ""
+    shown = f" ({', '.join(map(repr, beyond[:NAMED_MAX]))})" if len(beyond) < len(names) else ""
     why = (
         no_restriction_of(kind, held.permitted)
         or f"nothing can be taken out of this {kind.__name__}: return a table"
@@ -135,7 +129,7 @@ def _fitted(value: Any, kept: KeptTable, withheld: Sequence[str], *, has_rows: b
         if kept.may_differ:
             return value
         differs = (("lacks", gone), ("adds", new))
-        parts = [f"{what} {', '.join(map(repr, names[:_SHOWN]))}" for what, names in differs if names]
+        parts = [f"{what} {', '.join(map(repr, names[:NAMED_MAX]))}" for what, names in differs if names]
         raise unwritable(
             "columns_changed",
             f"the new table {' and '.join(parts)}, compared with the one in the database: return the same columns, or"
@@ -146,7 +140,7 @@ def _fitted(value: Any, kept: KeptTable, withheld: Sequence[str], *, has_rows: b
     ):
         raise unwritable(
             "columns_changed",
-            f"the permit withholds {', '.join(map(repr, required[:_SHOWN]))}, and the table in the database declares"
+            f"the permit withholds {', '.join(map(repr, required[:NAMED_MAX]))}, and the table in the database declares"
             f" that NOT NULL. Allow missing values first (ALTER TABLE {kept.name} ALTER COLUMN {required[0]} DROP NOT"
             " NULL), or use GovernedDuckDBIOManager",
         )

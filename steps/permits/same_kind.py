@@ -11,24 +11,15 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from comity.dagster_bridge.gate.enforceable import NOT_ENFORCEABLE
 from comity.node.client import PermittedOutput
 from comity.protocol.values import CONDITIONS, REPLACEMENTS
-from comity.steps.tables.arrow import (
-    Table,
-    check_names,
-    is_query,
-    is_reader,
-    pa,
-    pd,
-    shows_no_value,
-    unwritable,
-)
+from comity.steps.permits.obligations import NOT_ENFORCEABLE, changes_in
+from comity.steps.permits.restriction import Restricted, restrict
+from comity.steps.tables.arrow import Table, check_names, is_query, is_reader, pa, pd, shows_no_value
 from comity.steps.tables.data_frames import POLARS, in_kind
 from comity.steps.tables.duckdb_types import is_relation
+from comity.steps.tables.formats import unwritable
 from comity.steps.tables.pandas_types import check_index, pandas_frame
-from comity.steps.tables.replacing import changes_in
-from comity.steps.tables.restriction import Restricted, restrict
 
 _ROW: Final = "comity_row_number"
 """A column that tells which rows of a data frame stay. No store gets it."""

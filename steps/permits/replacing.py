@@ -21,12 +21,11 @@ from typing import Any, Final
 
 import numpy as np
 
-from comity.node.client import PermittedOutput, TermForm, WithheldForm
+from comity.node.client import PermittedOutput, WithheldForm
 from comity.node.client.earlier_values import KEYS_DIFFER, Replaced, cure, list_term, pseudonyms_in
 from comity.node.client.subject_index import plain_spelling, subject_text
 from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
 from comity.protocol.column_classes import stems
-from comity.protocol.errors import DecodeError
 from comity.protocol.values import (
     COARSER,
     CONDITIONS,
@@ -36,10 +35,10 @@ from comity.protocol.values import (
     SHARED,
     WITHOUT_FLAGGED,
     Change,
-    changes_of,
 )
-from comity.steps.tables.arrow import Table, pa, pc, shows_no_value, unwritable
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.permits.obligations import changes_in
+from comity.steps.tables.arrow import Table, pa, pc, shows_no_value
+from comity.steps.tables.formats import UnwritableError, unwritable
 
 PSEUDONYM_BYTES: Final = 16
 _PSEUDONYM: Final = re.compile(r"p_[0-9a-f]{32}")
@@ -51,18 +50,6 @@ _TOGETHER: Final = 8_192
 """Texts that are hashed at a time. So many stay in the cache of the processor."""
 _BLOCK: Final = 64
 """Bytes of a block of SHA-256."""
-
-
-def changes_in(terms: Iterable[TermForm]) -> list[Change]:
-    """The conditions and replacements among the obligations of a permit.
-
-    Raises:
-        UnwritableError: `obligation_invalid`.
-    """
-    try:
-        return changes_of((term.code, term.parameters) for term in terms)
-    except DecodeError as exc:
-        raise unwritable("obligation_invalid", str(exc)) from exc
 
 
 def for_table(changes: Iterable[Change], names: Sequence[str], *, is_listed: bool) -> Iterator[Change]:

@@ -13,9 +13,9 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, cast
 
-from comity.dagster_bridge.dagster_facts.project_managers import AnyPath, files_below
-from comity.dagster_bridge.gate.kept_content import is_spark
 from comity.steps.tables.arrow import Table, column_names, is_query, is_reader, is_table, pa, pd, pq
+from comity.steps.tables.formats import is_spark
+from comity.steps.tables.open_file import AnyPath, files_below
 
 _PARQUET: Final = b"PAR1"
 _LOGS: Final = ("_delta_log/", "metadata/")

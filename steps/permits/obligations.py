@@ -1,0 +1,115 @@
+"""What a permit asks for. Importing this module imports no table library."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from comity.node.client import PermittedOutput, TermForm
+from comity.protocol.errors import DecodeError
+from comity.protocol.values import VALUE_OBLIGATIONS, Change, changes_of
+from comity.steps.tables.formats import UnwritableError, unwritable
+
+NOT_ENFORCEABLE: Final = "restriction_not_enforceable"
+NAMED_MAX: Final = 8
+"""Most columns that an error names."""
+
+MIN_GROUP_ROWS: Final = "min_group_rows"
+"""Obligation: every group of rows that share a value of `column` has at least `rows` rows."""
+MIN_COUNT: Final = "min_count"
+"""Obligation: every row has a number of at least `least` in `column`, for example the number of persons it is about."""
+_LEAST: Final = {MIN_GROUP_ROWS: "rows", MIN_COUNT: "least"}
+"""The parameter of each obligation that is a number."""
+
+
+@dataclass(frozen=True, order=True, slots=True)
+class Obliged:
+    """An obligation that this version can meet."""
+
+    code: str
+    column: str
+    least: int
+
+
+def withholds(permitted: PermittedOutput) -> bool:
+    """Whether a permit withholds anything that was asked for."""
+    return permitted.mode != "execute" or bool(permitted.obligations) or not permitted.all_columns
+
+
+def changes_values(permitted: PermittedOutput) -> bool:
+    """Whether a permit replaces values, or has a condition. Nobody can tell from a table that these were met."""
+    return any(term.code in VALUE_OBLIGATIONS for term in permitted.obligations)
+
+
+def obliged_columns(permitted: PermittedOutput) -> frozenset[str]:
+    """The columns by which a permit asks for groups or counts."""
+    columns = (
+        term.parameters.get("column") for term in permitted.obligations if term.code not in VALUE_OBLIGATIONS
+    )
+    return frozenset(column for column in columns if isinstance(column, str))
+
+
+def require_narrowed_here(permitted: PermittedOutput) -> None:
+    """Check that the work itself can meet a permit.
+
+    Raises:
+        UnwritableError: it cannot.
+    """
+    if changes_values(permitted):
+        message = f"the permit of {permitted.asset} replaces values or has a condition, and only Comity can apply these"
+        raise UnwritableError(
+            TermForm("restriction_not_enforceable", {"asset": permitted.asset}, message=message)
+        )
+
+
+def changes_in(terms: Iterable[TermForm]) -> list[Change]:
+    """The conditions and replacements among the obligations of a permit.
+
+    Raises:
+        UnwritableError: `obligation_invalid`.
+    """
+    try:
+        return changes_of((term.code, term.parameters) for term in terms)
+    except DecodeError as exc:
+        raise unwritable("obligation_invalid", str(exc)) from exc
+
+
+def require_known(obligations: Iterable[TermForm]) -> None:
+    """Check that this version can meet the obligations of a permit.
+
+    Raises:
+        UnwritableError: `obligation_unknown`, `obligation_invalid`.
+    """
+    terms = list(obligations)
+    all_obliged(terms)
+    changes_in(terms)
+
+
+def all_obliged(terms: Iterable[TermForm]) -> list[Obliged]:
+    """The obligations of a permit about groups and counts. For one column, the largest number counts.
+
+    Raises:
+        UnwritableError: `obligation_unknown`, `obligation_invalid`.
+    """
+    largest = {
+        (each.code, each.column): each
+        for each in sorted(obliged(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
+    }
+    return sorted(largest.values())
+
+
+def obliged(term: TermForm) -> Obliged:
+    number = _LEAST.get(term.code)
+    if number is None:
+        raise unwritable(
+            "obligation_unknown",
+            f"the permit asks for {term.code}, which this version cannot do",
+            obligation=term.code,
+        )
+    column, least = term.parameters.get("column"), term.parameters.get(number)
+    if set(term.parameters) != {"column", number} or not isinstance(column, str):
+        raise unwritable("obligation_invalid", f"{term.code} takes a column and `{number}`")
+    if not isinstance(least, int) or isinstance(least, bool) or least < 1:
+        raise unwritable("obligation_invalid", f"{term.code} has {number}={least!r}, not one or more")
+    return Obliged(term.code, column, least)
