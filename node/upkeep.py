@@ -18,8 +18,8 @@ from comity.node.coalition.node_addresses import joined_addresses, state_address
 from comity.node.core.core import Core
 from comity.node.core.service import Service
 from comity.node.home.owner_files import write_file
-from comity.node.intents.held_runs import withdraw_overtaken
-from comity.node.intents.observing import note_alive
+from comity.node.intents.runs.holding import withdraw_overtaken
+from comity.node.intents.runs.observing import note_alive
 from comity.node.maintenance.home_coalition import Learned, bring_up_to_date
 from comity.node.maintenance.kept_proposals import files_of, keep_proposals
 from comity.node.telemetry.watched_transport import RunningTransport

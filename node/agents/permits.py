@@ -14,18 +14,19 @@ from comity.node.client.forms import StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.crossed import together
-from comity.node.intents import filing, joint_decisions
-from comity.node.intents.authorities import Defaults
-from comity.node.intents.deciders import newest_version
-from comity.node.intents.drafts import Draft, asset_id, case_of
-from comity.node.intents.lists import with_lists
+from comity.node.facts.assets import asset_id
+from comity.node.intents.deciding import decisions, filing
+from comity.node.intents.drafting.authorities import Defaults
+from comity.node.intents.drafting.deciders import newest_version
+from comity.node.intents.drafting.drafts import Draft, case_of
+from comity.node.intents.drafting.lists import with_lists
 from comity.protocol.contradictions import Slot
 
 
 def is_current(core: Core, step: StepForm, defaults: Defaults, intent: bytes) -> bool:
     """Whether a step would be drafted as an intent was: with the same inputs and lists, way and coalitions."""
     try:
-        parts = joint_decisions.drafted(core, with_lists(core, step), defaults)
+        parts = decisions.drafted(core, with_lists(core, step), defaults)
     except Refused:
         return False
     rows = {each: each.store.intent(own) for each, own in together(core, intent)}
@@ -42,7 +43,7 @@ def newest_lists(core: Core, step: StepForm, realm: str) -> list[Slot | None]:
 
 def standing(core: Core, intent: bytes) -> StepAnswer:
     """The answer to an intent. If its permit has lapsed, or would not be given now, the members are asked again."""
-    said, is_stale = joint_decisions.answer(core, intent), False
+    said, is_stale = decisions.answer(core, intent), False
     for each, own in together(core, intent) if said.outcome in ("execute", "restrict") else ():
         pursuit = each.requester.pursuit(own)
         if (

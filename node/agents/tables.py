@@ -27,10 +27,9 @@ from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Described, Opened
 from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
-from comity.node.intents.deciders import Version, newest_version
-from comity.node.intents.drafts import asset_id, governance_in, named_here
-from comity.node.intents.filing import obligation_for_bridge
-from comity.node.intents.joint_decisions import governs
+from comity.node.facts.answers import obligation_for_bridge
+from comity.node.facts.assets import asset_id, governance_in, governs, named_here
+from comity.node.intents.drafting.deciders import Version, newest_version
 from comity.node.store.agent_requests import AgentRequest
 from comity.node.store.head_names import assets_below, filed_as
 from comity.protocol.editions import Edition

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from comity.node.agents.delegations import IN_FORCE, Agent
+from comity.node.agents.delegations import Agent
 from comity.node.agents.tables import Table, sql_name, versions_of
 from comity.node.client.agent_forms import (
     BYTES_MAX,
@@ -30,14 +30,15 @@ from comity.node.client.forms import ExplainAnswer, StepAnswer, TermForm
 from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Done
 from comity.node.core.core import Core
+from comity.node.facts.assets import asset_id, named_here
+from comity.node.facts.causes_shown import causes_shown
+from comity.node.facts.credential_states import credential_state
+from comity.node.facts.entitlements import classes_held
 from comity.node.formats.facts import class_of
-from comity.node.intents.causes_shown import causes_shown
-from comity.node.intents.credential_states import credential_state
-from comity.node.intents.deciders import Version
-from comity.node.intents.drafts import asset_id, named_here
-from comity.node.intents.entitlements import classes_held
+from comity.node.intents.drafting.deciders import Version
 from comity.node.messages.catalogue import page_for
 from comity.node.views import lineage as ancestry
+from comity.node.views.agents import IN_FORCE
 from comity.protocol.execution import Actuation, Vote
 from comity.protocol.extracts import source_of
 from comity.protocol.identifiers import member_of, pattern_matches

@@ -10,13 +10,13 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from comity.node.agents import delegations
 from comity.node.api.agent_tools import call_tool
 from comity.node.api.context import At, RecordId, id_of, json_answer, routes_for
 from comity.node.api.openapi import answer_named, list_named
 from comity.node.client.agent_forms import AgentForm
 from comity.node.client.problems import Refused
 from comity.node.client.selections import LIMIT_MAX
+from comity.node.views import agents as agent_views
 from comity.protocol.limits import INT_MAX
 
 routes = routes_for("agent")
@@ -29,7 +29,7 @@ reader_routes = routes_for("reader")
     summary="The credentials of an agent of this organization, by its public key",
 )
 async def credentials(at: At, key: RecordId) -> Response:
-    return await at.answer(partial(delegations.credentials, at.core, id_of(key).hex()))
+    return await at.answer(partial(agent_views.credentials, at.core, id_of(key).hex()))
 
 
 @routes.post(
@@ -61,7 +61,7 @@ async def call(at: At, form: AgentForm, request: Request) -> Response:
     "/agents", responses=list_named("AgentSummary"), summary="The agents and their delegations"
 )
 async def agents(at: At) -> Response:
-    return await at.answer(partial(delegations.agents, at.core))
+    return await at.answer(partial(agent_views.agents, at.core))
 
 
 @reader_routes.get(
@@ -74,6 +74,6 @@ async def agent(
     name: str,
     before: str = "",
     since: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)] = 0,
-    limit: Annotated[int, msgspec.Meta(ge=1, le=LIMIT_MAX)] = delegations.CALLS_USUAL,
+    limit: Annotated[int, msgspec.Meta(ge=1, le=LIMIT_MAX)] = agent_views.CALLS_USUAL,
 ) -> Response:
-    return await at.answer(partial(delegations.details, at.core, name, before, since, limit))
+    return await at.answer(partial(agent_views.details, at.core, name, before, since, limit))

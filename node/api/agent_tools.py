@@ -14,7 +14,7 @@ import trio
 
 from comity.node.agents import permits, telling
 from comity.node.agents import tables as catalogue
-from comity.node.agents.delegations import Agent, agent_of, agent_under, parted, requests_of
+from comity.node.agents.delegations import Agent, agent_of, agent_under
 from comity.node.agents.tables import TABLES_MAX, Table
 from comity.node.api import step_requests
 from comity.node.api.context import RequestContext, brought
@@ -23,10 +23,11 @@ from comity.node.client.agent_forms import AgentForm, AssetsAnswer, Cell, Result
 from comity.node.client.forms import ContextForm, ExplainAnswer, InputForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Describe, Described, Done, Job, Parse, Permitted, Run
-from comity.node.intents import joint_decisions
-from comity.node.intents.authorities import Defaults
-from comity.node.intents.drafts import asset_id, named_here
-from comity.node.intents.joint_forecasts import explain_jointly
+from comity.node.facts.agents import parted, requests_of
+from comity.node.facts.assets import asset_id, named_here
+from comity.node.intents.deciding import decisions
+from comity.node.intents.deciding.forecasts import explain_jointly
+from comity.node.intents.drafting.authorities import Defaults
 from comity.node.messages.misfits import misfit
 from comity.node.store.agent_requests import AgentRequest
 from comity.protocol.errors import ComityError
@@ -258,8 +259,8 @@ class _Call:
             return AssetsAnswer(
                 outcome=next(each for each in order if each in outcomes),
                 tables=shown,
-                because=joint_decisions.distinct(r for each, _ in said for r in telling.because(each)),
-                needs=joint_decisions.distinct(r for each in said for r in telling.needs(agent, *each)),
+                because=decisions.distinct(r for each, _ in said for r in telling.because(each)),
+                needs=decisions.distinct(r for each in said for r in telling.needs(agent, *each)),
                 rows_max=agent.rows_max(),
                 requests_left=agent.requests_left(),
             )
@@ -531,13 +532,13 @@ class _Call:
             step = catalogue.step_of(earlier, opened, context)
             step = catalogue.extract_step(step, opened, self.agent.first.member)
             if self._is_current(step, intent):
-                return Permitted(step, joint_decisions.answer(self.at.core, bytes.fromhex(intent))), opened
+                return Permitted(step, decisions.answer(self.at.core, bytes.fromhex(intent))), opened
         return None
 
     async def _submitted(self, step: StepForm, ends: float | None) -> StepAnswer:
         def filed() -> StepAnswer:
             core, request = self.at.core, self.request
-            said = joint_decisions.submit(core, step, self._defaults())
+            said = decisions.submit(core, step, self._defaults())
             request.intents = [*request.intents, *filter(None, [said.intent])]
             requests_of(core).save(request)
             return said

@@ -30,13 +30,14 @@ from comity.node.client.forms import (
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.lineage_forms import FailureAnswer, FailureForm
 from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX
+from comity.node.facts import published_assets
 from comity.node.home.subject_indexes import require_kept, salt_of
-from comity.node.intents import joint_decisions, joint_work, refusals
-from comity.node.intents.explanations import perhaps_read
-from comity.node.intents.joint_forecasts import explain_jointly, observed_shares
-from comity.node.maintenance import published
+from comity.node.intents.deciding import decisions
+from comity.node.intents.deciding.explanations import perhaps_read
+from comity.node.intents.deciding.forecasts import explain_jointly, observed_shares
+from comity.node.intents.work import copies, joint_work, refusals, reports
 from comity.node.notify import lineage_outbox
-from comity.node.views import node_state, published_assets, verifications
+from comity.node.views import node_state
 from comity.protocol.errors import StoreError
 
 PREPARE_S: Final = 1.0
@@ -51,7 +52,7 @@ routes = routes_for("bridge")
 )
 async def submit(at: At, form: StepForm) -> Response:
     await at.admit(form)
-    if await at.service.call(partial(joint_decisions.is_under_observation, at.core, form)):
+    if await at.service.call(partial(decisions.is_under_observation, at.core, form)):
         return json_answer(await _observe(at, form))
     return json_answer(await api_steps.submit(at.service, at.surroundings.config, form))
 
@@ -145,7 +146,7 @@ async def refusal(at: At, form: RefusalForm) -> Response:
 async def publication(at: At, form: PublishedForm) -> Response:
     await at.admit(form)
     return await at.answer(
-        partial(published.published, at.core, at.surroundings.home, id_of(form.actuation), form)
+        partial(copies.published, at.core, at.surroundings.home, id_of(form.actuation), form)
     )
 
 
@@ -156,7 +157,7 @@ async def publication(at: At, form: PublishedForm) -> Response:
 )
 async def release(at: At, form: ReleaseForm) -> Response:
     await at.admit(form)
-    return await at.answer(partial(published.releasable_to, at.core, id_of(form.actuation), form))
+    return await at.answer(partial(copies.releasable_to, at.core, id_of(form.actuation), form))
 
 
 @routes.post(
@@ -203,4 +204,4 @@ async def partner_assets(at: At) -> Response:
 )
 async def check(at: At, form: CheckForm) -> Response:
     await at.admit(form)
-    return await at.answer(lambda: verifications.checked_everywhere(at.core, form, at.sent_since()))
+    return await at.answer(lambda: reports.checked_everywhere(at.core, form, at.sent_since()))

@@ -7,9 +7,8 @@ from collections.abc import Sequence
 
 from comity.node.client.coalition_choice import Belonging, chosen
 from comity.node.core.core import Core
-from comity.node.intents.drafts import asset_id
-from comity.node.intents.joint_decisions import governs
-from comity.node.views.lineage import ID_DIGITS_MIN, ids_from, slots_of
+from comity.node.facts.assets import asset_id, governs
+from comity.node.facts.targets import ID_DIGITS_MIN, ids_from, slots_of
 from comity.protocol.identifiers import DIGEST_BYTES
 
 

@@ -23,10 +23,10 @@ from comity.node.client.problems import id_in_form
 from comity.node.coalition.reach_notes import NOTE_BYTES_MAX
 from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_by, state_of
+from comity.node.facts.assets import asset_id
+from comity.node.facts.published_assets import all_partner_assets
 from comity.node.home.home import Home
 from comity.node.home.owner_files import read_file, write_file
-from comity.node.intents.drafts import asset_id
-from comity.node.views.published_assets import all_partner_assets
 from comity.protocol.errors import ConfigError
 from comity.protocol.execution import Actuation, Intent
 

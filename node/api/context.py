@@ -27,11 +27,12 @@ from comity.node.client.problems import Problem, Refused, id_in_form
 from comity.node.core.core import Core
 from comity.node.core.presence import Seen
 from comity.node.core.service import Service
+from comity.node.facts import targets
 from comity.node.home.config import Config
 from comity.node.home.home import Home
 from comity.node.home.workers import WorkerToken
-from comity.node.intents.launches import RefusedRepeats
-from comity.node.intents.observing import Observer
+from comity.node.intents.runs.launches import RefusedRepeats
+from comity.node.intents.runs.observing import Observer
 from comity.node.telemetry.metrics_facts import Facts
 from comity.node.views import lineage as ancestry
 from comity.protocol.identifiers import DIGEST_BYTES
@@ -193,7 +194,7 @@ async def in_turns(service: Service, reading: Iterator[T | None]) -> T:
 async def brought(service: Service, name: str, partition: str | None = None) -> bytes:
     """The record that a name stands for. Its dependencies are fetched from members that are online."""
     core = service.core
-    target = await service.call(partial(ancestry.target_of, core, name, partition))
+    target = await service.call(partial(targets.target_of, core, name, partition))
     reading = ancestry.read_ahead(core, target)
     while await service.call(partial(next, reading, "end")) is None:
         pass

@@ -13,7 +13,9 @@ from comity.node.client.evidence_forms import Challenged, ChallengesForm, Eviden
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import Core
 from comity.node.core.crossed import together
-from comity.node.intents import evidence, filing
+from comity.node.facts import evidence
+from comity.node.intents.deciding import filing
+from comity.node.intents.drafting import attestations
 from comity.protocol.frames import AskChallengeFrame
 
 routes = routes_for("bridge")
@@ -48,8 +50,10 @@ async def give(at: At, form: EvidenceForm) -> Response:
     def given() -> EvidenceAnswer:
         core = _require_own(at.core, intent)
         answered = [id_in_form(each, "challenges") for each in form.challenges]
-        written = evidence.attestation(core, intent, form.context, answered, form.context_key, form.quoted)
-        evidence.replace_evidence(core, intent, written, lapsed=filing.wants_asking(core, intent))
+        written = attestations.attestation(
+            core, intent, form.context, answered, form.context_key, form.quoted
+        )
+        attestations.replace_evidence(core, intent, written, lapsed=filing.wants_asking(core, intent))
         return EvidenceAnswer(written.id.hex())
 
     return await at.answer(given)

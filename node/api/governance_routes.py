@@ -17,8 +17,8 @@ from comity.node.api.step_requests import defaults_of, prepare
 from comity.node.client.forms import ExplainAnswer
 from comity.node.client.governance_forms import DecisionTrialForm, DeclineForm, ProposalForm, StepTrialForm
 from comity.node.coalition import proposing
-from comity.node.intents.explanations import perhaps_read
-from comity.node.intents.joint_forecasts import explain_jointly
+from comity.node.intents.deciding.explanations import perhaps_read
+from comity.node.intents.deciding.forecasts import explain_jointly
 from comity.node.views.policy_trials import core_under, try_decisions
 
 trials = routes_for("reader")

@@ -24,10 +24,11 @@ from comity.node.client.launch_forms import (
 )
 from comity.node.client.problems import Refused
 from comity.node.core.service import Service
+from comity.node.facts import held_runs
+from comity.node.facts.evidence import has_device
 from comity.node.home.config import Config
-from comity.node.intents import held_runs, launches
-from comity.node.intents.evidence import has_device
-from comity.node.intents.launches import RefusedRepeats
+from comity.node.intents.runs import holding, launches
+from comity.node.intents.runs.launches import RefusedRepeats
 
 UNDECIDED = frozenset({"defer", "held"})
 
@@ -67,7 +68,7 @@ async def held(at: At) -> Response:
 )
 async def ended(at: At, form: EndedRunForm) -> Response:
     await at.admit(form)
-    return await at.answer(partial(held_runs.end, at.core, form.run))
+    return await at.answer(partial(holding.end, at.core, form.run))
 
 
 def _standing(at: RequestContext, run: str) -> RunStanding:
@@ -103,7 +104,7 @@ async def ask_for_run(
     settled = await _decided(service, answers, min(form.wait_s, config.wait_max_s))
     decided = await service.call(
         lambda: [
-            held_runs.at_launch(
+            holding.at_launch(
                 core, each, has_device=any(has_device(c, form.context) for c in core.coalitions)
             )
             for each in settled
@@ -111,7 +112,7 @@ async def ask_for_run(
     )
     pairs: list[tuple[LaunchedStep, StepAnswer]] = list(zip(form.steps, decided, strict=True))
     await service.call(partial(launches.note_refusals, core, form, pairs, defaults, repeats))
-    held_already = await service.call(partial(held_runs.remember, core, form, pairs))
+    held_already = await service.call(partial(holding.remember, core, form, pairs))
     reachable = service.reachable()
     later: list[ExplainAnswer] = [
         await service.call(partial(launches.explain_unit, core, form, unit, defaults, reachable))

@@ -18,9 +18,9 @@ from comity.node.api.openapi import answer_named
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.forms import VerificationForm, WithdrawalForm
 from comity.node.client.problems import Refused
-from comity.node.intents import filing as steps
+from comity.node.intents.deciding import filing as steps
 from comity.node.intents.submissions import submit_record
-from comity.node.views import verifications
+from comity.node.intents.work import reports
 from comity.node.views.withheld_values import withheld_page
 from comity.protocol.envelope import decode_record
 from comity.protocol.errors import DecodeError
@@ -91,7 +91,7 @@ async def verify(at: At, form: VerificationForm, request: Request) -> Response:
         at = at.of(min(knowing, key=lambda each: not each.is_alone))
     else:
         at = await at.meant(request, form.name)
-    return await at.answer(partial(verifications.verify_version, at.core, form))
+    return await at.answer(partial(reports.verify_version, at.core, form))
 
 
 @routes.post(
@@ -101,4 +101,4 @@ async def verify(at: At, form: VerificationForm, request: Request) -> Response:
 )
 async def withdraw_verification(at: At, form: WithdrawalForm) -> Response:
     at = await at.about(form.record)
-    return await at.answer(partial(verifications.withdraw, at.core, id_of(form.record)))
+    return await at.answer(partial(reports.withdraw, at.core, id_of(form.record)))

@@ -28,8 +28,9 @@ from comity.node.api.metrics_routes import PATH
 from comity.node.api.openapi import answer_named, content_of, list_named
 from comity.node.coalition import proposing
 from comity.node.core.statements import statement_shown
+from comity.node.facts import targets
 from comity.node.views import lineage as ancestry
-from comity.node.views import lists, verifications
+from comity.node.views import lists
 from comity.node.views import node_state as views
 from comity.node.views import owner_statements as owner_words
 from comity.node.views import uses as asset_uses
@@ -37,6 +38,7 @@ from comity.node.views import vote_workings as workings
 from comity.node.views.departures import departure
 from comity.node.views.member_problems import undecidable
 from comity.node.views.observations import report as observation_report
+from comity.node.views.version_reports import said_of
 from comity.node.views.why import why_in_turns
 from comity.protocol.identifiers import DIGEST_BYTES
 from comity.protocol.limits import INT_MAX
@@ -176,7 +178,7 @@ async def copies_agreed(at: In, chosen: Chosen) -> Response:
 )
 async def ids(at: At, beginning: str) -> Response:
     return await at.answer(
-        lambda: [found for core in at.core.coalitions for found in ancestry.ids_from(core, beginning)]
+        lambda: [found for core in at.core.coalitions for found in targets.ids_from(core, beginning)]
     )
 
 
@@ -186,7 +188,7 @@ async def ids(at: At, beginning: str) -> Response:
     summary="The lineage of an asset or a version",
 )
 async def lineage(at: In, name: str, chosen: Chosen, partition: str | None = None) -> Response:
-    slots = await at.service.call(partial(ancestry.slots_of, at.core, name)) if partition is None else []
+    slots = await at.service.call(partial(targets.slots_of, at.core, name)) if partition is None else []
     if len(slots) > 1:
         return await at.answer(partial(ancestry.partitions, at.core, slots))
     target = await at.brought(name, partition)
@@ -211,7 +213,7 @@ async def bundle(at: In, name: str, partition: str | None = None) -> Response:
 )
 async def said(at: In, name: str, partition: str | None = None) -> Response:
     target = await at.brought(name, partition)
-    return await at.answer(partial(verifications.said_of, at.core, target))
+    return await at.answer(partial(said_of, at.core, target))
 
 
 @routes.get(

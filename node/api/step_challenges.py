@@ -10,7 +10,7 @@ import trio
 from comity.attestation.judgement.evidence import challengers_needed
 from comity.node.core.challenges import RENEW_S, taken_challenge
 from comity.node.core.service import Service
-from comity.node.intents.evidence import is_challenged, rules_read_freshness
+from comity.node.facts.evidence import is_challenged, rules_read_freshness
 from comity.protocol.execution import Challenge
 from comity.protocol.frames import AskChallengeFrame, encode_frame
 from comity.protocol.verified import VerifiedRecord

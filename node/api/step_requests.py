@@ -17,13 +17,17 @@ from comity.node.core.core import Core
 from comity.node.core.crossed import together
 from comity.node.core.heads import standing_heads
 from comity.node.core.service import Service
+from comity.node.facts.assets import asset_id, governs
+from comity.node.facts.evidence import is_challenged
+from comity.node.facts.published_assets import published_names
+from comity.node.facts.unnamed_runs import automation_of, usual_realm
 from comity.node.home.config import Config
-from comity.node.intents import drafts, joint_decisions, joint_work, work
-from comity.node.intents.authorities import Defaults, realm_foreseen
-from comity.node.intents.evidence import is_challenged
-from comity.node.intents.replaced import withdraw_replaced
-from comity.node.intents.unnamed_runs import automation_of, usual_realm
-from comity.node.views.published_assets import published_names
+from comity.node.intents.deciding import decisions
+from comity.node.intents.drafting import drafts
+from comity.node.intents.drafting.authorities import Defaults, realm_foreseen
+from comity.node.intents.runs.holding import withdraw_replaced
+from comity.node.intents.work import joint_work, reads
+from comity.node.intents.work.sidecars import admit_sidecar
 from comity.protocol.errors import DecodeError
 from comity.protocol.identifiers import member_of
 from comity.protocol.limits import ITEMS_MAX
@@ -46,7 +50,7 @@ async def submit(service: Service, config: Config, form: StepForm) -> StepAnswer
     core = service.core
 
     def filed() -> StepAnswer:
-        said = joint_decisions.submit(core, form, defaults_of(core, config))
+        said = decisions.submit(core, form, defaults_of(core, config))
         withdraw_replaced(core, form, said.intent)
         return said
 
@@ -59,7 +63,7 @@ async def submit(service: Service, config: Config, form: StepForm) -> StepAnswer
 async def wait(service: Service, intent: bytes, wait_s: float) -> StepAnswer:
     """The state of an intent, after it is decided or the time is over."""
     core = service.core
-    answer = partial(joint_decisions.answer, core, intent)
+    answer = partial(decisions.answer, core, intent)
     answered = await service.call(answer)
     if _is_final(answered) or wait_s <= 0:
         return answered
@@ -90,7 +94,7 @@ async def read(service: Service, form: ReadForm) -> ReadAnswer:
     for each in service.all() if not form.intent else ():
         await fetch_heads(each, await service.call(partial(_read_slots, each.core, form)))
     answer = await service.call(partial(joint_work.read, core, form))
-    hint = "" if answer.admitted else drafts.observed_hint(core, drafts.asset_id(core, form.asset))
+    hint = "" if answer.admitted else drafts.observed_hint(core, asset_id(core, form.asset))
     if hint and answer.causes:
         first, *others = answer.causes
         first = replace(first, message=f"{first.message or first.code}; {hint}")
@@ -108,7 +112,7 @@ async def prepare(service: Service, *forms: StepForm) -> None:
     sidecars = [entry.sidecar for form in forms for entry in form.inputs if entry.sidecar]
     for sidecar in dict.fromkeys(sidecars):
         try:
-            await service.call(partial(work.admit_sidecar, core, sidecar))
+            await service.call(partial(admit_sidecar, core, sidecar))
         except DecodeError as exc:
             raise Refused("sidecar_unreadable", str(exc), 422) from exc
     services = service.all()
@@ -127,7 +131,7 @@ def _is_attested_in(core: Core, forms: Iterable[StepForm]) -> bool:
     governance = core.holdings.governance() if is_challenged(core) else None
     measured = (form for form in forms if form.context is not None and form.outputs)
     names = (name for f in measured for name in (*(o.asset for o in f.outputs), *(i.asset for i in f.inputs)))
-    return governance is not None and any(governance.governs(drafts.asset_id(core, name)) for name in names)
+    return governance is not None and any(governance.governs(asset_id(core, name)) for name in names)
 
 
 async def look_around(service: Service) -> None:
@@ -150,15 +154,15 @@ class InputSlot:
 
 
 def _slot(core: Core, name: str, partition: str, realm: str) -> InputSlot:
-    asset = drafts.asset_id(core, name)
+    asset = asset_id(core, name)
     known = bool(standing_heads(core.store, core.holdings, asset, partition, realm))
     return InputSlot(asset, partition, realm, known)
 
 
 def _read_slots(core: Core, form: ReadForm) -> list[InputSlot]:
     """The slot to ask a coalition for. Partners are not told of assets that only other coalitions cover."""
-    is_known = not core.coalitions.are_several or joint_decisions.governs(core, form.asset)
-    return [_slot(core, form.asset, form.partition, work.read_in(core, form))] if is_known else []
+    is_known = not core.coalitions.are_several or governs(core, form.asset)
+    return [_slot(core, form.asset, form.partition, reads.read_in(core, form))] if is_known else []
 
 
 async def fetch_heads(service: Service, slots: Iterable[InputSlot]) -> None:
@@ -190,7 +194,7 @@ def _partner_inputs(core: Core, forms: Iterable[StepForm]) -> list[InputSlot]:
             continue
         realm = realm_foreseen(core, form.credential, form.ticket)
         for entry in form.inputs:
-            asset = drafts.asset_id(core, entry.asset)
+            asset = asset_id(core, entry.asset)
             slot = asset, entry.partition, realm
             if slot in slots or governance is None or not governance.governs(asset):
                 continue

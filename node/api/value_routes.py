@@ -18,14 +18,14 @@ from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.value_forms import ListedValues, PermitValues, ValuesForm, key_id
 from comity.node.core.core import Core
 from comity.node.core.crossed import together
+from comity.node.facts.assets import governance_in
+from comity.node.facts.permit_use import require_nothing_adverse
 from comity.node.home import data_keys, subject_indexes
 from comity.node.home.home import Home
-from comity.node.intents import joint_decisions
-from comity.node.intents.drafts import governance_in
-from comity.node.intents.earlier import StepValues, realm_of_keys
-from comity.node.intents.lists import list_read
-from comity.node.intents.permit_use import require_nothing_adverse
-from comity.node.intents.unconfirmed_lists import require_lists
+from comity.node.intents.deciding import decisions
+from comity.node.intents.drafting.lists import list_read
+from comity.node.intents.drafting.unconfirmed_lists import require_lists
+from comity.node.intents.work.earlier import StepValues, realm_of_keys
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 from comity.protocol.execution import Actuation, Intent, Start
@@ -52,7 +52,7 @@ async def values(at: At, form: ValuesForm) -> Response:
 def _values(core: Core, home: Home, intent: bytes) -> PermitValues:
     """Raises: Refused: as `_require_in_force` and `StepValues`; `not_permitted`, `key_not_shared`, `list_unusable`."""
     core = core.coalitions.holder(intent, core)
-    answer, asked = joint_decisions.answer(core, intent), core.holdings.get(intent, Intent)
+    answer, asked = decisions.answer(core, intent), core.holdings.get(intent, Intent)
     if answer.outcome not in ("execute", "restrict") or asked is None:
         raise Refused("not_permitted", "the intent has no permit")
     terms = [term for output in answer.outputs for term in output.obligations]

@@ -25,12 +25,13 @@ from comity.node.client.launch_forms import EndedRunForm, LaunchForm
 from comity.node.client.lineage_forms import FailureForm
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import Core
+from comity.node.facts.assets import asset_id
+from comity.node.facts.held_runs import HeldRun, held_run
+from comity.node.facts.unnamed_runs import realm_under
 from comity.node.home.workers import WorkerToken
-from comity.node.intents.authorities import realm_foreseen
-from comity.node.intents.drafts import RUN_CHARS, asset_id, is_governed, is_observed
-from comity.node.intents.held_runs import HeldRun, held_run
-from comity.node.intents.launches import step_form
-from comity.node.intents.unnamed_runs import realm_under
+from comity.node.intents.drafting.authorities import realm_foreseen
+from comity.node.intents.drafting.drafts import RUN_CHARS, is_governed, is_observed
+from comity.node.intents.runs.launches import step_form
 from comity.protocol.execution import Actuation, Intent
 from comity.protocol.governance import Credential
 

@@ -1,6 +1,6 @@
 """The replacements that lie behind a table, and what follows from them. The node finds them, and the bridge heeds them.
 
-`node/intents/replacements.py` reads them from records.
+`node/intents/work/replacements.py` reads them from records.
 
 Spec: docs/spec/execution.md section 12.2.
 """

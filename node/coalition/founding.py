@@ -28,7 +28,7 @@ from comity.attestation.bundles.engine import ENGINES, engine_id, vectors_digest
 from comity.attestation.machines.holdings import Holdings
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry
-from comity.node.intents.bounds import in_words
+from comity.node.facts.bounds import in_words
 from comity.protocol.editions import BOUNDS, engine_for, excess
 from comity.protocol.encoding import encode
 from comity.protocol.envelope import SignedRecord

@@ -4,7 +4,7 @@ A backup lacks the revocations and suspensions that were signed later. Partners 
 Only the organization's key could sign them again for the other coalitions, so the node applies them there by itself.
 It does not know what else is lost, so credentials of people and agents wait for the operator.
 
-`comity.node.intents.unconfirmed` refuses the requests, and does the same for lists.
+`comity.node.facts.unconfirmed` refuses the requests, and does the same for lists.
 
 Spec: docs/spec/crossing.md section 6.
 """

@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Any, Final, TypeAlias
 
 from comity.node.client.plain_values import plain
-from comity.node.intents.deciders import ADOPTION
+from comity.node.facts.assets import ADOPTION
 from comity.node.messages.terms import cause_form
 from comity.protocol.bundle import Bundle
 from comity.protocol.envelope import Header, SignedRecord

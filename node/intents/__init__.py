@@ -1,4 +1,4 @@
-"""The life of an intent: drafting, filing, approvals, the start and the work.
+"""The life of an intent. This code decides, signs and writes; `facts` only reads, and `views` shows.
 
-Begin with `filing`, which takes the steps that are submitted.
+A step goes through `drafting`, `deciding` and `work`. `runs` does the same for all steps of a run.
 """

@@ -9,10 +9,14 @@ from typing import TYPE_CHECKING
 
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
-from comity.node.intents.run_signing import take_ticket
-from comity.node.intents.unconfirmed import require_confirmed_author
+from comity.node.facts.held_runs import held_runs
+from comity.node.facts.run_signing import is_signed, why_refused
+from comity.node.facts.unconfirmed import require_confirmed_author
+from comity.node.intents.runs.holding import remember_ticket
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError, VerificationError
+from comity.protocol.execution import LaunchTicket
+from comity.protocol.governance import Credential
 from comity.protocol.kinds import kinds_with
 
 if TYPE_CHECKING:
@@ -85,3 +89,28 @@ def _adopt(core: Core, record: SignedRecord) -> TakenRecord:
     except (VerificationError, DecodeError) as exc:
         raise Refused("epoch_refused", str(exc), 422) from exc
     return {"record": record.id.hex(), "kind": "epoch", "new": new, "told": []}
+
+
+def take_ticket(core: Core, record: SignedRecord) -> None:
+    """Remember a launch ticket for the held runs that it names. Other records, and a second ticket, change nothing.
+
+    Raises:
+        Refused: the credential does not cover such a run. With the ticket it would end as refused, so it stays held.
+    """
+    ticket = core.holdings.get(record.id, LaunchTicket)
+    if ticket is None or not ticket.body.run:
+        return
+    if ticket.member != core.identity.member:
+        return
+    named = [held for held in held_runs(core) if held.origin == ticket.body.run and not is_signed(core, held)]
+    credential = core.holdings.get(ticket.authority, Credential)
+    for held in named:
+        why = (
+            why_refused(core, held, credential)
+            if credential is not None
+            else "its credential is not known here"
+        )
+        if why:
+            raise Refused("record_refused", f"run {held.run} would be refused with this ticket: {why}", 422)
+    for held in named:
+        remember_ticket(core, held, record)

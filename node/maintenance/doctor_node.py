@@ -225,7 +225,7 @@ def credentials(examined: Examination) -> Iterator[DoctorFinding]:
         said = f"the taxonomy in force does not have {', '.join(unknown)}: whatever rests on that is refused"
         yield DoctorFinding("credentials", "warning", said, command="comity coalition show")
     # If an organization never had a credential for production, its automation works in previews
-    # (node/intents/unnamed_runs.py).
+    # (node/facts/unnamed_runs.py).
     automation = [row for row in own if row["subject_kind"] == "automation"]
     for_production = [row for row in automation if _realm(row) == PRODUCTION]
     if not any(row in held for row in for_production or automation):

@@ -3,43 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from comity.node.home.copy_notes import Note
 from comity.node.home.owner_files import read_file
 from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, ok
 from comity.protocol.errors import ConfigError
 
 NOTE_BYTES_MAX: Final = 65_536
 """A note names one asset, two paths and the data classes."""
-
-
-class Note(msgspec.Struct, frozen=True):
-    """An asset that partners get because of a wildcard, as the node noted it when a run reported the copy.
-
-    Attributes:
-        asset: the whole id.
-        copy: the file that partners read, or the folder of its partitions.
-        exchange: the folder that is shared with partners, or the address of a store.
-    """
-
-    asset: str
-    wildcard: str
-    copy: str
-    exchange: str
-    data_classes: tuple[str, ...]
-
-    @property
-    def is_elsewhere(self) -> bool:
-        """Whether the copy is in a store, into which the node does not look: only Dagster has the keys."""
-        return "://" in self.exchange
-
-    @property
-    def removed(self) -> bool:
-        """Whether the copy is gone. If the shared folder cannot be seen from here, the copy may be there."""
-        return not self.is_elsewhere and Path(self.exchange).is_dir() and not Path(self.copy).exists()
 
 
 def published(examined: Examination) -> Iterator[DoctorFinding]:

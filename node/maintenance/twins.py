@@ -23,10 +23,11 @@ from comity.node.client.forms import ActuationForm, CheckForm, DiscardForm, Star
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.crossed import checks_of, pass_on, together
-from comity.node.intents import filing, joint_decisions, starts, work
+from comity.node.intents.deciding import decisions, filing
+from comity.node.intents.work import actuations, starts
+from comity.node.intents.work.reports import checked
 from comity.node.messages.terms import cause_form
 from comity.node.store.port import QUERY_ROWS_MAX
-from comity.node.views.verifications import checked
 from comity.protocol.execution import Actuation, Permit, Start, Verification
 from comity.protocol.records import decode_body
 from comity.protocol.spelling import column_as_written
@@ -125,7 +126,7 @@ def _end_undecided(core: Core) -> None:
         elif any(filing.is_begun(each, i) for each, i, _ in others):
             filing.withdraw(core, intent)
         elif all(row is not None and row.status in ("refused", "withdrawn") for *_, row in others):
-            joint_decisions.answer(core, intent)
+            decisions.answer(core, intent)
 
 
 def _unfinished(core: Core) -> Iterator[tuple[frozenset[bytes], list[_Share]]]:
@@ -164,7 +165,9 @@ def _repair_versions(source: _Share, other: _Share) -> None:
         versions = [each for each in missing if each.body.asset == asset]
         withheld = _withheld(source, asset)
         forms = [_form_of(each.body, other, _start_in(other, source, each.body)) for each in versions]
-        work.record_twins(other.core, [replace(f, withheld=withheld.get(f.partition, [])) for f in forms])
+        actuations.record_twins(
+            other.core, [replace(f, withheld=withheld.get(f.partition, [])) for f in forms]
+        )
         _written(other.core, "actuation", asset)
         for each in versions:
             pass_on(source.core, each)
@@ -219,7 +222,9 @@ def _repair_discards(source: _Share, other: _Share) -> None:
         made = _form_of(record.body, other, _start_in(other, source, record.body))
         content = made.intent, made.start, made.asset, made.digest, made.size, made.media_type
         causes, has_passed = list(map(cause_form, said.body.checks)), said.header.outcome == "passed"
-        work.discard(other.core, DiscardForm(*content, causes, made.partition, made.rows, passed=has_passed))
+        actuations.discard(
+            other.core, DiscardForm(*content, causes, made.partition, made.rows, passed=has_passed)
+        )
         _written(other.core, "actuation", made.asset)
 
 

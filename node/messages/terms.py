@@ -9,10 +9,11 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.forms import TermForm
+from comity.node.client.forms import GovernanceForm, TermForm
 from comity.node.client.problems import Refused
 from comity.node.messages.escaping import visible_word
 from comity.node.messages.sentences import cause_sentence, need_sentence, obligation_sentence
+from comity.protocol.governance_state import GovernanceState
 from comity.protocol.limits import NAME_BYTES_MAX
 from comity.protocol.outcome import Cause, Need, Obligation
 from comity.protocol.spelling import assets_as_written, column_spelled
@@ -85,3 +86,17 @@ def cause_of(term: TermForm) -> Cause:
         return msgspec.convert(raw, Cause, strict=True)
     except msgspec.ValidationError as exc:
         raise Refused("form_invalid", f"the cause {term.code[:64]!r}: {exc}", 422) from exc
+
+
+def governance_form(state: GovernanceState) -> GovernanceForm:
+    """The governance state of data, as the API has it."""
+    return GovernanceForm(
+        tier=state.tier,
+        realm=state.realm,
+        owners=list(state.owners),
+        purpose=state.purpose,
+        weight=state.weight,
+        data_classes=list(state.data_classes),
+        authority_classes=list(state.authority_classes),
+        restrictions=[obligation_form(each) for each in state.restrictions],
+    )

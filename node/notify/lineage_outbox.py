@@ -16,7 +16,7 @@ from comity.node.client.lineage_forms import DatasetForm, FailureAnswer, Failure
 from comity.node.client.problems import id_in_form
 from comity.node.core.core import Core
 from comity.node.core.crossed import together
-from comity.node.intents.drafts import RUN_CHARS
+from comity.node.intents.drafting.drafts import RUN_CHARS
 from comity.node.store.port import Cursor
 from comity.protocol.execution import Permit, Start
 

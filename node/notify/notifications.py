@@ -18,8 +18,8 @@ import trio
 
 from comity.node.core.core import Core
 from comity.node.core.service import Service
+from comity.node.facts.standings import is_open, standing_of
 from comity.node.home.config import Config
-from comity.node.intents.standings import is_open, standing_of
 from comity.node.notify.watch import Watch
 from comity.node.notify.webhook import Webhook
 from comity.node.views import node_state as views

@@ -16,7 +16,7 @@ import trio
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.service import Service
-from comity.node.intents.held_runs import held_runs
+from comity.node.facts.held_runs import held_runs
 from comity.protocol.identifiers import sha256
 from comity.protocol.kinds import kinds_with
 from comity.protocol.limits import ASK_AHEAD_S

@@ -22,7 +22,6 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from comity.node.agents import delegations
 from comity.node.api.app import application
 from comity.node.api.coalition_meant import cores_knowing
 from comity.node.api.context import PageRole, brought, id_of, in_turns, json_answer
@@ -33,7 +32,7 @@ from comity.node.client.problems import Refused
 from comity.node.core.presence import Seen
 from comity.node.core.service import Service
 from comity.node.core.statements import statement_shown
-from comity.node.intents.entitlements import approvals_by, held_by
+from comity.node.facts.entitlements import approvals_by, held_by
 from comity.node.intents.submissions import submit_record
 from comity.node.notify.watch import Watch
 from comity.node.page import views as page_views
@@ -43,6 +42,7 @@ from comity.node.page.decision_days import DecisionDays
 from comity.node.page.events import EventStream
 from comity.node.page.sessions import Session, Sessions
 from comity.node.store.port import DAY_S
+from comity.node.views import agents as agent_views
 from comity.node.views import node_state as views
 from comity.node.views import uses as asset_uses
 from comity.node.views.uses import Period
@@ -270,8 +270,8 @@ def _shown(page: Shown) -> Operations:
     @router.get("/agents")
     async def agents(name: Name = "", before: Name = "") -> Response:
         if not name:
-            return json_answer(await service.call(partial(delegations.agents, core)))
-        return json_answer(await service.call(partial(delegations.details, core, name, before)))
+            return json_answer(await service.call(partial(agent_views.agents, core)))
+        return json_answer(await service.call(partial(agent_views.details, core, name, before)))
 
     return router
 

@@ -10,16 +10,16 @@ from comity.node.client.coalition_choice import label
 from comity.node.client.problems import Refused
 from comity.node.coalition.proposing import proposals
 from comity.node.core.core import Core
-from comity.node.intents.declined import classes_wanted
-from comity.node.intents.entitlements import credentials_for, entitled, entitlements
-from comity.node.intents.listings import newest_stored
-from comity.node.intents.run_signing import signable
-from comity.node.intents.standings import inputs_shown, newest_decision
+from comity.node.facts.declined import classes_wanted
+from comity.node.facts.entitlements import credentials_for, entitled, entitlements
+from comity.node.facts.run_signing import signable
+from comity.node.facts.standings import inputs_shown, newest_decision
 from comity.node.messages.catalogue import pages
 from comity.node.messages.commands import NEED_COALITION
 from comity.node.messages.escaping import word
 from comity.node.views import node_state as views
 from comity.node.views import waiting_list
+from comity.node.views.listings import newest_stored
 from comity.node.views.why import why
 from comity.node.views.wrong_versions import own_wrong, wrong_version
 from comity.protocol.execution import Intent, Permit, Refusal

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from comity.node.core.core import Core
-from comity.node.intents.credential_states import credential_state, replaced_since
+from comity.node.facts.credential_states import credential_state, replaced_since
 from comity.protocol.governance import Credential
 
 SUBJECT_KINDS: Final[tuple[str, ...]] = ("agent", "automation", "person")

@@ -12,7 +12,7 @@ from comity.node.client.subject_forms import DecisionInput, IndexedPage, Indexed
 from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_into
 from comity.node.core.heads import own_heads
-from comity.node.intents.drafts import asset_id
+from comity.node.facts.assets import asset_id
 from comity.node.views.asset_records import indexed_after
 from comity.protocol.execution import Actuation, Intent
 from comity.protocol.verified import AnyRecord

@@ -11,8 +11,8 @@ from comity.attestation.machines.gathering import gather
 from comity.attestation.machines.pursuit import UNDECIDED
 from comity.node.client.plain_values import plain
 from comity.node.core.core import Core
-from comity.node.intents.revocations import state_of
-from comity.node.intents.standings import governance_of, newest_decision
+from comity.node.facts.revocations import state_of
+from comity.node.facts.standings import governance_of, newest_decision
 from comity.protocol.execution import Ask, Attestation, Intent
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 

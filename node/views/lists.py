@@ -9,13 +9,13 @@ from comity.attestation.judgement.case import Governance
 from comity.node.client.answers import IntentStanding
 from comity.node.client.selections import Listed, Selection
 from comity.node.core.core import Core
-from comity.node.intents import revocations as taken_back
-from comity.node.intents.entitlements import approvals_of, credential_of
-from comity.node.intents.listings import Filter, page_of_records, page_of_rows, place_of
-from comity.node.intents.standings import SEEN, data_classes_of, governance_at, governance_of, newest_decision
+from comity.node.facts import revocations as taken_back
+from comity.node.facts.entitlements import approvals_of, credential_of
+from comity.node.facts.standings import SEEN, data_classes_of, governance_at, governance_of, newest_decision
 from comity.node.views import lineage as ancestry
 from comity.node.views import node_state as views
 from comity.node.views import owner_statements, waiting_list
+from comity.node.views.listings import Filter, page_of_records, page_of_rows, place_of
 from comity.node.views.releases import releases as copies_agreed
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError

@@ -20,16 +20,15 @@ from comity.node.core.core import Core
 from comity.node.core.misbehaviour import proofs_held
 from comity.node.core.presence import Seen
 from comity.node.core.reach import EVERY_ASSET
-from comity.node.intents.causes_shown import causes_shown, with_modes
-from comity.node.intents.credential_states import credential_state, replaced_since
-from comity.node.intents.declined import classes_wanted, declined, partner_told
-from comity.node.intents.entitlements import approvals_shown, classes_held
-from comity.node.intents.filing import answer, permitted_outputs
-from comity.node.intents.listings import LISTED_MAX, newest_stored
-from comity.node.intents.permit_use import is_stopped
-from comity.node.intents.replaced import is_outdated, replaced_by
-from comity.node.intents.revocations import state_of
-from comity.node.intents.standings import (
+from comity.node.facts.answers import answer, permitted_outputs
+from comity.node.facts.causes_shown import causes_shown, with_modes
+from comity.node.facts.credential_states import credential_state, replaced_since
+from comity.node.facts.declined import classes_wanted, declined, partner_told
+from comity.node.facts.entitlements import approvals_shown, classes_held
+from comity.node.facts.permit_use import is_stopped
+from comity.node.facts.replaced import is_outdated, replaced_by
+from comity.node.facts.revocations import state_of
+from comity.node.facts.standings import (
     data_classes_of,
     inputs_shown,
     is_open,
@@ -40,6 +39,7 @@ from comity.node.intents.standings import (
 )
 from comity.node.messages.terms import need_form, obligation_form
 from comity.node.views.intent_evidence import evidence_shown
+from comity.node.views.listings import LISTED_MAX, newest_stored
 from comity.node.views.member_problems import coalitions_out, problem_of, undecidable, voting_members
 from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Intent, Permit, Refusal, Vote

@@ -13,8 +13,8 @@ from comity.node.client.problems import Refused
 from comity.node.coalition.left_open import classes_end, names_classed, unclassed_columns
 from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
-from comity.node.intents.drafts import named_here
-from comity.node.intents.observing import (
+from comity.node.facts.assets import named_here
+from comity.node.facts.observations import (
     ALIVE,
     GAP,
     UNGOVERNED,
@@ -23,7 +23,7 @@ from comity.node.intents.observing import (
     seen_in,
     state_foreseen,
 )
-from comity.node.intents.unnamed_runs import usual_realm
+from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.messages.catalogue import page_for
 from comity.node.messages.escaping import word
 from comity.node.messages.remedies import completed

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from comity.node.client.plain_values import plain
 from comity.node.core.core import Core
-from comity.node.intents.revocations import state_of
+from comity.node.facts.revocations import state_of
 from comity.protocol.execution import Transition
 from comity.protocol.governance import OwnerPolicy
 

@@ -33,9 +33,9 @@ from comity.node.client.governance_forms import (
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.heads import standing
-from comity.node.intents.causes_shown import causes_shown
-from comity.node.intents.drafts import columns_listed
-from comity.node.intents.unnamed_runs import usual_realm
+from comity.node.facts.assets import columns_listed
+from comity.node.facts.causes_shown import causes_shown
+from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.messages.terms import obligation_form
 from comity.node.store.head_names import filed_as, heads_by_asset
 from comity.node.store.port import Head

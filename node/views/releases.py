@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from comity.attestation.machines.releasing import MEMBER, Lacking, agreements, lacking, subject_of
 from comity.node.client.forms import TermForm
-from comity.node.client.governance_forms import EVERYBODY
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
 from comity.node.core.heads import standing
-from comity.node.intents.entitlements import credential_of
-from comity.node.intents.unnamed_runs import usual_realm
+from comity.node.facts.entitlements import credential_of
+from comity.node.facts.unnamed_runs import usual_realm
+from comity.node.messages.copy_causes import copy_lacks
 from comity.node.store.head_names import filed_as, heads_by_asset
 from comity.node.views.node_state import intent_row
 from comity.protocol.execution import Actuation, Intent
@@ -151,22 +150,3 @@ def _lacking(core: Core, newest: dict[str, AnyRecord]) -> Iterator[tuple[str, st
             lacks = lacking(core.holdings, governance, made, member, core.clock.now())
             if member != own and lacks and not lacks.withheld:
                 yield asset, member, lacks
-
-
-def copy_lacks(asset: str, member: str, lacks: Lacking) -> Iterator[TermForm]:
-    """The permissions that a copy for a member lacks, and what would help."""
-    to = "every member" if member == EVERYBODY else member
-    about: dict[str, int | str] = {"asset": asset, "member": member}
-    for name in lacks.withheld:
-        data = f"data of class {name}" if name else "data without a class"
-        said = f"no release of the policy gives {data} to {to}: the members can add one to `[[releases]]`"
-        yield TermForm("copy_not_released", {**about, "data_class": name}, message=said)
-    command = f"comity release approve {asset} --to {shlex.quote(member)}"
-    for name in lacks.approvals:
-        said = (
-            f"a copy for {to} needs the approval of a {name}: `{command} --key KEY --credential CREDENTIAL`"
-        )
-        yield TermForm("copy_not_approved", {**about, "class": name}, message=said)
-    for owner in lacks.owners:
-        said = f"{owner} owns a part of the data and has not agreed to a copy for {to}: there, `{command}`"
-        yield TermForm("copy_not_agreed", {**about, "owner": owner}, message=said)

@@ -15,8 +15,9 @@ from comity.node.client.governance_forms import EVERYBODY
 from comity.node.client.problems import first_of, not_found
 from comity.node.core.core import Core
 from comity.node.core.crossed import key_of
-from comity.node.intents.drafts import asset_id, named_here
-from comity.node.intents.observing import seen_in
+from comity.node.facts.assets import asset_id, named_here
+from comity.node.facts.observations import seen_in
+from comity.node.facts.targets import target_of
 from comity.node.store.port import Filed, used_subject
 from comity.node.views.asset_records import (
     COPIES,
@@ -31,7 +32,6 @@ from comity.node.views.asset_records import (
     read,
     records_about,
 )
-from comity.node.views.lineage import target_of
 from comity.protocol.contradictions import slot_of
 from comity.protocol.execution import Actuation
 from comity.protocol.governance import Credential

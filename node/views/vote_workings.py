@@ -27,7 +27,7 @@ from comity.attestation.machines.voter import vote_body
 from comity.node.client.plain_values import plain, plain_term
 from comity.node.client.problems import Refused, not_found
 from comity.node.core.core import Core
-from comity.node.intents.standings import newest_decision
+from comity.node.facts.standings import newest_decision
 from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.node.views.intent_evidence import lines_shown
 from comity.protocol.execution import (

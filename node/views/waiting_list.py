@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
-from comity.node.intents.causes_shown import with_modes
-from comity.node.intents.declined import partner_told
-from comity.node.intents.entitlements import approvals_of, classes_held, credential_of, why_not_counted
-from comity.node.intents.filing import answer
-from comity.node.intents.held_runs import held_runs, unasked
-from comity.node.intents.listings import LISTED_MAX, fair_share
-from comity.node.intents.standings import SEEN, departed_owners, mode_of, own_vote, standing_of
+from comity.node.facts.answers import answer
+from comity.node.facts.causes_shown import with_modes
+from comity.node.facts.declined import partner_told
+from comity.node.facts.entitlements import approvals_of, classes_held, credential_of, why_not_counted
+from comity.node.facts.fair_shares import fair_share
+from comity.node.facts.held_runs import HeldRun, HeldStep, held_runs
+from comity.node.facts.standings import SEEN, departed_owners, mode_of, own_vote, standing_of
 from comity.node.messages.sentences import TO_RECOGNISE, deed_for
 from comity.node.messages.terms import need_form
+from comity.node.views.listings import LISTED_MAX
 from comity.node.views.node_state import WAITING, intent_row
 from comity.node.views.releases import copies_waiting
 from comity.protocol.execution import Actuation, Attestation, Intent
@@ -187,3 +189,39 @@ def classes_approved(core: Core, intent: AnyRecord) -> frozenset[str]:
         for each in getattr(credential_of(core, record), "classes", ())
     }
     return classes_held(core, given)
+
+
+def unasked(core: Core, runs: Iterable[HeldRun]) -> list[WaitingSummary]:
+    """The steps of held runs that have no intent, with what they lack, in rows like those of waiting intents."""
+    return [_unasked(core, held, step) for held in runs for step in held.steps if not step.intent]
+
+
+def _unasked(core: Core, held: HeldRun, step: HeldStep) -> WaitingSummary:
+    return {
+        "intent": "",
+        "member": core.identity.member,
+        "at": held.since,
+        "realm": step.realm,
+        "standing": "unasked",
+        "own_vote": "",
+        "requester": "",
+        "purpose": step.purpose or held.purpose,
+        "run": held.run,
+        "step": step.step,
+        "job": held.job,
+        # The generation is known only when the step is asked for.
+        "assets": [
+            {
+                "asset": each["asset"],
+                "items": each["items"],
+                "partitions": each["partitions"],
+                "generations": [],
+            }
+            for each in step.assets
+        ],
+        "causes": with_modes(core, step.causes),
+        "needs": [{**plain_term(cause), "deed": deed_for(cause, "")} for cause in step.causes],
+        "votes": {},
+        "asks": 0,
+        "goes_on_by_itself": True,
+    }

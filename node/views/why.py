@@ -19,20 +19,21 @@ from comity.node.client.plain_values import plain_term
 from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
-from comity.node.intents.drafts import asset_id
-from comity.node.intents.held_runs import HeldRun, held_run, held_runs, unasked
-from comity.node.intents.outdated_versions import said_outdated
-from comity.node.intents.refusals import COPY, refusals_of
-from comity.node.intents.revocations import marks_of
-from comity.node.intents.standings import newest_decision
-from comity.node.intents.unnamed_runs import usual_realm
+from comity.node.facts.assets import asset_id
+from comity.node.facts.held_runs import HeldRun, held_run, held_runs
+from comity.node.facts.outdated_versions import said_outdated
+from comity.node.facts.published_assets import published_names
+from comity.node.facts.refusals import COPY, refusals_of
+from comity.node.facts.revocations import marks_of
+from comity.node.facts.standings import newest_decision
+from comity.node.facts.targets import ID_DIGITS_MIN, is_whole_id, named_by_id, partitions_listed, slots_of
+from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.messages.terms import cause_form
 from comity.node.store.head_names import filed_as
 from comity.node.store.port import Head
 from comity.node.views import node_state as views
-from comity.node.views.lineage import ID_DIGITS_MIN, is_whole_id, named_by_id, partitions_listed, slots_of
-from comity.node.views.published_assets import published_names
 from comity.node.views.releases import copies_lacking
+from comity.node.views.waiting_list import unasked
 from comity.node.views.wrong_versions import wrong_version
 from comity.protocol.column_classes import column_key, keys_of, keys_withheld
 from comity.protocol.envelope import SignedRecord

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from comity.node.core.core import Core
-from comity.node.intents.drafts import asset_id
+from comity.node.facts.assets import asset_id
 from comity.node.store.port import DAY_S
 from comity.protocol.spelling import column_as_written
 

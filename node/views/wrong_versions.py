@@ -16,9 +16,9 @@ from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_into
 from comity.node.core.heads import standing_heads
-from comity.node.intents.listings import newest_of_each
+from comity.node.facts.fair_shares import newest_of_each
 from comity.node.store.head_names import filed_as
-from comity.node.views.verifications import said_of
+from comity.node.views.version_reports import said_of
 from comity.protocol.execution import Actuation, Intent
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 from comity.protocol.ways import APART

@@ -21,8 +21,10 @@ from comity.node.client.problems import Refused
 from comity.node.core.answering import answer_peer
 from comity.node.core.core import Core
 from comity.node.core.identity import Identity
-from comity.node.intents import drafts, starts, work
-from comity.node.intents import filing as steps
+from comity.node.intents.deciding import decisions
+from comity.node.intents.deciding import filing as steps
+from comity.node.intents.drafting import authorities
+from comity.node.intents.work import actuations, starts
 from comity.protocol.frames import AskFrame, VoteFrame, decode_answer, encode_frame
 from comity.protocol.identifiers import sha256
 from memory_store import MemoryStore
@@ -54,7 +56,7 @@ async def permitted(node: RunningNode, world: World, run: str) -> StepAnswer:
         outputs=[OutputForm(asset="plain/a")],
     )
     answer = await node.service.call(
-        lambda: steps.submit(node.core, form, drafts.Defaults(purpose="care", credential=credential))
+        lambda: steps.submit(node.core, form, authorities.Defaults(purpose="care", credential=credential))
     )
     intent = bytes.fromhex(answer.intent)
 
@@ -63,7 +65,7 @@ async def permitted(node: RunningNode, world: World, run: str) -> StepAnswer:
         return pursuit is not None and pursuit.standing == "permitted"
 
     await node.service.wait_for(intent, settled, 30)
-    return await node.service.call(lambda: steps.answer(node.core, intent))
+    return await node.service.call(lambda: decisions.answer(node.core, intent))
 
 
 async def started(node: RunningNode, answer: StepAnswer) -> Any:
@@ -77,7 +79,7 @@ async def made(node: RunningNode, answer: StepAnswer, start: str) -> ActuationAn
     form = ActuationForm(
         answer.intent, start, answer.outputs[0].asset, sha256(b"x").hex(), size=1, media_type="text/csv"
     )
-    return await node.service.call(lambda: work.actuate(node.core, form))
+    return await node.service.call(lambda: actuations.actuate(node.core, form))
 
 
 async def test_a_start_is_on_disk_before_work_begins(

@@ -20,8 +20,10 @@ from comity.node.core.batches import Brought
 from comity.node.core.core import Core
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingAsk, OutgoingOffer, Wake
-from comity.node.intents import drafts, starts, work
-from comity.node.intents import filing as steps
+from comity.node.intents.deciding import decisions
+from comity.node.intents.deciding import filing as steps
+from comity.node.intents.drafting import authorities
+from comity.node.intents.work import actuations, starts
 from comity.protocol.envelope import decode_record
 from comity.protocol.errors import StoreError
 from comity.protocol.frames import AskFrame, OfferFrame, VoteFrame, decode_answer, decode_request
@@ -281,7 +283,7 @@ class Story:
             code=sha256(b"code").hex(),
             outputs=[OutputForm(asset=asset)],
         )
-        defaults = drafts.Defaults("care", self.world[name].credentials["automation/main"][1].id)
+        defaults = authorities.Defaults("care", self.world[name].credentials["automation/main"][1].id)
         for _ in range(20):
             answer = self.at(name, lambda core: steps.submit(core, form, defaults))
             if answer is None:
@@ -301,7 +303,7 @@ class Story:
     def work(self, name: str, answer: StepAnswer) -> bool:
         """Whether the output is made. What was forgotten, or is another's, is asked for again."""
         try:
-            current = self.at(name, lambda core: steps.answer(core, bytes.fromhex(answer.intent)))
+            current = self.at(name, lambda core: decisions.answer(core, bytes.fromhex(answer.intent)))
             if current is None or not current.outputs:
                 return False
             output = current.outputs[0]
@@ -318,7 +320,7 @@ class Story:
                 size=7,
                 media_type="text/csv",
             )
-            done = self.at(name, lambda core: work.actuate(core, form))
+            done = self.at(name, lambda core: actuations.actuate(core, form))
         except Refused as exc:
             # Made before the crash, and recorded: the bridge finds that out at its next read.
             return exc.code in ("permit_used", "slot_taken")

@@ -52,7 +52,7 @@ from comity.node.client.launch_forms import (
     StandingsForm,
 )
 from comity.node.client.problems import Problem
-from comity.node.intents.launches import step_form
+from comity.node.intents.runs.launches import step_form
 
 MEMBER = "clinic-north.example"
 TOKEN = "bridge-token-of-the-fake"

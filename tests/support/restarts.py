@@ -23,8 +23,9 @@ from comity.node.core.batches import Brought
 from comity.node.core.core import Core
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingAsk, OutgoingOffer, Wake
-from comity.node.intents import drafts, starts, work
-from comity.node.intents import filing as steps
+from comity.node.intents.deciding import filing as steps
+from comity.node.intents.drafting import authorities
+from comity.node.intents.work import actuations, starts
 from comity.protocol.contradictions import slot_of
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import StoreError
@@ -386,7 +387,7 @@ class Town:
             code=sha256(b"code").hex(),
             outputs=[OutputForm(asset=asset)],
         )
-        defaults = drafts.Defaults("care", self.world[name].credentials["automation/main"][1].id)
+        defaults = authorities.Defaults("care", self.world[name].credentials["automation/main"][1].id)
 
         def look() -> None:
             if (name, asset) in self.made or (name, asset) in self.refused:
@@ -408,7 +409,7 @@ class Town:
             self.see_stored(name, bytes.fromhex(begun.start))
             content = sha256(f"{begun.start} at {self.time[0]}".encode()).hex()
             form = ActuationForm(intent, begun.start, asset, content, 7, "text/csv")
-            done = self.at(name, lambda core: work.actuate(core, form))
+            done = self.at(name, lambda core: actuations.actuate(core, form))
         except Refused as exc:
             if exc.code in ("permit_used", "slot_taken"):
                 # Made, and the answer was lost as the node died.

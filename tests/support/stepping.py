@@ -5,8 +5,10 @@ from __future__ import annotations
 import dataclasses
 
 from comity.node.client.forms import ActuationForm, InputForm, OutputForm, StartForm, StepAnswer, StepForm
-from comity.node.intents import drafts, starts, work
-from comity.node.intents import filing as steps
+from comity.node.intents.deciding import decisions
+from comity.node.intents.deciding import filing as steps
+from comity.node.intents.drafting import authorities
+from comity.node.intents.work import actuations, starts
 from comity.protocol.identifiers import sha256
 from nodes import RunningNode
 from world import World
@@ -14,8 +16,8 @@ from world import World
 CODE = sha256(b"code").hex()
 
 
-def defaults(world: World, name: str) -> drafts.Defaults:
-    return drafts.Defaults(purpose="care", credential=world[name].credentials["automation/main"][1].id)
+def defaults(world: World, name: str) -> authorities.Defaults:
+    return authorities.Defaults(purpose="care", credential=world[name].credentials["automation/main"][1].id)
 
 
 def step(output: str, *inputs: str, run: str = "run-1", **changes: object) -> StepForm:
@@ -40,7 +42,7 @@ async def submit(node: RunningNode, world: World, form: StepForm) -> StepAnswer:
         return answer
     intent = bytes.fromhex(answer.intent)
     await node.service.wait_for(intent, lambda: settled(node, intent), 30)
-    return await node.service.call(lambda: steps.answer(node.core, intent))
+    return await node.service.call(lambda: decisions.answer(node.core, intent))
 
 
 def settled(node: RunningNode, intent: bytes) -> bool:
@@ -55,7 +57,7 @@ async def make(node: RunningNode, answer: StepAnswer, content: bytes, columns: t
         lambda: starts.start(node.core, StartForm(answer.intent, output.asset, output.partition))
     )
     made = await node.service.call(
-        lambda: work.actuate(
+        lambda: actuations.actuate(
             node.core,
             ActuationForm(
                 intent=answer.intent,

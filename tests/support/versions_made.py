@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from comity.node.client.forms import ActuationForm, InputForm, OutputForm, StartForm, StepAnswer, StepForm
-from comity.node.intents import drafts, starts, work
-from comity.node.intents import filing as steps
-from comity.node.intents.unnamed_runs import realm_under
+from comity.node.facts.unnamed_runs import realm_under
+from comity.node.intents.deciding import decisions
+from comity.node.intents.deciding import filing as steps
+from comity.node.intents.drafting import authorities
+from comity.node.intents.work import actuations, starts
 from comity.protocol.identifiers import sha256
 from comity.protocol.records import decode_body
 from nodes import RunningNode
@@ -37,7 +39,7 @@ async def asked(
         outputs=[OutputForm(asset=output, reversible=reversible)],
         inputs=[InputForm(name) for name in inputs],
     )
-    defaults = drafts.Defaults(purpose="care", credential=credential.id)
+    defaults = authorities.Defaults(purpose="care", credential=credential.id)
     answer = await node.service.call(lambda: steps.submit(node.core, form, defaults))
     intent = bytes.fromhex(answer.intent)
 
@@ -46,7 +48,7 @@ async def asked(
         return pursuit is not None and pursuit.standing != "asking"
 
     await node.service.wait_for(intent, settled, 30)
-    return await node.service.call(lambda: steps.answer(node.core, intent))
+    return await node.service.call(lambda: decisions.answer(node.core, intent))
 
 
 async def made(node: RunningNode, answer: StepAnswer, content: bytes) -> bytes:
@@ -62,7 +64,7 @@ async def made(node: RunningNode, answer: StepAnswer, content: bytes) -> bytes:
         size=len(content),
         media_type="text/csv",
     )
-    done = await node.service.call(lambda: work.actuate(node.core, form))
+    done = await node.service.call(lambda: actuations.actuate(node.core, form))
     return bytes.fromhex(done.actuation)
 
 

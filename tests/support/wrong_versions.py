@@ -6,8 +6,9 @@ from typing import Any
 
 from comity.node.client.forms import TermForm, VerificationForm
 from comity.node.core.heads import standing_heads
+from comity.node.intents.work import reports
 from comity.node.views import lineage as ancestry
-from comity.node.views import verifications
+from comity.node.views.version_reports import said_of
 from nodes import RunningNode
 from versions_made import make
 from world import INSTITUTE, NORTH, SOUTH, World
@@ -15,7 +16,7 @@ from world import INSTITUTE, NORTH, SOUTH, World
 
 async def say(node: RunningNode, version: bytes, outcome: Any = "failed") -> Any:
     form = VerificationForm(version.hex(), outcome, checks=[TermForm("row_count_wrong")])
-    return await node.service.call(lambda: verifications.verify_version(node.core, form))
+    return await node.service.call(lambda: reports.verify_version(node.core, form))
 
 
 def head(node: RunningNode, asset: str) -> bytes | None:
@@ -24,7 +25,7 @@ def head(node: RunningNode, asset: str) -> bytes | None:
 
 
 def state(node: RunningNode, version: bytes) -> Any:
-    return verifications.said_of(node.core, version)["state"]
+    return said_of(node.core, version)["state"]
 
 
 def marks(node: RunningNode, version: bytes) -> list[Any]:

@@ -22,7 +22,7 @@ from comity.node.api import step_challenges
 from comity.node.client import ActuationForm, NodeError, OutputForm, StartForm
 from comity.node.client.evidence_forms import Challenged, ChallengesForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm, StandingsForm
-from comity.node.intents import evidence
+from comity.node.facts import evidence
 from comity.protocol.records import decode_body
 from comity.steps.node_access import attesting_client, permitted_work
 from comity.steps.node_access.patient_client import PatientClient

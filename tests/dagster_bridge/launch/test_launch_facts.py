@@ -12,7 +12,7 @@ from typing import Any
 import dagster as dg
 import pytest
 
-from comity.node.intents.launches import step_form
+from comity.node.intents.runs.launches import step_form
 from fake_node import FakeNode, execute, fake_home
 from launching import launching
 

@@ -14,7 +14,7 @@ import trio
 
 from api_calls import equip, released
 from comity.dagster_bridge import govern, partner_sensor
-from comity.node.maintenance.doctor_published import Note
+from comity.node.home.copy_notes import Note
 from comity.protocol.envelope import decode_record
 from comity.protocol.execution import Actuation
 from comity.protocol.records import decode_body

@@ -17,7 +17,7 @@ from comity.node.client.problems import Refused
 from comity.node.client.subject_client import send_index
 from comity.node.client.subject_index import Subjects
 from comity.node.home.home import Home
-from comity.node.intents import filing
+from comity.node.intents.deciding import filing
 from comity.protocol.records import decode_body
 from organizations import DIGEST
 from studies import APPROVED, DEFERRED, Member, Studies, clinic_and_institute, eventually, on, studies

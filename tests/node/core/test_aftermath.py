@@ -17,10 +17,10 @@ from comity.node.client.forms import CheckForm, ReadForm, StartForm, TermForm, V
 from comity.node.client.problems import Refused
 from comity.node.core import aftermath
 from comity.node.core.outgoing import Wake
-from comity.node.intents import starts, work
-from comity.node.intents.work import sidecar_for
+from comity.node.intents.work import reads, reports, starts
+from comity.node.intents.work.sidecars import sidecar_for
 from comity.node.views import lineage as ancestry
-from comity.node.views import verifications
+from comity.node.views.version_reports import said_of
 from comity.protocol.execution import Observation
 from comity.protocol.identifiers import sha256
 from nodes import RunningNode, running, still, until
@@ -101,7 +101,7 @@ async def test_nothing_of_the_failed_version_is_read_and_the_store_is_told_which
         def read(version: bytes, intent: str = "") -> Any:
             content = bytes_of[version]
             sidecar = sidecar_for(north.core, version)
-            return work.read(
+            return reads.read(
                 north.core, ReadForm(intent, A, sha256(content).hex(), len(content), sidecar=sidecar)
             )
 
@@ -173,7 +173,7 @@ async def test_who_has_no_say_moves_nobody(autojump: object) -> None:
         await until(lambda: bytes.fromhex(said.verification) in north.core.holdings.state)
         assert head(north, A) == second != first
         assert marks(nodes[INSTITUTE], b) == []
-        rows = verifications.said_of(north.core, second)["said"]
+        rows = said_of(north.core, second)["said"]
         assert [(row["member"], row["outcome"], row["counts"]) for row in rows] == [(SOUTH, "failed", False)]
 
 
@@ -186,7 +186,7 @@ async def test_a_check_that_passes_after_all_takes_marks_back(autojump: object) 
 
         async def check(*, passed: bool) -> None:
             form = CheckForm("plain/a", a.hex(), "rows_there", passed)
-            await north.service.call(lambda: verifications.checked(north.core, form))
+            await north.service.call(lambda: reports.checked(north.core, form))
 
         await check(passed=False)
         await until(lambda: marks(institute, b))
@@ -209,10 +209,10 @@ async def test_only_a_check_looks_again_at_what_failed_one(autojump: object) -> 
 
         def admitted(*, to_check: bool, intent: str = "") -> bool:
             asked = dataclasses.replace(form, to_check=to_check, intent=intent)
-            return bool(work.read(north.core, asked).admitted)
+            return bool(reads.read(north.core, asked).admitted)
 
         failed = CheckForm("plain/a", a.hex(), "rows_there", passed=False)
-        await north.service.call(lambda: verifications.checked(north.core, failed))
+        await north.service.call(lambda: reports.checked(north.core, failed))
         assert (admitted(to_check=False), admitted(to_check=True)) == (False, True)
         uses = await asked(north, world, "plain/b", A)
         assert not admitted(to_check=True, intent=uses.intent)
@@ -226,7 +226,7 @@ async def test_a_warning_of_a_check_bars_nobody(autojump: object) -> None:
         north = nodes[NORTH]
         a = await make(north, world, "plain/a")
         form = CheckForm("plain/a", a.hex(), "rows_there", passed=False, severity="warn")
-        await north.service.call(lambda: verifications.checked(north.core, form))
+        await north.service.call(lambda: reports.checked(north.core, form))
         assert (await asked(nodes[INSTITUTE], world, "plain/b", A)).outcome == "execute"
 
 
@@ -336,7 +336,7 @@ async def test_a_version_whose_check_has_failed_is_not_gone_back_to(autojump: ob
         first = await make(north, world, "plain/a")
         second = await make(north, world, "plain/a", run="2")
         form = CheckForm("plain/a", first.hex(), "rows_there", passed=False)
-        await north.service.call(lambda: verifications.checked(north.core, form))
+        await north.service.call(lambda: reports.checked(north.core, form))
         await say(north, second)
         await until(lambda: spoken_of(north, second))
         assert (state(north, second), head(north, A)) == ("quarantined", second)
@@ -384,8 +384,8 @@ async def test_an_owner_marks_where_the_writer_does_not_and_strangers_never(auto
         # Another word against the same version, at another time, says nothing new of what was made from it.
         await let_pass(3)
         again = VerificationForm(a.hex(), "failed", checks=[TermForm("columns_wrong")])
-        await north.service.call(lambda: verifications.verify_version(north.core, again))
-        await until(lambda: len(verifications.said_of(north.core, a)["said"]) == 3)
+        await north.service.call(lambda: reports.verify_version(north.core, again))
+        await until(lambda: len(said_of(north.core, a)["said"]) == 3)
         await let_pass(3)
         assert marks_by(north, b) == [NORTH]
 

@@ -10,7 +10,7 @@ import pytest
 import trio.testing
 
 from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.node.intents.entitlements import CREDENTIALS_MAX, approvals_by, held_by
+from comity.node.facts.entitlements import CREDENTIALS_MAX, approvals_by, held_by
 from comity.node.intents.submissions import submit_record
 from comity.node.notify.notifications import IntentChanges, situation
 from comity.node.page import views as page_views

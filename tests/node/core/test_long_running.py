@@ -17,7 +17,8 @@ from comity.attestation.machines.voter import AskArrived, SendVote
 from comity.node.client.forms import StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import UNUSED_S, Core
-from comity.node.intents import filing as steps
+from comity.node.intents.deciding import decisions
+from comity.node.intents.deciding import filing as steps
 from comity.node.store.port import QUERY_ROWS_MAX, IntentRow
 from comity.node.views import node_state as views
 from comity.protocol.identifiers import sha256
@@ -131,7 +132,7 @@ async def test_an_old_intent_is_answered_as_a_new_one(
             await nursery.start(back.run)
         await until(lambda: all(node.core.voter.votes(node.core.clock.now()) for node in nodes.values()))
         ids = [bytes.fromhex(each.intent) for each in (outvoted, refused, withdrawn, expired)]
-        before = [(steps.answer(core, i), views.intent(core, i)) for i in ids]
+        before = [(decisions.answer(core, i), views.intent(core, i)) for i in ids]
         assert [said.outcome for said, _ in before] == ["execute", "refuse", "refuse", "refuse"]
         assert before[0][0].votes[SOUTH] == "refuse"
         assert before[3][0].votes == {INSTITUTE: "defer", NORTH: "defer", SOUTH: "silent", BOARD: "clock"}
@@ -141,7 +142,7 @@ async def test_an_old_intent_is_answered_as_a_new_one(
         later = north.reborn().core
         later.resume()
         for node in (core, later):
-            assert [(steps.answer(node, i), views.intent(node, i)) for i in ids] == before
+            assert [(decisions.answer(node, i), views.intent(node, i)) for i in ids] == before
         nursery.cancel_scope.cancel()
 
 
@@ -165,7 +166,7 @@ async def test_work_begins_under_an_old_permit(autojump_clock: trio.testing.Mock
         assert again.permit != lapsed.permit
         await make(north, again, b"x")
         await decide(north, world, KEPT + 1, first=4 * KEPT + 4)
-        assert steps.answer(north.core, bytes.fromhex(again.intent)).permit == again.permit
+        assert decisions.answer(north.core, bytes.fromhex(again.intent)).permit == again.permit
 
 
 async def test_what_waits_is_taken_up_after_a_restart_whatever_was_decided_since(

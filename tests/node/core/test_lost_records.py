@@ -23,7 +23,7 @@ from comity.node.core.lost_records import (
 )
 from comity.node.core.pulling import feed_request
 from comity.node.core.service import PULL_EVERY_S, Service
-from comity.node.intents.standings import standing_of
+from comity.node.facts.standings import standing_of
 from comity.node.store.port import Cursor
 from comity.node.views.node_state import status
 from comity.protocol.frames import (

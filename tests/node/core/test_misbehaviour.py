@@ -18,9 +18,12 @@ from comity.node.client.problems import Refused
 from comity.node.core.answering import answer_peer
 from comity.node.core.batches import in_frames
 from comity.node.core.core import Core
-from comity.node.intents import drafts, starts, work
-from comity.node.intents import filing as steps
-from comity.node.intents.permit_use import is_spoken_against
+from comity.node.facts import versions
+from comity.node.facts.permit_use import is_spoken_against
+from comity.node.intents.deciding import decisions
+from comity.node.intents.deciding import filing as steps
+from comity.node.intents.drafting import authorities
+from comity.node.intents.work import actuations, starts
 from comity.node.views import node_state as views
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Item, ItemClass
@@ -53,7 +56,7 @@ def step(output: str) -> StepForm:
 
 async def decided(node: RunningNode, world: World, form: StepForm) -> StepAnswer:
     credential = world[node.name].credentials["automation/main"][1].id
-    defaults = drafts.Defaults(purpose="care", credential=credential)
+    defaults = authorities.Defaults(purpose="care", credential=credential)
     answer = await node.service.call(lambda: steps.submit(node.core, form, defaults))
     intent = bytes.fromhex(answer.intent)
 
@@ -62,7 +65,7 @@ async def decided(node: RunningNode, world: World, form: StepForm) -> StepAnswer
         return pursuit is not None and pursuit.standing != "asking"
 
     await node.service.wait_for(intent, settled, 30)
-    return await node.service.call(lambda: steps.answer(node.core, intent))
+    return await node.service.call(lambda: decisions.answer(node.core, intent))
 
 
 def second_vote(core: Core, world: World, answer: StepAnswer, liar: str) -> SignedRecord:
@@ -132,10 +135,10 @@ async def test_two_actuations_are_proved_by_who_sees_both(autojump: object) -> N
         await south.service.call(lambda: south.core.admit([r for r in records if r.id != made[1].id]))
         one = south.core.holdings.get(made[0].id)
         assert one is not None
-        assert work.lineage_problem(south.core, one) is None
+        assert versions.lineage_problem(south.core, one) is None
         await north.service.call(lambda: north.core.admit(records))
         await until(lambda: all(proofs(node) for node in nodes.values()))
-        problem = work.lineage_problem(south.core, one)
+        problem = versions.lineage_problem(south.core, one)
         assert problem is not None
         assert problem.cause.parameters["reason"] == "slot_twice"
         # All that hold both may say so; nobody says so twice.
@@ -278,7 +281,7 @@ async def test_what_was_promoted_is_on_disk_before_anybody_hears_of_it(
             media_type="text/csv",
         )
         monkeypatch.setattr(MemoryStore, "batch", watched)
-        await north.service.call(lambda: work.actuate(north.core, form))
+        await north.service.call(lambda: actuations.actuate(north.core, form))
         (head,) = north.store.heads(f"{NORTH}/plain/a")
         assert any(head.actuation in ids for ids in durably)
 
@@ -363,7 +366,7 @@ async def test_a_revocation_after_the_decision_asks_again(autojump: object) -> N
             await north.service.call(lambda: start(north, answer))
         assert caught.value.code == "adverse_held"
         again = await decided(north, world, step("plain/a"))
-        await until(lambda: steps.answer(north.core, bytes.fromhex(again.intent)).outcome == "refuse")
+        await until(lambda: decisions.answer(north.core, bytes.fromhex(again.intent)).outcome == "refuse")
 
 
 def spoken_against(node: RunningNode, answer: StepAnswer) -> bool:

@@ -9,8 +9,8 @@ import trio.testing
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.machines import requester
 from comity.node.client.forms import OutputForm, StepForm
-from comity.node.intents import drafts
-from comity.node.intents import filing as steps
+from comity.node.intents.deciding import filing as steps
+from comity.node.intents.drafting import authorities
 from comity.node.store.port import QUERY_ROWS_MAX
 from comity.node.views import node_state as views
 from comity.node.views.waiting_list import waiting
@@ -32,7 +32,9 @@ async def submit(
         outputs=[OutputForm(each) for each in (output, *more)],
         together=together,
     )
-    defaults = drafts.Defaults(purpose="care", credential=world[NORTH].credentials["automation/main"][1].id)
+    defaults = authorities.Defaults(
+        purpose="care", credential=world[NORTH].credentials["automation/main"][1].id
+    )
     answer = await node.service.call(lambda: steps.submit(node.core, form, defaults))
     return bytes.fromhex(answer.intent)
 

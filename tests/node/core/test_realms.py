@@ -11,12 +11,12 @@ import trio
 
 from comity.node.client.forms import InputForm, ReadForm, StepForm
 from comity.node.core.heads import standing_heads
-from comity.node.intents import filing, unnamed_runs, work
-from comity.node.intents.authorities import Defaults
+from comity.node.facts import published_assets, targets, unnamed_runs
+from comity.node.intents.deciding import filing
+from comity.node.intents.drafting.authorities import Defaults
+from comity.node.intents.work import reads
 from comity.node.store.port import Head
 from comity.node.store.sqlite import SqliteStore
-from comity.node.views import lineage as ancestry
-from comity.node.views import published_assets
 from comity.protocol.identifiers import sha256
 from nodes import RunningNode, running, still, until
 from versions_made import asked, make
@@ -66,8 +66,8 @@ async def test_production_goes_on_beside_a_preview(autojump: object) -> None:
         assert (newest(north, A), newest(north, A, PREVIEW)) == (first, tried)
         assert newest(north, A, "preview/pr-13") == first
         content = b"plain/a 1"
-        assert work.read(north.core, ReadForm("", A, sha256(content).hex(), len(content))).admitted
-        assert ancestry.target_of(north.core, "plain/a") == first
+        assert reads.read(north.core, ReadForm("", A, sha256(content).hex(), len(content))).admitted
+        assert targets.target_of(north.core, "plain/a") == first
         second = await make(north, world, "plain/a", run="2")
         again = await make(north, world, "plain/a", run="pr2", who=PREVIEWS)
         # One count for all, and each realm goes on from its own version.
@@ -115,7 +115,7 @@ async def test_a_check_in_a_preview_is_told_to_look_there(autojump: object) -> N
         realm = told(PREVIEWS).apart
         assert realm == PREVIEW
         form = ReadForm("", A, sha256(content).hex(), len(content), to_check=True, realm=realm)
-        assert work.read(north.core, form).actuation == tried.hex()
+        assert reads.read(north.core, form).actuation == tried.hex()
 
 
 async def test_a_partner_is_shown_no_preview_unless_it_works_in_it(autojump: object) -> None:

@@ -9,8 +9,9 @@ import trio
 
 from comity.attestation.machines.requester import HURRIES_MAX
 from comity.node.client.forms import InputForm, OutputForm, StepForm
-from comity.node.intents import drafts
-from comity.node.intents import filing as steps
+from comity.node.intents.deciding import filing as steps
+from comity.node.intents.drafting import authorities
+from comity.node.intents.work import actuations, starts
 from comity.protocol.identifiers import sha256
 from comity.protocol.limits import ASK_BACKOFF_S_MIN, START_MARGIN_S
 from memory_store import MemoryStore
@@ -34,7 +35,7 @@ def form(output: str, *inputs: str) -> StepForm:
 
 async def submit(node: RunningNode, world: World, wanted: StepForm) -> bytes:
     credential = world[node.name].credentials["automation/main"][1].id
-    defaults = drafts.Defaults(purpose="care", credential=credential)
+    defaults = authorities.Defaults(purpose="care", credential=credential)
     answer = await node.service.call(lambda: steps.submit(node.core, wanted, defaults))
     return bytes.fromhex(answer.intent)
 
@@ -95,7 +96,6 @@ async def test_heads_are_raised_whichever_way_an_actuation_comes(
     async with running(world) as nodes:
         await until(lambda: all(len(node.service.connected()) == 3 for node in nodes.values()))
         from comity.node.client.forms import ActuationForm, StartForm
-        from comity.node.intents import starts, work
 
         north, south = nodes[NORTH], nodes[SOUTH]
         intent = await submit(north, world, form("plain/a"))
@@ -104,7 +104,7 @@ async def test_heads_are_raised_whichever_way_an_actuation_comes(
             lambda: starts.start(north.core, StartForm(intent.hex(), "plain/a"))
         )
         made = ActuationForm(intent.hex(), started.start, "plain/a", sha256(b"a").hex(), 1, "text/plain")
-        await north.service.call(lambda: work.actuate(north.core, made))
+        await north.service.call(lambda: actuations.actuate(north.core, made))
         if kept:
             # North's next step rests on it, so South sees it with the ask.
             after = await submit(north, world, dataclasses.replace(form("plain/b", "plain/a")))

@@ -14,9 +14,10 @@ from comity.attestation.machines.gathering import certificate_records
 from comity.node.client.forms import OutputForm, ReadAnswer, ReadForm, StartForm, StepAnswer
 from comity.node.client.problems import Refused
 from comity.node.core.service import PULL_EVERY_S
-from comity.node.intents import drafts, starts, work
-from comity.node.intents import filing as steps
-from comity.node.views import published_assets
+from comity.node.facts import published_assets
+from comity.node.intents.deciding import decisions
+from comity.node.intents.drafting import drafts
+from comity.node.intents.work import reads, sidecars, starts
 from comity.protocol.identifiers import sha256
 from nodes import RunningNode, running, until
 from stepping import make, step, submit
@@ -91,7 +92,7 @@ async def test_a_partner_reads_what_was_made_and_notices_what_was_changed(autoju
         asset = f"{NORTH}/plain/a"
 
         def read(content: bytes, side: str = sidecar) -> ReadAnswer:
-            return work.read(
+            return reads.read(
                 institute.core,
                 ReadForm(answer.intent, asset, sha256(content).hex(), len(content), sidecar=side),
             )
@@ -102,7 +103,7 @@ async def test_a_partner_reads_what_was_made_and_notices_what_was_changed(autoju
         assert [cause.code for cause in changed.causes] == ["content_changed"]
         digest = sha256(b"the bytes").hex()
         swapped = ReadForm("", f"{NORTH}/plain/by-day", digest, 9, partition="2", sidecar=sidecar)
-        other = await institute.service.call(lambda: work.read(institute.core, swapped))
+        other = await institute.service.call(lambda: reads.read(institute.core, swapped))
         assert [cause.code for cause in other.causes] == ["lineage_of_another"]
         assert other.causes[0].message == (
             f"these are the genuine bytes of {asset}, not of partition 2 of {NORTH}/plain/by-day"
@@ -119,7 +120,7 @@ async def test_a_sidecar_alone_brings_the_lineage(autojump: object) -> None:
         await north.stop()
         await until(lambda: NORTH not in institute.service.connected())
         assert drafts.missing_inputs(institute.core, [(f"{NORTH}/plain/a", "")])
-        pointed = await institute.service.call(lambda: work.admit_sidecar(institute.core, sidecar))
+        pointed = await institute.service.call(lambda: sidecars.admit_sidecar(institute.core, sidecar))
         assert pointed is not None
         answer = await submit(institute, world, step("plain/b", f"{NORTH}/plain/a"))
         assert answer.outcome == "defer"
@@ -190,8 +191,8 @@ async def test_approval_goes_to_whoever_waits_for_it(autojump: object) -> None:
         assert seen is not None, "a voter holds the intent that it judged"
         approval = world[SOUTH].approve("operator/dpo", seen.record)
         await south.service.call(lambda: south.core.publish([approval], [INSTITUTE]))
-        await until(lambda: steps.answer(institute.core, intent_id).outcome == "execute")
-        assert steps.answer(institute.core, intent_id).intent == answer.intent
+        await until(lambda: decisions.answer(institute.core, intent_id).outcome == "execute")
+        assert decisions.answer(institute.core, intent_id).intent == answer.intent
 
 
 async def test_revocation_stops_an_unstarted_permit(autojump: object) -> None:
@@ -223,8 +224,8 @@ async def test_a_permit_is_used_once_and_in_time(autojump: trio.testing.MockCloc
         assert caught.value.code == "permit_expired"
         again = await submit(north, world, step("plain/b"))
         assert again.intent == late.intent
-        await until(lambda: steps.answer(north.core, bytes.fromhex(late.intent)).expires > late.expires)
-        await make(north, steps.answer(north.core, bytes.fromhex(late.intent)), b"z")
+        await until(lambda: decisions.answer(north.core, bytes.fromhex(late.intent)).expires > late.expires)
+        await make(north, decisions.answer(north.core, bytes.fromhex(late.intent)), b"z")
 
 
 async def test_a_run_that_is_late_asks_again_for_all_that_it_has_not_begun(
@@ -240,7 +241,7 @@ async def test_a_run_that_is_late_asks_again_for_all_that_it_has_not_begun(
         autojump.jump(one.expires - north.core.clock.now())
 
         def expires(answer: StepAnswer) -> int:
-            return steps.answer(north.core, bytes.fromhex(answer.intent)).expires
+            return decisions.answer(north.core, bytes.fromhex(answer.intent)).expires
 
         await submit(north, world, step("plain/a"))
         await until(lambda: min(expires(one), expires(two)) > one.expires)
@@ -295,9 +296,9 @@ async def test_a_restarted_node_goes_on_with_what_it_had_promised(autojump: obje
         again = institute.reborn()
         assert again.core.resume() == 1
         ids = [bytes.fromhex(answer.intent) for answer in (waiting, permitted, refused)]
-        assert [steps.answer(again.core, i).outcome for i in ids] == ["held", "execute", "refuse"]
-        assert steps.answer(again.core, ids[1]).permit == permitted.permit
-        await make(again, steps.answer(again.core, ids[1]), b"x")
+        assert [decisions.answer(again.core, i).outcome for i in ids] == ["held", "execute", "refuse"]
+        assert decisions.answer(again.core, ids[1]).permit == permitted.permit
+        await make(again, decisions.answer(again.core, ids[1]), b"x")
 
 
 async def test_one_members_junk_does_not_hide_what_others_publish(

@@ -15,7 +15,7 @@ from comity.attestation.machines import acknowledgements as acknowledged_module
 from comity.attestation.machines.acknowledger import acknowledge, reach_of
 from comity.node.client.problems import Refused
 from comity.node.client.selections import Selection
-from comity.node.intents import revocations
+from comity.node.facts import revocations, targets
 from comity.node.views import lineage as ancestry
 from comity.node.views import lists
 from comity.protocol.envelope import SignedRecord
@@ -238,7 +238,7 @@ async def test_what_was_made_under_a_credential_that_was_revoked_is_marked(autoj
         north = nodes[NORTH]
         answer = await submit(north, world, step("plain/a"))
         await make(north, answer, b"made")
-        target = ancestry.target_of(north.core, "plain/a", None)
+        target = targets.target_of(north.core, "plain/a", None)
         (made,) = ancestry.lineage(north.core, target)["actuations"]
         assert made["marks"] == []
         foreign = world[SOUTH].revoke(automation(world, NORTH).id)

@@ -13,10 +13,10 @@ from comity.attestation.judgement.explain import Explanation, explain
 from comity.node.cli.decisions.intent_words import say_explained
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
-from comity.node.intents import explanations
-from comity.node.intents.authorities import Defaults
-from comity.node.intents.drafts import draft, is_governed
-from comity.node.intents.explanations import ORCHESTRATOR, explain_step
+from comity.node.intents.deciding import explanations
+from comity.node.intents.deciding.explanations import ORCHESTRATOR, explain_step
+from comity.node.intents.drafting.authorities import Defaults
+from comity.node.intents.drafting.drafts import draft, is_governed
 from comity.protocol.identifiers import sha256
 from memory_network import MemoryNetwork
 from next_epochs import successor

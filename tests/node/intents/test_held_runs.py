@@ -29,10 +29,11 @@ from comity.node.client import (
     TermForm,
     WithdrawalForm,
 )
-from comity.node.intents.authorities import Defaults
-from comity.node.intents.held_runs import UNHEARD_S_MAX, HeldRun, held_runs, remember, standing_of
-from comity.node.intents.launches import RefusedRepeats, submit_unit
-from comity.node.intents.run_signing import signable
+from comity.node.facts.held_runs import UNHEARD_S_MAX, HeldRun, held_runs
+from comity.node.facts.run_signing import signable
+from comity.node.intents.drafting.authorities import Defaults
+from comity.node.intents.runs.holding import remember, standing_of
+from comity.node.intents.runs.launches import RefusedRepeats, submit_unit
 from comity.node.notify.notifications import IntentChanges, situation
 from comity.node.store.port import IntentRow, RunRow
 from comity.node.telemetry import metrics_facts

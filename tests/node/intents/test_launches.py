@@ -25,8 +25,8 @@ from comity.node.client import (
     StepAnswer,
     VerificationForm,
 )
-from comity.node.intents import launches as module
-from comity.node.intents.launches import RefusedRepeats
+from comity.node.intents.runs import launches as module
+from comity.node.intents.runs.launches import RefusedRepeats
 from command_line import comity
 from houses import RunningHouse
 from world import NORTH

@@ -9,7 +9,7 @@ from comity.node.client.selections import Selection
 from comity.node.core.core import Core
 from comity.node.notify.watch import NEWEST, stamp
 from comity.node.page import views as page_views
-from comity.node.views import lists
+from comity.node.views import listings, lists
 from comity.node.views import node_state as views
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Refusal
@@ -40,7 +40,7 @@ def flooded() -> tuple[World, Core, list[SignedRecord]]:
     own = [write(world[NORTH], f"own {n}") for n in range(3) for write in (refusal, revocation)]
     much = [
         write(world[SOUTH], str(n), LATE)
-        for n in range(views.LISTED_MAX + 9)
+        for n in range(listings.LISTED_MAX + 9)
         for write in (refusal, revocation)
     ]
     assert not core.admit([*own, *much]).rejected

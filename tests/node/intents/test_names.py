@@ -12,7 +12,7 @@ import trio
 from api_calls import solo, step, submit
 from comity.node.client import ActuationForm, DiscardForm, OutputForm, StartForm, TermForm
 from comity.node.client.problems import Refused
-from comity.node.intents.bounds import require_bounds
+from comity.node.facts.bounds import require_bounds
 from comity.node.messages.escaping import visible
 from comity.protocol.editions import Edition
 from comity.protocol.identifiers import sha256

@@ -17,12 +17,12 @@ from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm
 from comity.node.client.observed import EVERYTHING, Observed
 from comity.node.client.problems import Refused
-from comity.node.intents.authorities import Defaults
-from comity.node.intents.drafts import is_observed
-from comity.node.intents.filing import submit
-from comity.node.intents.held_runs import remember
-from comity.node.intents.launches import RefusedRepeats, standing_of, submit_unit
-from comity.node.intents.observing import DAYS_KEPT, Observer, note_alive
+from comity.node.intents.deciding.filing import submit
+from comity.node.intents.drafting.authorities import Defaults
+from comity.node.intents.drafting.drafts import is_observed
+from comity.node.intents.runs.holding import remember
+from comity.node.intents.runs.launches import RefusedRepeats, standing_of, submit_unit
+from comity.node.intents.runs.observing import DAYS_KEPT, Observer, note_alive
 from comity.node.views.observations import report
 from comity.node.views.uses import Period, uses
 from comity.protocol.governance import Policy

@@ -11,9 +11,9 @@ import pytest
 from comity.attestation.authority.authoring import Author
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
-from comity.node.intents.authorities import Defaults
-from comity.node.intents.drafts import columns_made, draft, missing_inputs
-from comity.node.intents.explanations import explain_step
+from comity.node.intents.deciding.explanations import explain_step
+from comity.node.intents.drafting.authorities import Defaults
+from comity.node.intents.drafting.drafts import columns_made, draft, missing_inputs
 from comity.node.views.why import why
 from comity.protocol.execution import Item, ItemClass
 from comity.protocol.governance import AssetRule, ColumnClass

@@ -9,11 +9,12 @@ import trio
 
 from comity.node.client.forms import CheckForm, OutputForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm
-from comity.node.intents import filing as steps
-from comity.node.intents import held_runs
-from comity.node.intents.held_runs import WAITED_FOR_S, withdraw_overtaken
+from comity.node.facts import answers
+from comity.node.intents.deciding import decisions
+from comity.node.intents.runs import holding
+from comity.node.intents.runs.holding import WAITED_FOR_S, withdraw_overtaken
+from comity.node.intents.work import reports
 from comity.node.store.port import Head
-from comity.node.views import verifications
 from comity.protocol.identifiers import sha256
 from nodes import RunningNode, running, until
 from stepping import make, step, submit
@@ -48,7 +49,7 @@ async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(
         form = LaunchForm(
             "dagster", "run-2", "study", "", [LaunchedStep("pooled", [OutputForm("pooled")])], holds=True
         )
-        held_runs.remember(node.core, form, [(form.steps[0], held)])
+        holding.remember(node.core, form, [(form.steps[0], held)])
         assert standing(node, asked.intent) == standing(node, held.intent) == "deferred"
         autojump.jump(WAITED_FOR_S)
         # Somebody runs it again once it is approved.
@@ -58,8 +59,8 @@ async def test_an_intent_whose_input_has_a_newer_version_is_withdrawn(
         # A held run is asked for anew by its queue, and a program may still wait for the late one.
         assert await withdrawn(node) == [asked.intent]
         assert standing(node, late.intent) == standing(node, held.intent) == "deferred"
-        assert steps.answer(node.core, bytes.fromhex(asked.intent)).causes == [steps.WITHDRAWN]
-        assert steps.WITHDRAWN.message == "the intent was revoked"
+        assert decisions.answer(node.core, bytes.fromhex(asked.intent)).causes == [answers.WITHDRAWN]
+        assert answers.WITHDRAWN.message == "the intent was revoked"
         assert await withdrawn(node) == []
 
 
@@ -90,13 +91,13 @@ async def test_an_intent_whose_credential_has_ended_is_withdrawn(autojump: trio.
         asked = await submit(node, world, step("pooled", credential=brief.id.hex()))
         assert standing(node, asked.intent) == "deferred"
         form = LaunchForm("dagster", "run-1", "study", "", [LaunchedStep("pooled", [OutputForm("pooled")])])
-        held_runs.remember(node.core, dataclasses.replace(form, holds=True), [(form.steps[0], asked)])
-        stands = held_runs.standing_of(node.core, "run-1")
+        holding.remember(node.core, dataclasses.replace(form, holds=True), [(form.steps[0], asked)])
+        stands = holding.standing_of(node.core, "run-1")
         assert stands is not None
         assert stands.standing == "waits"
         autojump.jump(2 * WAITED_FOR_S)
         # Its queue asks for it anew, under what is valid now.
-        stands = held_runs.standing_of(node.core, "run-1")
+        stands = holding.standing_of(node.core, "run-1")
         assert stands is not None
         assert stands.standing == "ready"
         node.store.forget_run("run-1")
@@ -115,7 +116,7 @@ async def test_an_intent_whose_input_fails_a_check_is_refused_before_anybody_app
         asked = await submit(node, world, step("pooled", "plain/a"))
         assert standing(node, asked.intent) == "deferred"
         form = CheckForm("plain/a", read.hex(), "row_count", passed=False)
-        await node.service.call(lambda: verifications.checked(node.core, form))
+        await node.service.call(lambda: reports.checked(node.core, form))
         await until(lambda: standing(node, asked.intent) == "refused")
-        causes = steps.answer(node.core, bytes.fromhex(asked.intent)).causes
+        causes = decisions.answer(node.core, bytes.fromhex(asked.intent)).causes
         assert "observation_failed" in {cause.code for cause in causes}

@@ -26,7 +26,7 @@ from comity.node.client import (
 from comity.node.client.forms import STARTED_TOGETHER_MAX
 from comity.node.client.governance_forms import EVERYBODY
 from comity.node.coalition import founding
-from comity.node.intents.work import ITEMS_REPEATED
+from comity.node.intents.work.sidecars import ITEMS_REPEATED
 from comity.protocol.editions import Edition
 from comity.protocol.envelope import decode_record
 from comity.protocol.identifiers import sha256

@@ -29,14 +29,16 @@ from comity.node.client.forms import (
 from comity.node.client.problems import Refused
 from comity.node.core.heads import standing_heads
 from comity.node.core.intent_state import TERMS_KEPT_MAX, IntentState, decode_state
-from comity.node.intents import drafts, starts, work
-from comity.node.intents import filing as steps
-from comity.node.intents.explanations import explain_step
-from comity.node.intents.purposes import purpose_of
-from comity.node.intents.ways import _choice, reason_of, ways_that_serve
+from comity.node.facts.answers import reason_of
+from comity.node.intents.deciding import decisions
+from comity.node.intents.deciding import filing as steps
+from comity.node.intents.deciding.explanations import explain_step
+from comity.node.intents.drafting import authorities
+from comity.node.intents.drafting.purposes import purpose_of
+from comity.node.intents.drafting.ways import _choice, ways_that_serve
+from comity.node.intents.work import actuations, reports, starts
 from comity.node.signing.asking import StepWords, step_form
 from comity.node.views import node_state as views
-from comity.node.views import verifications
 from comity.node.views.wrong_versions import own_wrong
 from comity.protocol.governance import Purpose
 from comity.protocol.identifiers import sha256
@@ -87,8 +89,8 @@ def form(output: str, *inputs: str, run: str = "1", isolates: bool = True) -> St
     )
 
 
-def defaults(world: World, name: str) -> drafts.Defaults:
-    return drafts.Defaults("care", world[name].credentials["automation/apart"][1].id)
+def defaults(world: World, name: str) -> authorities.Defaults:
+    return authorities.Defaults("care", world[name].credentials["automation/apart"][1].id)
 
 
 async def asked(node: RunningNode, world: World, step: StepForm) -> StepAnswer:
@@ -100,7 +102,7 @@ async def asked(node: RunningNode, world: World, step: StepForm) -> StepAnswer:
         return pursuit is not None and pursuit.standing != "asking"
 
     await node.service.wait_for(intent, settled, 30)
-    return await node.service.call(lambda: steps.answer(node.core, intent))
+    return await node.service.call(lambda: decisions.answer(node.core, intent))
 
 
 async def made(node: RunningNode, answer: StepAnswer, content: bytes = b"x") -> bytes:
@@ -109,7 +111,7 @@ async def made(node: RunningNode, answer: StepAnswer, content: bytes = b"x") -> 
     said = ActuationForm(
         answer.intent, started.start, output.asset, sha256(content).hex(), len(content), "text/csv"
     )
-    done = await node.service.call(lambda: work.actuate(node.core, said))
+    done = await node.service.call(lambda: actuations.actuate(node.core, said))
     return bytes.fromhex(done.actuation)
 
 
@@ -176,7 +178,7 @@ async def test_a_dry_run_promotes_nothing_and_is_on_the_record(autojump: object)
         started = starts.start(north.core, StartForm(answer.intent, output.asset))
         digest = sha256(b"x").hex()
         with pytest.raises(Refused, match="promotes nothing"):
-            work.actuate(
+            actuations.actuate(
                 north.core, ActuationForm(answer.intent, started.start, output.asset, digest, 1, "text/csv")
             )
         ended = DiscardForm(
@@ -189,7 +191,7 @@ async def test_a_dry_run_promotes_nothing_and_is_on_the_record(autojump: object)
             [TermForm("dry_run")],
             passed=True,
         )
-        said = work.discard(north.core, ended)
+        said = actuations.discard(north.core, ended)
         staged = north.core.holdings.get(bytes.fromhex(said.actuation))
         verified = north.core.holdings.get(bytes.fromhex(said.verification))
         assert staged is not None
@@ -205,15 +207,15 @@ async def test_what_is_made_apart_is_seen_there_alone(autojump: object) -> None:
     a = f"{NORTH}/plain/a"
     async with running(world) as nodes:
         north = nodes[NORTH]
-        production = drafts.Defaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
+        production = authorities.Defaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
 
         async def staged(run: str) -> bytes:
             answer = await north.service.call(
                 lambda: steps.submit(north.core, form("plain/a", run=run), production)
             )
             intent = bytes.fromhex(answer.intent)
-            await until(lambda: steps.answer(north.core, intent).outcome == "execute")
-            return await made(north, steps.answer(north.core, intent), run.encode())
+            await until(lambda: decisions.answer(north.core, intent).outcome == "execute")
+            return await made(north, decisions.answer(north.core, intent), run.encode())
 
         first = await staged("s1")
         apart = await made(north, await asked(north, world, form("plain/a", run="i1")))
@@ -256,14 +258,14 @@ async def test_what_was_wrong_apart_is_over_once_it_was_made_for_all(autojump: o
         north = nodes[NORTH]
         apart = await made(north, await asked(north, world, form("plain/a")))
         failed = VerificationForm(apart.hex(), "failed")
-        await north.service.call(lambda: verifications.verify_version(north.core, failed))
+        await north.service.call(lambda: reports.verify_version(north.core, failed))
         await until(lambda: [each.newest for each in own_wrong(north.core)] == [True])
-        production = drafts.Defaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
+        production = authorities.Defaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
         anew = await north.service.call(
             lambda: steps.submit(north.core, form("plain/a", run="2"), production)
         )
-        await until(lambda: steps.answer(north.core, bytes.fromhex(anew.intent)).outcome == "execute")
-        await made(north, steps.answer(north.core, bytes.fromhex(anew.intent)))
+        await until(lambda: decisions.answer(north.core, bytes.fromhex(anew.intent)).outcome == "execute")
+        await made(north, decisions.answer(north.core, bytes.fromhex(anew.intent)))
         assert [each.newest for each in own_wrong(north.core)] == [False]
 
 
@@ -286,11 +288,11 @@ async def test_a_step_goes_on_in_the_way_in_which_it_was_asked_for(autojump: obj
     world = world_of(*SERVED)
     async with running(world) as nodes:
         north = nodes[NORTH]
-        production = drafts.Defaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
+        production = authorities.Defaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
         answer = await north.service.call(lambda: steps.submit(north.core, form("plain/a"), production))
         intent = bytes.fromhex(answer.intent)
-        await until(lambda: steps.answer(north.core, intent).outcome == "execute")
-        await made(north, steps.answer(north.core, intent))
+        await until(lambda: decisions.answer(north.core, intent).outcome == "execute")
+        await made(north, decisions.answer(north.core, intent))
         first = await asked(north, world, form("plain/b", "plain/a"))
         assert first.way == "dry_run"
         rules = (
@@ -325,7 +327,7 @@ async def test_every_answer_says_which_ways_were_looked_at(autojump: object) -> 
         await north.stop()
         reborn = north.reborn()
         reborn.core.resume()
-        later = steps.answer(reborn.core, bytes.fromhex(first.intent))
+        later = decisions.answer(reborn.core, bytes.fromhex(first.intent))
         assert (later.way, later.ways) == ("isolated", first.ways)
         past = reborn.core.requester.pursuit(bytes.fromhex(first.intent))
         assert past is not None

@@ -12,8 +12,8 @@ import pytest
 from comity.node.api import operations
 from comity.node.client.forms import OutputForm, StepForm
 from comity.node.client.problems import Refused
-from comity.node.intents.authorities import Defaults
-from comity.node.intents.drafts import case_of, draft
+from comity.node.intents.drafting.authorities import Defaults
+from comity.node.intents.drafting.drafts import case_of, draft
 from comity.node.messages.misfits import misfit
 from comity.node.signing.credentials import Wish, _body
 from comity.protocol.encoding import decode, encode

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from comity.node.intents.entitlements import held_by
+from comity.node.facts.entitlements import held_by
 from comity.node.views.credential_ends import DAY_S, credential_ends
 from comity.node.views.node_state import credentials
 from comity.protocol.envelope import SignedRecord

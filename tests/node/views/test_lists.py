@@ -14,9 +14,8 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client import FormInvalidError, NodeClient
 from comity.node.client.selections import Listed, Selection
 from comity.node.core.core import Core
-from comity.node.intents import listings
-from comity.node.intents.listings import LISTED_MAX, Filter, page_of_records
-from comity.node.views import lists
+from comity.node.views import listings, lists
+from comity.node.views.listings import LISTED_MAX, Filter, page_of_records
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Refusal
 from comity.protocol.governance import AssetRule, Revocation

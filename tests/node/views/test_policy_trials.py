@@ -17,8 +17,8 @@ from comity.node.client.governance_forms import (
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.outgoing import OutgoingAsk
-from comity.node.intents import filing
-from comity.node.intents.authorities import Defaults
+from comity.node.intents.deciding import filing
+from comity.node.intents.drafting.authorities import Defaults
 from comity.node.views.policy_trials import PAGE_DECISIONS, drafted, try_decisions
 from comity.protocol.encoding import encode
 from comity.protocol.governance import AssetRule, ColumnClass, Policy, Release

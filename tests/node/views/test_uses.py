@@ -14,9 +14,9 @@ from comity.node.client.forms import StartForm, TermForm
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.observed import Observed
 from comity.node.client.problems import Refused
-from comity.node.intents import starts
-from comity.node.intents.observing import Seen
-from comity.node.maintenance.published import releasable_to
+from comity.node.facts.observations import Seen
+from comity.node.intents.work import starts
+from comity.node.intents.work.copies import releasable_to
 from comity.node.store.port import Observation
 from comity.node.views import asset_records
 from comity.node.views.uses import Period, made_from, uses

@@ -21,10 +21,11 @@ from comity.node.client.forms import (
     StepForm,
 )
 from comity.node.client.problems import Refused
-from comity.node.intents import drafts
-from comity.node.intents import filing as steps
-from comity.node.intents.starts import start
-from comity.node.intents.work import actuate
+from comity.node.intents.deciding import decisions
+from comity.node.intents.deciding import filing as steps
+from comity.node.intents.drafting import authorities
+from comity.node.intents.work.actuations import actuate
+from comity.node.intents.work.starts import start
 from comity.node.views import node_state as views
 from comity.node.views import vote_workings as workings
 from comity.protocol.editions import Edition
@@ -59,7 +60,7 @@ async def decided(node: RunningNode, world: World, output: str, *inputs: str, **
         **changes,
     )
     credential = world[node.name].credentials["automation/main"][1].id
-    defaults = drafts.Defaults("care", credential)
+    defaults = authorities.Defaults("care", credential)
     answer = await node.service.call(partial(steps.submit, node.core, form, defaults))
     intent = bytes.fromhex(answer.intent)
 
@@ -68,7 +69,7 @@ async def decided(node: RunningNode, world: World, output: str, *inputs: str, **
         return pursuit is not None and pursuit.standing != "asking"
 
     await node.service.wait_for(intent, settled, 30)
-    return await node.service.call(partial(steps.answer, node.core, intent))
+    return await node.service.call(partial(decisions.answer, node.core, intent))
 
 
 def made(node: RunningNode, answer: StepAnswer) -> None:
@@ -181,7 +182,7 @@ async def test_approvals_that_count_and_that_do_not(autojump_clock: object) -> N
         approval = world[SOUTH].approve("officer/1", intent.record)
         useless = world[NORTH].approve("officer/2", intent.record)
         await north.service.call(partial(north.core.admit, [approval, useless]))
-        await until(lambda: steps.answer(north.core, intent.id).outcome == "execute")
+        await until(lambda: decisions.answer(north.core, intent.id).outcome == "execute")
         (said,) = working(north, answer.intent)
         rows = {row["approval"]: row for row in said["approvals"]}
         assert rows[approval.id.hex()]["classes"] == ["data-protection-officer"]

@@ -1,0 +1,45 @@
+"""The requests of agents, the suspensions of their credentials, and what their patterns let them read and make."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from comity.node.core.core import Core
+from comity.node.store.agent_requests import AgentRequests
+from comity.node.store.port import DAY_S
+from comity.protocol.errors import LocalProtocolError
+from comity.protocol.extracts import extract_of, source_of
+from comity.protocol.governance import Suspension
+from comity.protocol.identifiers import pattern_within
+from comity.protocol.verified import AnyRecord
+
+
+def requests_of(core: Core) -> AgentRequests:
+    requests = core.coalitions.agent_requests
+    if requests is None:
+        raise LocalProtocolError("this core keeps no requests of agents")
+    return requests
+
+
+def start_of_day(core: Core) -> int:
+    return core.clock.now() // DAY_S * DAY_S
+
+
+def suspensions(core: Core, credential: AnyRecord) -> list[int]:
+    """The ends of the suspensions of a credential."""
+    said = core.holdings.adverse_about({credential.id})
+    return [each.body.until for each in said if isinstance(each.body, Suspension)]
+
+
+def suspended_until(core: Core, credential: AnyRecord) -> int:
+    until = max(suspensions(core, credential), default=0)
+    return until if core.clock.now() < until < credential.body.not_after else 0
+
+
+def parted(member: str, patterns: Iterable[str]) -> tuple[list[str], list[str]]:
+    """The patterns of a credential as those of assets that it reads, and of assets that it makes."""
+    patterns = list(patterns)
+    makes = [each for each in patterns if not source_of(each)]
+    if any(pattern_within(extract_of(member, "*/**"), each) for each in patterns):
+        return ["*/**"], makes
+    return [source for each in patterns if (source := source_of(each))], makes

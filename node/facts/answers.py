@@ -1,0 +1,219 @@
+"""The answer to a step in one coalition, from the standing of its intent."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from comity.attestation.judgement.case import Governance
+from comity.attestation.judgement.tally import refused_classes
+from comity.attestation.machines.pursuit import Pursuit
+from comity.node.client.forms import LeftOut, PermittedOutput, SlotForm, StepAnswer, TermForm, WayTried
+from comity.node.client.problems import Refused
+from comity.node.core.core import Core
+from comity.node.core.crossed import crossed_by
+from comity.node.core.intent_state import decode_state
+from comity.node.facts.causes_shown import causes_shown
+from comity.node.facts.declined import declined, declined_causes
+from comity.node.facts.evidence import is_aging
+from comity.node.facts.unconfirmed import approvers_waiting
+from comity.node.facts.undeclared_columns import classed_keys, with_ended
+from comity.node.facts.unnamed_runs import is_apart
+from comity.node.messages.terms import cause_form, need_form, obligation_form
+from comity.protocol.column_classes import WITHOUT_CLASS, keys_withheld
+from comity.protocol.editions import Edition
+from comity.protocol.execution import Actuation, Claim, Intent, Permit, Vote
+from comity.protocol.outcome import Cause, Mode, Need, Obligation, full_extent, indices_of, union
+from comity.protocol.spelling import column_as_written
+from comity.protocol.verified import AnyRecord
+from comity.protocol.ways import way_in
+
+WITHDRAWN: Final = cause_form(Cause(code="intent_revoked", parameters={"kind": "intent"}))
+"""The cause given for a withdrawn intent. Voters give the same one."""
+UNGOVERNED: Final = StepAnswer(intent="", outcome="ungoverned", governed_inputs=[])
+
+
+def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: bool = False) -> StepAnswer:
+    """The answer to a step, from the standing of its intent.
+
+    Args:
+        restrictions: whether the causes of an undecided intent include rules that would restrict it. They are no reason
+            why it waits, but people who are asked to approve it read them.
+        by_asset: whether the answer gives the reasons of each asset of an undecided intent, too.
+
+    Raises:
+        Refused: this node has no such intent.
+    """
+    pursuit = core.requester.pursuit(intent)
+    if pursuit is None:
+        raise Refused("not_found", f"this node has no intent {intent.hex()[:16]}", 404)
+    votes, realm = _votes(core, pursuit), pursuit.intent.header.realm
+    row = core.store.intent(intent)
+    ways = decode_state(row.state).ways if row is not None else []
+    common: dict[str, Any] = {
+        "intent": intent.hex(),
+        "votes": votes,
+        "governed_inputs": _input_names(core, pursuit.intent.body),
+        "way": way_in(realm),
+        "apart": realm if is_apart(core, realm) else "",
+        "records_unbound": core.holdings.edition is not Edition.FIRST,
+        "ways": ways,
+        "way_reason": reason_of(ways),
+    }
+    led_to = {"refused": "refuse", "expired": "defer", "permitted": ""}
+    causes = causes_shown(core, pursuit.causes, led_to.get(pursuit.standing, "" if restrictions else "defer"))
+    needs = [need_form(need) for need in pursuit.needs]
+    if pursuit.standing == "permitted" and pursuit.permit is not None:
+        outputs = _for_bridge(core, pursuit.intent, pursuit.permit.body)
+        whole = len(pursuit.permit.body.claims) == len(pursuit.intent.body.classes)
+        restricted = not whole or any(output.mode != "execute" for output in outputs)
+        return StepAnswer(
+            outcome="restrict" if restricted else "execute",
+            outputs=outputs,
+            permit=pursuit.permit.id.hex(),
+            expires=pursuit.permit.body.expires,
+            causes=causes,
+            left_waiting=[] if whole else _left_waiting(core, pursuit.intent.body, pursuit.permit.body),
+            left_out=[] if whole else _left_out(core, pursuit, pursuit.permit.body.claims),
+            **common,
+        )
+    if pursuit.standing == "refused":
+        return StepAnswer(outcome="refuse", causes=causes, left_out=_left_out(core, pursuit, ()), **common)
+    if pursuit.standing == "expired":
+        cause = TermForm("intent_expired", message="it was asked for too often or for too long")
+        return StepAnswer(outcome="refuse", causes=[cause, *causes], **common)
+    if pursuit.standing == "withdrawn":
+        return StepAnswer(outcome="refuse", causes=[WITHDRAWN], **common)
+    own = core.identity.member
+    if own not in core.holdings.epoch.members:
+        # Votes and reasons of before have no meaning any more.
+        common["votes"] = {}
+        causes = causes_shown(core, (Cause("not_a_member", parameters={"member": own}),))
+        needs = [need_form(Need("membership", parameters={"member": own}))]
+        return StepAnswer(outcome="defer", causes=causes, needs=needs, **common)
+    outcome: Any = "held" if pursuit.standing == "held" else "defer"
+    wanted = frozenset(str(need.parameters.get("class")) for need in pursuit.needs if need.code == "approval")
+    causes += (*declined_causes(declined(core, pursuit.intent, wanted)), *approvers_waiting(core, wanted))
+    left_out = _left_out(core, pursuit, ()) if by_asset else []
+    return StepAnswer(
+        outcome=outcome,
+        causes=causes,
+        needs=needs,
+        left_out=left_out,
+        attest=is_aging(core, pursuit),
+        **common,
+    )
+
+
+def _for_bridge(core: Core, asked: AnyRecord, permit: Permit) -> list[PermittedOutput]:
+    """The outputs of a permit, with the classes that follow into them and those that end there."""
+    outputs = claimed_outputs(asked.body, permit.claims, core.holdings.governance())
+    return with_ended(core, outputs, asked.body.classes, crossed_by(core, asked.id))
+
+
+def _left_waiting(core: Core, intent: Intent, permit: Permit) -> list[SlotForm]:
+    """The slots that a permit leaves out although no vote refuses them. Something that is named is missing for them."""
+    votes = core.holdings.get_all(permit.votes, Vote)
+    out = refused_classes(votes) | {claim.index for claim in permit.claims}
+    left = (group for index, group in enumerate(intent.classes) if index not in out)
+    return [SlotForm(group.asset, item.partition) for group in left for item in group.items]
+
+
+def _left_out(core: Core, pursuit: Pursuit, claims: Iterable[Claim]) -> list[LeftOut]:
+    """The classes that are not among the claims of a permit, with all that the votes say about each."""
+    claimed = {claim.index for claim in claims}
+    left: list[LeftOut] = []
+    for index, group in enumerate(pursuit.intent.body.classes):
+        if index not in claimed:
+            outcomes = [vote.body.judgements[index].outcome for vote in pursuit.votes.values()]
+            causes = union(*(outcome.causes for outcome in outcomes))
+            needs = union(*(outcome.needs for outcome in outcomes))
+            is_refused = any(outcome.mode is Mode.REFUSE for outcome in outcomes)
+            said = causes_shown(core, causes, "refuse" if is_refused else "defer")
+            left.append(LeftOut(group.asset, said, [need_form(need) for need in needs]))
+    return left
+
+
+def _input_names(core: Core, intent: Intent) -> list[str]:
+    """The whole ids of the inputs that an intent rests on: their bytes are verified before use."""
+    inputs = (core.holdings.get(i) for i in intent.inputs())
+    return sorted({r.body.asset for r in inputs if r is not None and isinstance(r.body, Actuation)})
+
+
+def _votes(core: Core, pursuit: Pursuit) -> dict[str, str]:
+    """For each member, the lowest mode of its vote, or the reason why there is no vote."""
+    said: dict[str, str] = {}
+    for member in sorted(core.holdings.epoch.members):
+        vote = pursuit.votes.get(member)
+        if vote is not None:
+            modes: Iterable[Mode] = (j.outcome.mode for j in vote.body.judgements)
+            said[member] = str(min(modes, key=lambda mode: mode.rank))
+        else:
+            said[member] = pursuit.declined.get(member, "silent")
+    return said
+
+
+def permitted_outputs(intent: Intent, permit: Permit) -> list[PermittedOutput]:
+    """A permit in the form that the bridge gets: one entry per permitted item."""
+    return claimed_outputs(intent, permit.claims)
+
+
+def obligation_for_bridge(obligation: Obligation) -> TermForm:
+    """An obligation in the form that the bridge gets: a column has the name that it has in the table."""
+    form, column = obligation_form(obligation), obligation.parameters.get("column")
+    return (
+        replace(form, parameters=form.parameters | {"column": column_as_written(column)})
+        if isinstance(column, str)
+        else form
+    )
+
+
+def claimed_outputs(
+    intent: Intent, claims: Iterable[Claim], governance: Governance | None = None
+) -> list[PermittedOutput]:
+    """Claims in the form that the bridge gets: one entry per item. With the governance, they name the classes."""
+    outputs: list[PermittedOutput] = []
+    for claim in claims:
+        group = intent.classes[claim.index]
+        full = full_extent(len(group.items), len(group.columns))
+        columns = [column_as_written(group.columns[i]) for i in sorted(indices_of(claim.extent.columns))]
+        keys = (
+            b""
+            if group.columns
+            else b"".join(sorted(keys_withheld(claim.state.column_classes, claim.obligations)))
+        )
+        obligations = [each for each in claim.obligations if not keys or each.code != WITHOUT_CLASS]
+        classed = classed_keys(governance, group, claim.state) if governance is not None else []
+        outputs.extend(
+            PermittedOutput(
+                asset=group.asset,
+                partition=group.items[index].partition,
+                mode="execute" if claim.mode is Mode.EXECUTE else "restrict",
+                columns=columns,
+                all_columns=claim.extent.columns == full.columns and not keys,
+                obligations=[obligation_for_bridge(obligation) for obligation in obligations],
+                withheld_keys=keys.hex(),
+                classed=classed,
+            )
+            for index in sorted(indices_of(claim.extent.items))
+        )
+    return outputs
+
+
+def reason_of(tried: Sequence[WayTried]) -> str:
+    """Say in a sentence why the chosen way was taken; empty if there was nothing to choose."""
+    chosen = next((each for each in tried if each.chosen), None)
+    if chosen is None:
+        return ""
+    if len(tried) == 1:
+        return "it is the only way that serves the purpose and that the step can work in"
+    if chosen.outcome in ("execute", "restrict"):
+        said = "it is the least harmful way that would be permitted"
+        if chosen.outcome == "restrict":
+            said += ", and it is narrowed to what the permit lists"
+        waits = next((each.way for each in tried if each.outcome == "confirm"), None)
+        return said + (f"; {waits} would need a person's word" if waits is not None else "")
+    if chosen.outcome == "confirm":
+        return "without a person's word no way would be permitted; it is the least harmful that lacks nothing else"
+    return "no way would be permitted, and what is said of the most harmful one says the most"

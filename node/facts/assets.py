@@ -1,0 +1,51 @@
+"""The ids of assets, and what the governance in force says about an asset."""
+
+from __future__ import annotations
+
+from comity.attestation.judgement.case import Governance
+from comity.node.client.problems import Refused
+from comity.node.core.core import Core
+from comity.protocol.spelling import asset_spelled, assets_as_written
+
+ADOPTION = ("comity", "adopt")
+"""The orchestrator and the step of an intent that brings present data into lineage."""
+
+
+def asset_id(core: Core, name: str) -> str:
+    """The whole id of an asset: a name without the domain of a present or former member is this organization's own."""
+    name = asset_spelled(name)
+    domain, slash, _ = name.partition("/")
+    if slash and domain in core.coalitions.domains():
+        return name
+    return f"{core.identity.member}/{name}"
+
+
+def named_here(core: Core, asset: str) -> str:
+    """The name of an asset as people here write it: an own one without the member."""
+    return assets_as_written(asset.removeprefix(f"{core.identity.member}/"))
+
+
+def governance_in(core: Core) -> Governance:
+    """The governance in force in a coalition.
+
+    Raises:
+        Refused: `governance_missing`.
+    """
+    governance = core.holdings.governance()
+    if governance is None:
+        raise Refused("governance_missing", "the taxonomy or policies of the epoch have not arrived yet", 503)
+    return governance
+
+
+def columns_listed(governance: Governance, asset: str) -> tuple[str, ...]:
+    """The columns that signed policy lists for an asset. An output has them if its definition declares none."""
+    for bundle in governance.bundles:
+        rule = bundle.rule_for(asset)
+        if rule is not None and rule.columns:
+            return tuple(column.name for column in rule.columns)
+    return ()
+
+
+def governs(core: Core, name: str) -> bool:
+    """Whether a policy of a coalition covers an asset."""
+    return governance_in(core).governs(asset_id(core, name))

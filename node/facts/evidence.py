@@ -1,0 +1,61 @@
+"""Which evidence a coalition appraises, and whether the evidence of an intent is still good.
+
+Spec: docs/spec/evidence.md sections 2 and 4.
+"""
+
+from __future__ import annotations
+
+from comity.attestation.judgement.case import Grants
+from comity.attestation.machines.pursuit import Pursuit
+from comity.node.client.evidence_forms import ContextForm
+from comity.node.core.challenges import RENEW_S
+from comity.node.core.core import Core
+from comity.protocol.editions import Edition
+from comity.protocol.execution import ContextMeasurement
+
+
+def appraises_devices(core: Core) -> bool:
+    """Whether a coalition judges by an edition that knows devices, challenges and lock files."""
+    return core.holdings.edition >= Edition.THIRD
+
+
+def is_challenged(core: Core) -> bool:
+    return appraises_devices(core) and not core.is_alone
+
+
+def has_device(core: Core, context: ContextForm | None) -> bool:
+    """Whether a step is about to give the evidence of a device, and this coalition appraises it."""
+    return context is not None and bool(context.device) and appraises_devices(core)
+
+
+def foreseen(core: Core, context: ContextForm | None, tier: int = 0) -> Grants:
+    """The evidence that a dry run supposes: fresh, and of a given tier or of the highest that the device can give."""
+    best = 0 if context is None or not has_device(core, context) else 2 if context.device == "tpm2" else 3
+    return Grants(tier=tier or best, fresh=is_challenged(core))
+
+
+def rules_read_freshness(core: Core) -> bool:
+    """Whether a rule of the coalition or of an owner may depend on `context.fresh`."""
+    governance = core.holdings.governance()
+    texts = [bundle.policy.rules for bundle in governance.bundles] if governance is not None else []
+    texts += [record.body.rules for record in core.holdings.state.of_kind("owner_policy")]
+    return any("fresh" in text for text in texts)
+
+
+def measurement_in(core: Core, context: ContextForm) -> ContextMeasurement:
+    return context.measurement(with_lock=appraises_devices(core))
+
+
+def is_of_another(core: Core, pursuit: Pursuit, context: ContextForm) -> bool:
+    """Whether the evidence of an intent is not the software measurement of this context."""
+    held = pursuit.evidence()
+    return held is None or (held.body.type, held.body.context) != ("software", measurement_in(core, context))
+
+
+def is_aging(core: Core, pursuit: Pursuit) -> bool:
+    """Whether new evidence would keep an intent fresh, or make it so, for a rule that reads freshness."""
+    held = pursuit.evidence()
+    is_old = held is not None and core.clock.now() - held.header.at >= (
+        RENEW_S if held.body.challenges else 1
+    )
+    return is_old and is_challenged(core) and rules_read_freshness(core)

@@ -1,0 +1,195 @@
+"""Checks whether a permit can still be used after later records, and whether its slots are free.
+
+Spec: docs/spec/decision.md section 7.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from comity.attestation.judgement.adverse import weigh_adverse
+from comity.attestation.judgement.case import Case, Fault
+from comity.attestation.judgement.judge import judge
+from comity.attestation.judgement.lineage import columns_beyond, lacks_signature
+from comity.attestation.judgement.tally import doubtful_voters
+from comity.attestation.machines.gathering import has_approval_set_aside
+from comity.attestation.machines.holdings import Holdings
+from comity.attestation.machines.voter import build_case
+from comity.node.client.problems import Refused
+from comity.node.core.core import Core
+from comity.node.core.heads import replaced
+from comity.node.facts.standings import newest_decision
+from comity.protocol.execution import (
+    Actuation,
+    Ask,
+    Claim,
+    ClassJudgement,
+    Intent,
+    Item,
+    ItemClass,
+    Observation,
+    Permit,
+    Start,
+    Verification,
+    Vote,
+)
+from comity.protocol.relied import relied_on
+from comity.protocol.verified import AnyRecord, VerifiedRecord
+
+
+def doubtful(holdings: Holdings, permit: AnyRecord) -> tuple[str, ...]:
+    """Members that are shown to have voted twice, if the permit has no quorum without them; otherwise empty.
+
+    Nothing is started under such a permit.
+    """
+    epoch = holdings.epochs.get(permit.body.epoch)
+    votes = holdings.get_all(permit.body.votes, Vote)
+    return doubtful_voters(votes, epoch, holdings.discounted(epoch.id)) if epoch is not None else ()
+
+
+def is_spoken_against(holdings: Holdings, intent: AnyRecord, permit: AnyRecord) -> bool:
+    """Whether records that the voters did not know speak against a permit, and change what it permits.
+
+    A member changes nothing by repeating what the voters knew, or by taking back a statement of its own that nothing
+    rests on. Otherwise any member could take away a permit and the work that was done under it.
+
+    Raises:
+        Refused: `not_permitted`, `governance_missing`: records that are needed for the answer are missing here.
+    """
+    ask = holdings.get(permit.body.ask, Ask)
+    if ask is None:
+        raise Refused("not_permitted", "the permit's ask is gone")
+    governance = holdings.governance()
+    if governance is None:
+        raise Refused("governance_missing", "taxonomy or policies of the epoch have not arrived yet", 503)
+    relied, _ = relied_on(ask, intent, holdings.get)
+    asked_with = (relied[i].record for i in ask.body.relied if i in relied)
+    if holdings.sets_aside(intent.body.credential) or has_approval_set_aside(asked_with, holdings):
+        return True
+    case = build_case(governance, holdings, intent, ask, relied)
+    votes = holdings.get_all(permit.body.votes, Vote)
+    named = {i for vote in votes for i in vote.body.adverse}
+    known = replace(case, candidates=tuple(r for r in case.candidates if r.id in named))
+    effects, words = _effects(case)
+    effects_known, words_known = _effects(known)
+    if effects != effects_known:
+        return True
+    if words == words_known:
+        return False
+    before, now = judge(known), judge(case)
+    if isinstance(before, Fault) or isinstance(now, Fault):
+        return True
+    permitted: list[int] = [claim.index for claim in permit.body.claims]
+    return any(_permitted(before.classes[i]) != _permitted(now.classes[i]) for i in permitted)
+
+
+def require_nothing_adverse(holdings: Holdings, intent: AnyRecord, permit: AnyRecord) -> None:
+    """Refuse to go on under a permit if a record that came after the decision speaks against it.
+
+    A node that holds a revocation refuses an unstarted permit at once (docs/spec/decision.md section 7).
+    """
+    if is_spoken_against(holdings, intent, permit):
+        raise Refused("adverse_held", "a record that came after the decision speaks against it")
+
+
+def is_stopped(core: Core, intent: VerifiedRecord[Intent]) -> bool:
+    """Whether an intent is permitted but can no longer begin, for example because an approval was taken back.
+
+    False if work has begun under the permit, if the permit has expired, or if records that it rests on are missing
+    here.
+    """
+    permit = newest_decision(core, intent)
+    if permit is None or not isinstance(permit.body, Permit) or core.clock.now() >= permit.body.expires:
+        return False
+    about = core.holdings.about(permit.id)
+    if any(isinstance(each.body, Start) and each.member == permit.member for each in about):
+        return False
+    try:
+        return is_spoken_against(core.holdings, intent, permit)
+    except Refused:
+        return False
+
+
+def permitted_slot(
+    intent: Intent, permit: Permit, asset: str, partition: str
+) -> tuple[ItemClass, Item, Claim] | None:
+    """The class and the item of an output, with the claim that permits it; None if the permit does not."""
+    for claim in permit.claims:
+        group = intent.classes[claim.index]
+        index = group.index_of(partition) if group.asset == asset else None
+        if index is not None and any(first <= index <= last for first, last in claim.extent.items):
+            return group, group.items[index], claim
+    return None
+
+
+def require_within(made: Actuation, claim: Claim, group: ItemClass) -> None:
+    """Refuse a version with a column that is not permitted, or without the signature of the attested context."""
+    if beyond := columns_beyond(made.content.columns, claim, group):
+        raise Refused("column_not_permitted", f"{beyond[0]} is outside of the permitted extent")
+    if lacks_signature(made, claim):
+        said = f"the context that was attested for tier {claim.state.tier} has not signed {made.asset}"
+        raise Refused(
+            "output_unsigned", said, hint="run the step again: the process that attests has to write"
+        )
+
+
+def require_free_slot(core: Core, intent: AnyRecord, asset: str, partition: str) -> None:
+    """Refuse an intent if another intent has filled its slot in the meantime.
+
+    If two intents are for one slot, the first one that is done gets it. The other has to ask again, for the next
+    generation.
+    """
+    for group in intent.body.classes:
+        index = group.index_of(partition) if group.asset == asset else None
+        if index is not None:
+            item = group.items[index]
+            before = replaced(core.store, core.holdings, asset, partition, intent.header.realm).get(partition)
+            if before != item.previous:
+                newest = core.holdings.get(before)
+                generation = newest.body.generation if newest is not None else 0
+                raise Refused(
+                    "slot_taken",
+                    f"generation {generation} of {asset} is the newest that stands meanwhile",
+                    hint="run the step again: it asks for the next generation",
+                )
+            slot = (core.identity.member, asset, partition, item.generation)
+            if core.holdings.promoted_in(slot):
+                # It is not a head, for example because the asset was in another member's namespace for a while.
+                what = f"generation {item.generation} of {asset} was made already, and does not count as its newest"
+                raise Refused("slot_taken", what, hint="the writers of the asset agree on whose it is")
+
+
+def promoted_partitions(about: Iterable[AnyRecord], permit: bytes, asset: str) -> set[str]:
+    """The partitions of an asset that were promoted under a permit, by the records about it."""
+    return {
+        r.body.partition
+        for r in about
+        if isinstance(r.body, Actuation)
+        and (r.body.permit, r.body.asset) == (permit, asset)
+        and r.header.outcome == "promoted"
+    }
+
+
+def _permitted(judgement: ClassJudgement) -> tuple[object, ...]:
+    outcome = judgement.outcome
+    return outcome.mode, outcome.extent, outcome.obligations, judgement.live
+
+
+def _effects(case: Case) -> tuple[tuple[object, ...], frozenset[bytes]]:
+    """The effects of the candidates on the records relied on, and the statements among these that they strike.
+
+    The effects do not depend on who says it. Statements are observations and verifications.
+    """
+    found = weigh_adverse(case.candidates, case.intent, case.ask, case.relied, case.known, case.speakers())
+    against = {
+        (subject, finding.mode, finding.cause.code)
+        for subject, findings in found.against.items()
+        for finding in findings
+    }
+    # Two records of which only one may stand strike each other. Only the one that was relied on matters.
+    rivals = {record.id for record in case.candidates} - case.relied.keys()
+    words = {i for i, r in case.relied.items() if isinstance(r.body, Observation | Verification)}
+    struck = found.struck.keys() - rivals
+    effects = (against, struck - words, frozenset(found.added), found.overflows, found.marked)
+    return effects, frozenset(struck & words)

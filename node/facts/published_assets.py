@@ -1,0 +1,93 @@
+"""The assets that partners publish, and the governance state of a version. Functions of the core."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from comity.node.client.forms import PartnerAsset
+from comity.node.core.core import Core
+from comity.node.core.heads import standing
+from comity.node.facts.unnamed_runs import usual_realm
+from comity.node.facts.versions import lineage_problem
+from comity.node.messages.terms import governance_form
+from comity.node.store.head_names import filed_as, heads_by_asset
+from comity.node.store.port import Head
+from comity.protocol.execution import Actuation
+from comity.protocol.governance_state import GovernanceState
+from comity.protocol.verified import VerifiedRecord
+
+PARTNER_SLOTS_MAX: Final = 2_000
+"""The number of versions in one namespace that are listed. So no member can hide those of another."""
+
+
+def all_partner_assets(core: Core) -> list[PartnerAsset]:
+    """The same as `partner_assets`, in all coalitions of the node. The newest version of each slot counts."""
+    rows = (row for each in core.coalitions.present() for row in partner_assets(each))
+    newest = {(row.asset, row.partition): row for row in sorted(rows, key=lambda row: row.generation)}
+    return [newest[slot] for slot in sorted(newest)]
+
+
+def partner_assets(core: Core) -> list[PartnerAsset]:
+    """The newest promoted versions of other members' assets whose lineage this node holds and finds sound.
+
+    The versions are those of the realm in which this node's runs usually work.
+    """
+    rows: list[PartnerAsset] = []
+    for head in _partner_heads(core)[0]:
+        stands = standing(core.holdings, head)
+        made = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
+        if made is None or made.header.governance is None:
+            continue
+        if lineage_problem(core, made) is None:
+            rows.append(_partner_asset(made, made.header.governance))
+    return sorted(rows, key=lambda row: (row.asset, row.partition))
+
+
+def slots_left_out(core: Core) -> int:
+    """The number of versions that `all_partner_assets` leaves out, because a namespace has too many."""
+    return sum(_partner_heads(each)[1] for each in core.coalitions.present())
+
+
+def _partner_heads(core: Core) -> tuple[list[Head], int]:
+    """The heads of partners, and how many are left out. Large assets get equal shares, for their last partitions."""
+    chosen: list[Head] = []
+    partners = (m for m in core.holdings.epoch.members.values() if m.id != core.identity.member)
+    known, realm = 0, usual_realm(core)
+    for domain in (domain for partner in partners for domain in partner.namespaces):
+        assets = sorted(heads_by_asset(core.store, filed_as(domain, realm), core.coalition), key=len)
+        room = PARTNER_SLOTS_MAX
+        for place, heads in enumerate(assets):
+            share = min(len(heads), -(-room // (len(assets) - place)))
+            chosen += heads[len(heads) - share :]
+            room, known = room - share, known + len(heads)
+    return chosen, known - len(chosen)
+
+
+def _partner_asset(made: VerifiedRecord[Actuation], state: GovernanceState) -> PartnerAsset:
+    body = made.body
+    return PartnerAsset(
+        asset=body.asset,
+        partition=body.partition,
+        actuation=made.id.hex(),
+        digest=body.content.digest.hex(),
+        media_type=body.content.media_type,
+        generation=body.generation,
+        made_at=made.header.at,
+        rows=body.content.rows,
+        columns=list(body.content.columns),
+        governance=governance_form(state),
+    )
+
+
+def published_names(core: Core) -> list[str]:
+    """The ids of partners' assets that a policy names without a wildcard, except for the member."""
+    governance = core.holdings.governance()
+    names: set[str] = set()
+    for bundle in governance.bundles if governance is not None else ():
+        for rule in bundle.policy.assets:
+            member, _, path = rule.pattern.partition("/")
+            if not path or "*" in path:
+                continue
+            domains = [d for m in core.holdings.epoch.members.values() for d in m.namespaces]
+            names |= {f"{domain}/{path}" for domain in domains if member in ("*", domain)}
+    return sorted(n for n in names if core.holdings.epoch.writer_of(n) != core.identity.member)

@@ -1,0 +1,120 @@
+"""Says who can put their name to a held run, which nobody has asked for with a key of their own.
+
+A click in an orchestrator proves nothing about the person. Policy may want to know the person, and then defers the step
+until there is a launch ticket. Somebody signs that ticket for the held run, and the run goes on under their credential.
+Functions of the core.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
+from comity.attestation.authority.findings import Finding
+from comity.attestation.machines.gathering import chain_of
+from comity.node.core.core import Core
+from comity.node.core.crossed import together
+from comity.node.facts.assets import governs
+from comity.node.facts.entitlements import credentials_for
+from comity.node.facts.held_runs import HeldRun, held_runs
+from comity.node.facts.revocations import state_of
+from comity.node.facts.unnamed_runs import realm_under
+from comity.node.messages.sentences import cause_sentence
+from comity.protocol.execution import Intent
+from comity.protocol.governance import Credential
+from comity.protocol.tickets import ticket_named, tickets_in
+from comity.protocol.verified import AnyRecord, VerifiedRecord
+
+if TYPE_CHECKING:
+    from comity.node.client.answers import Term
+
+Json: TypeAlias = Any
+
+NEED: Final = "launch_ticket"
+ASSETS_MAX: Final = 256
+"""Assets that a ticket can name (docs/spec/execution.md)."""
+
+
+def signable(core: Core, intent: VerifiedRecord[Intent], needs: Iterable[Term], public: str) -> Json:
+    """The held run that waits for an intent and for somebody's name, and the credentials of a key that may sign it.
+
+    None if no run waits for that. Each credential has `why`, which is empty if its holder can sign.
+
+    Raises:
+        Refused: `form_invalid`.
+    """
+    if intent.member != core.identity.member or all(need["code"] != NEED for need in needs):
+        return None
+    wanted = together(core, intent.id)[0][1].hex()
+    waiting = [each for each in held_runs(core) if any(step.intent == wanted for step in each.steps)]
+    # Of equal runs, the one that the intent belongs to comes first.
+    waiting.sort(key=lambda each: (each.origin != intent.body.run.run, each.since, each.run))
+    held = next((each for each in waiting if each.makes and not is_signed(core, each)), None)
+    if held is None or len(held.makes) > ASSETS_MAX:
+        return None
+    own = [each for each in (credentials_for(core, public) if public else []) if each.member == intent.member]
+    return {
+        "run": held.origin,
+        "job": held.job,
+        "assets": _named_in(core, held),
+        "purpose": "" if held.purposes else intent.body.purpose,
+        "signers": [
+            {
+                "credential": each.id.hex(),
+                "member": each.member,
+                "subject": each.body.subject,
+                "why": why_refused(core, held, each),
+            }
+            for each in own
+        ],
+    }
+
+
+def _named_in(core: Core, held: HeldRun) -> list[str]:
+    """The assets for a ticket. Partners do not get the names of those that only other coalitions know."""
+    if core.is_alone or not core.coalitions.are_several:
+        return held.makes
+    asked = {group.asset for intent in _intents(core, held) for group in intent.body.classes}
+    return [asset for asset in held.makes if asset in asked or governs(core, asset)]
+
+
+def why_refused(core: Core, held: HeldRun, credential: VerifiedRecord[Credential]) -> str:
+    """Why a run would be refused under a credential, as far as the credential says so; empty if it says nothing."""
+    governance = core.holdings.governance()
+    if governance is None:
+        return "the policies of the coalition have not arrived here yet"
+    links = chain_of(credential.id, core.holdings)
+    if any(state_of(core, link) for link in links):
+        return "the credential, or one above it, was revoked"
+    relied = {link.id: link for link in links}
+    chain = read_chain(credential.id, relied, governance.epoch, governance.taxonomy, core.clock.now())
+    if not isinstance(chain, Chain):
+        return _sentence(chain)
+    realm = realm_under(credential.body)
+    for intent in _intents(core, held):
+        for group in intent.body.classes:
+            problem = bound_problem(chain, "materialize", group.asset, realm, intent.body.purpose)
+            if problem is not None:
+                return _sentence(problem)
+    return ""
+
+
+def is_signed(core: Core, held: HeldRun) -> bool:
+    """Whether somebody has signed a ticket for a run, or it was asked for with one."""
+    tickets = tickets_in(base64.b64decode(held.ticket)) if held.ticket else []
+    return any(each.header.coalition == core.coalition for each in tickets) or any(
+        ticket_named(each) is not None for each in _intents(core, held)
+    )
+
+
+def _intents(core: Core, held: HeldRun) -> list[AnyRecord]:
+    """The intents that a run waits for. They name the governed assets; a credential need not cover any others."""
+    steps = (together(core, bytes.fromhex(step.intent)) for step in held.steps if step.intent)
+    found = (core.holdings.get(intent) for asked in steps for _, intent in asked)
+    return [each for each in found if each is not None and isinstance(each.body, Intent)]
+
+
+def _sentence(found: Finding) -> str:
+    return cause_sentence(found.cause.code, found.cause.parameters) or found.cause.code

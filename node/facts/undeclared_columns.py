@@ -1,0 +1,163 @@
+"""The classed columns that an output may have although it does not declare them.
+
+They are those of its inputs, and those that a policy lists for it. The judgement ends their classes, which is right
+only if somebody sees that the output lacks them. So the intent of an output that nobody will see names them, too. For
+other outputs the bridge learns of them, and has to look.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+
+import msgspec
+
+from comity.attestation.judgement.case import Governance
+from comity.attestation.judgement.following import EVERY, Classed, inherited, listing, unpacked
+from comity.attestation.judgement.lineage import Input
+from comity.node.client.forms import OutputForm, PermittedOutput
+from comity.node.client.lineage_forms import ClassedKeys
+from comity.node.core.core import Core
+from comity.protocol.column_classes import column_key
+from comity.protocol.contradictions import Slot
+from comity.protocol.editions import Edition
+from comity.protocol.execution import Intent, ItemClass, Permit
+from comity.protocol.governance_state import GovernanceState
+from comity.protocol.limits import COLUMNS_MAX
+from comity.protocol.spelling import column_as_written, column_spelled
+from comity.protocol.verified import AnyRecord
+
+_Versions = Iterable[tuple[Core, AnyRecord]]
+
+
+def with_undeclared(
+    core: Core, classes: Sequence[ItemClass], outputs: Mapping[str, OutputForm], supposed: Iterable[Input]
+) -> tuple[ItemClass, ...]:
+    """The classes of an intent, in which each unseen output also has the classed columns that it does not declare.
+
+    Names of another coalition do not cross, so those columns stay undeclared.
+    """
+    if not any(each.is_unseen for each in outputs.values()):
+        return tuple(classes)
+    more = [(core, each.actuation) for each in supposed]
+    classed, names = _classed(core, classes, lambda _: more)
+    found = list(classes)
+    for index, group in enumerate(classes):
+        if group.columns and outputs[group.asset].is_unseen:
+            keys = (classed[index].keys() & names.keys()).difference(map(column_key, group.columns))
+            columns = (*group.columns, *sorted(names[key] for key in keys))
+            found[index] = msgspec.structs.replace(group, columns=columns[:COLUMNS_MAX])
+    return tuple(found)
+
+
+def with_ended(
+    core: Core,
+    outputs: list[PermittedOutput],
+    classes: Sequence[ItemClass],
+    crossed: Mapping[bytes, Sequence[Slot]],
+) -> list[PermittedOutput]:
+    """Permitted outputs, each with the classed columns that its list of columns leaves out.
+
+    Args:
+        crossed: the versions of other coalitions behind each origin.
+    """
+    if not any(each.columns for each in outputs):
+        return outputs
+
+    def of_others(group: ItemClass) -> _Versions:
+        slots = (slot for crossing in group.crossings for slot in crossed.get(crossing.origin, ()))
+        return (held for slot in slots for held in core.coalitions.versions_in(slot))
+
+    classed, names = _classed(core, classes, of_others)
+    of_asset: dict[str, dict[bytes, str]] = {}
+    for group, keys in zip(classes, classed, strict=True):
+        of_asset.setdefault(group.asset, {}).update(keys)
+    # The items of one claim share their list of columns.
+    ended: dict[int, dict[str, str]] = {}
+    for output in (each for each in outputs if id(each.columns) not in ended):
+        has = {column_key(column_spelled(name)) for name in output.columns}
+        left = ((key, given) for key, given in of_asset[output.asset].items() if has and key not in has)
+        ended[id(output.columns)] = dict(sorted((column_as_written(names.get(k, "")), c) for k, c in left))
+    return [replace(each, ended=some) if (some := ended[id(each.columns)]) else each for each in outputs]
+
+
+def _classed(
+    core: Core, classes: Sequence[ItemClass], more: Callable[[ItemClass], _Versions]
+) -> tuple[list[dict[bytes, str]], dict[bytes, str]]:
+    """For each output, one class of each classed column that it may have; and the names that are known. Both by key.
+
+    Args:
+        more: gives the inputs that the intent does not list.
+    """
+    governance = core.holdings.governance()
+    if governance is None or governance.edition < Edition.THIRD:
+        return [{} for _ in classes], {}
+    found: list[dict[bytes, str]] = []
+    names = set[str]()
+    # The partitions of an asset are mostly alike.
+    known: dict[object, dict[bytes, str]] = {}
+    for group in classes:
+        classed = _by_key(listing(governance, group.asset))
+        classed |= {column_key(note.name): min(note.classes) for note in group.column_notes if note.classes}
+        names.update(group.columns, (note.name for note in group.column_notes))
+        ids = sorted({*group.inputs, *(version for item in group.items for version in item.inputs)})
+        read = [(core, made) for made in map(core.holdings.get, ids) if made is not None]
+        kinds = {
+            (holder.coalition, made.body.asset, made.body.content.columns, state.column_classes): (
+                holder,
+                made,
+            )
+            for holder, made in (*read, *more(group))
+            if (state := made.header.governance) is not None
+        }
+        for kind, (holder, made) in kinds.items():
+            if kind not in known:
+                known[kind] = _of_version(holder, made, names)
+            classed |= known[kind]
+        # One function makes an output and its parents, so it has read the inputs of all.
+        for index in group.parents:
+            classed |= found[index]
+        found.append(classed)
+    if not any(found):
+        return found, {}
+    listed = (rule.columns for bundle in governance.bundles for rule in bundle.policy.assets)
+    named = {column_key(name): name for name in sorted(names)}
+    if any(not classed.keys() <= named.keys() for classed in found):
+        named = {column_key(each.name): each.name for some in listed for each in some} | named
+    return found, named
+
+
+def _of_version(core: Core, made: AnyRecord, names: set[str]) -> dict[bytes, str]:
+    """The classed columns of a version. The names that its records have are added to `names`."""
+    governance, state = core.holdings.governance(), made.header.governance
+    if governance is None or state is None:
+        return {}
+    names.update(made.body.content.columns)
+    asked, permit = core.holdings.get(made.body.intent, Intent), core.holdings.get(made.body.permit, Permit)
+    if asked is None or permit is None:
+        return _by_key(unpacked(governance, state.column_classes))
+    for group in (each for each in asked.body.classes if each.asset == made.body.asset):
+        names.update(group.columns, (note.name for note in group.column_notes))
+    return _by_key(inherited(governance, [Input(made, state)], {asked.id: asked, permit.id: permit}))
+
+
+def _by_key(classed: Classed) -> dict[bytes, str]:
+    """A class that every column has stays with the declared ones, so it is left out."""
+    return {key: label[0] for label in sorted(classed) for key in classed[label] if key != EVERY}
+
+
+def classed_keys(governance: Governance, group: ItemClass, state: GovernanceState) -> list[ClassedKeys]:
+    """The classes that a column of an output could lose by getting another name.
+
+    The state of an output that declares no columns has the keys of the classed columns of its inputs, too.
+    """
+    read, made = defaultdict[str, set[bytes]](set), defaultdict[str, set[bytes]](set)
+    for (name, origin), keys in unpacked(governance, () if group.columns else state.column_classes).items():
+        made[name] |= keys
+        read[name] |= keys if origin != group.asset else set()
+    return [
+        ClassedKeys(name, b"".join(sorted(keys)).hex(), b"".join(sorted(made[name])).hex())
+        for name, keys in sorted(read.items())
+        if EVERY not in made[name]
+    ]

@@ -1,0 +1,329 @@
+"""Explains what would be decided on a step now, as this node sees it, and what would lift a deferral.
+
+Nothing is filed, stored or sent. The intent is marked as an explanation, so it is never the same record as a filed one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.judgement.case import Case, Fault, Judgement
+from comity.attestation.judgement.explain import Explanation, both, explain, supposing
+from comity.attestation.judgement.following import listing, packed
+from comity.attestation.judgement.judge import judge
+from comity.attestation.judgement.lineage import Input
+from comity.attestation.judgement.weighting import ONE
+from comity.attestation.policy.obligations import (
+    classed_as_count,
+    compared_columns,
+    count_doubt,
+    looks_like_count,
+)
+from comity.node.client.forms import (
+    ExplainAnswer,
+    InputForm,
+    PermittedOutput,
+    StepForm,
+    StepOutcome,
+    TermForm,
+    Weighed,
+    WeightTerm,
+)
+from comity.node.client.problems import Refused
+from comity.node.core.core import Core
+from comity.node.core.heads import standing_heads
+from comity.node.facts.answers import claimed_outputs, reason_of
+from comity.node.facts.assets import asset_id
+from comity.node.facts.causes_shown import causes_shown
+from comity.node.facts.evidence import foreseen
+from comity.node.intents.drafting.authorities import Defaults, realm_foreseen
+from comity.node.intents.drafting.column_notes import with_notes
+from comity.node.intents.drafting.drafts import case_of, columns_made, is_governed, missing_inputs
+from comity.node.intents.drafting.ways import Chosen, draft_least_harmful, outcome_of
+from comity.node.messages.sentences import cause_sentence, need_sentence
+from comity.node.messages.terms import need_form
+from comity.protocol import extracts
+from comity.protocol.editions import Edition
+from comity.protocol.execution import Actuation, Claim, Content, ItemClass, Metering
+from comity.protocol.governance_state import GovernanceState
+from comity.protocol.identifiers import sha256
+from comity.protocol.limits import TERMS_MAX
+from comity.protocol.outcome import Mode, Obligation, union
+
+ORCHESTRATOR: Final = "explain"
+"""The orchestrator that an intent names if it is only explained. Policy does not see it."""
+GOVERNED_STEP_TIER: Final = 1
+"""The tier of a governed step, whose process is measured: software evidence (docs/spec/evidence.md section 3)."""
+_NOBODY: Final = sha256(b"")
+
+
+def perhaps_read(form: StepForm) -> StepForm:
+    """The step with every input slot that `explain_step` may read.
+
+    If an input names no partition, it may stand for any partition of the outputs.
+    """
+    partitions = sorted({output.partition for output in form.outputs if output.partition})
+    unsaid = [entry for entry in form.inputs if not entry.partition and not entry.sidecar]
+    more = [replace(entry, partition=each) for entry in unsaid for each in partitions]
+    return replace(form, inputs=[*form.inputs, *more])
+
+
+def as_read(core: Core, form: StepForm) -> StepForm:
+    """The step with its inputs as an orchestrator would name them.
+
+    If an input names no partition and its asset has some, the step reads the partitions of its outputs that are known
+    here, or else all partitions.
+    """
+    made = {output.partition for output in form.outputs}
+    realm = realm_foreseen(core, form.credential, form.ticket)
+    inputs: list[InputForm] = []
+    for entry in form.inputs:
+        heads = standing_heads(core.store, core.holdings, asset_id(core, entry.asset), realm=realm)
+        known = [head.partition for head in heads]
+        if entry.partition or entry.sidecar or not known or "" in known:
+            inputs.append(entry)
+            continue
+        same = [each for each in known if each in made]
+        inputs += [replace(entry, partition=each) for each in same or known]
+    return replace(form, inputs=inputs)
+
+
+def explain_step(
+    core: Core,
+    form: StepForm,
+    defaults: Defaults,
+    reachable: frozenset[str],
+    tier: int | None = None,
+    *,
+    supposes_inputs: bool = False,
+) -> ExplainAnswer:
+    """Explain a step.
+
+    Args:
+        supposes_inputs: whether inputs that were not made yet are supposed. By default, the step waits for them.
+        reachable: the members that could vote now, this node's own among them.
+        tier: the tier of the context to assume. None: the tier that the form's own evidence gives. If the form has no
+            evidence, it is the tier of a governed step, because nothing is measured here.
+
+    Raises:
+        Refused: the step cannot become an intent.
+    """
+    if not is_governed(core, form) or not form.outputs:
+        return ExplainAnswer(outcome="ungoverned")
+    asked = as_read(core, form)
+    lacking = not_made(core, asked) if supposes_inputs else {}
+    try:
+        case, chosen = supposed_case(core, asked, defaults, dict.fromkeys(lacking), tier)
+    except Refused as exc:
+        if exc.code != "input_without_lineage":
+            raise
+        cause = TermForm(exc.code, message=exc.message)
+        return ExplainAnswer(
+            outcome="defer", causes=[cause], needs=[TermForm("input", message=f"the input first: {exc.hint}")]
+        )
+    tried = list(chosen.tried)
+    return replace(
+        _answer(core, case, explain(case), reachable),
+        tier=case.granted.tier,
+        way=chosen.way,
+        ways=tried,
+        way_reason=reason_of(tried),
+        inputs_supposed=sorted(lacking),
+    )
+
+
+def supposed_case(
+    core: Core,
+    form: StepForm,
+    defaults: Defaults,
+    supposed: Mapping[str, GovernanceState | None],
+    tier: int | None = None,
+) -> tuple[Case, Chosen]:
+    """The case of a step that is not filed, and the way in which it would work.
+
+    Args:
+        supposed: inputs that count as made, by their whole asset ids. None: in the state that policy gives them.
+        tier: as for `explain_step`.
+
+    Raises:
+        Refused: the step cannot become an intent.
+    """
+    if tier is None:
+        tier = 0 if form.context is not None else GOVERNED_STEP_TIER
+    known = [entry for entry in form.inputs if asset_id(core, entry.asset) not in supposed]
+    asked = replace(form, orchestrator=ORCHESTRATOR, inputs=known)
+    chosen = draft_least_harmful(core, asked, defaults, tier)
+    case = case_of(core, chosen.draft)
+    inputs = tuple(
+        _supposed_input(core, asset, state or _state_supposed(core, case, asset))
+        for asset, state in sorted(supposed.items())
+    )
+    if inputs:
+        outputs = {asset_id(core, output.asset): output for output in form.outputs}
+        classes = with_notes(core, case.intent.body.classes, outputs, inputs)
+        case = replace(
+            case, intent=replace(case.intent, body=msgspec.structs.replace(case.intent.body, classes=classes))
+        )
+    # An agent signs a ticket with each call. The ticket of a call that only explains is not kept.
+    granted = replace(
+        foreseen(core, form.context, tier), ticket=form.orchestrator == extracts.ORCHESTRATOR, inputs=inputs
+    )
+    return replace(case, granted=granted), chosen
+
+
+def not_made(core: Core, form: StepForm) -> dict[str, list[str]]:
+    """The governed inputs of a step that have no version yet: the missing partitions, by whole asset id."""
+    slots = [(entry.asset, entry.partition) for entry in form.inputs]
+    realm = realm_foreseen(core, form.credential, form.ticket)
+    found: dict[str, list[str]] = {}
+    for asset, partition in missing_inputs(core, slots, realm, columns_made(core, form.outputs)):
+        found.setdefault(asset, []).append(partition)
+    return found
+
+
+def _state_supposed(core: Core, case: Case, asset: str) -> GovernanceState:
+    """The state of an input that was not made yet: its writer owns it, and it has the classes that policy gives it."""
+    governance = case.governance
+    rules = [bundle.rule_for(asset) for bundle in governance.bundles]
+    follows = governance.edition >= Edition.THIRD
+    return GovernanceState(
+        tier=GOVERNED_STEP_TIER,
+        realm=case.intent.header.realm,
+        owners=(core.holdings.epoch.writer_of(asset) or core.identity.member,),
+        purpose=case.intent.body.purpose,
+        weight=ONE,
+        data_classes=tuple(sorted({rule.data_class for rule in rules if rule is not None})),
+        column_classes=packed(governance, listing(governance, asset))[:TERMS_MAX] if follows else (),
+    )
+
+
+def _supposed_input(core: Core, asset: str, state: GovernanceState) -> Input:
+    """An input as if it had been made under a permit. Its record is neither kept nor sent, and names no permit."""
+    body = Actuation(
+        salt=NO_SALT,
+        intent=_NOBODY,
+        permit=_NOBODY,
+        start=_NOBODY,
+        asset=asset,
+        generation=1,
+        attempt=1,
+        content=Content(digest=_NOBODY, size=0, media_type=""),
+        metering=Metering(authority=_NOBODY),
+    )
+    made = core.identity.author.write_verified(
+        core.holdings.directory,
+        "actuation",
+        body,
+        core.clock.now(),
+        subject=(_NOBODY,),
+        outcome="promoted",
+        realm=state.realm,
+        governance=state,
+    )
+    return Input(made, state)
+
+
+def row_counts(case: Case, group: ItemClass, obligations: Sequence[Obligation]) -> list[str]:
+    """Warn if an output probably has counts in a column, and the obligations do not compare them.
+
+    The columns are those of the intent, and those that the policies list for the asset.
+    """
+    rules = (bundle.rule_for(group.asset) for bundle in case.governance.bundles)
+    listed = (column for rule in rules if rule is not None for column in rule.columns)
+    counting = [*filter(looks_like_count, group.columns), *(c.name for c in listed if classed_as_count(c))]
+    compared = compared_columns(obligations)
+    doubts = (count_doubt(each, counting, compared) for each in obligations)
+    return list({code: message for code, message, _ in filter(None, doubts)}.values())
+
+
+@dataclass(frozen=True, slots=True)
+class Reach:
+    """The limits on what the reachable members could decide, if each of them judges as this node does."""
+
+    causes: tuple[TermForm, ...] = ()
+    needs: tuple[TermForm, ...] = ()
+    outcome: StepOutcome | None = None
+
+
+def _answer(core: Core, case: Case, explanation: Explanation, reachable: frozenset[str]) -> ExplainAnswer:
+    judgement = explanation.judgement
+    if isinstance(judgement, Fault):
+        return ExplainAnswer(outcome="defer", causes=[TermForm(judgement.code, message=judgement.detail)])
+    outcomes = [each.outcome for each in judgement.classes]
+    reach = reach_of(core, judgement, reachable)
+    outcome = reach.outcome or outcome_of(judgement)
+    causes = causes_shown(core, union(*(each.causes for each in outcomes)), outcome)
+    needs = [need_form(need) for need in union(*(outcome.needs for outcome in outcomes))]
+    return ExplainAnswer(
+        outcome=outcome,
+        outputs=_permitted(case, judgement),
+        causes=[*causes, *reach.causes],
+        needs=[*needs, *reach.needs],
+        lifts=[[need_form(need) for need in lift] for lift in explanation.lifts],
+        lifted=[
+            _permitted(case, judge(replace(case, granted=both(case.granted, supposing(lift)))))
+            for lift in explanation.lifts
+        ],
+        warnings=[
+            f"{group.asset}: {said}"
+            for group, each in zip(case.intent.body.classes, outcomes, strict=True)
+            for said in row_counts(case, group, each.obligations)
+        ],
+        weights=[
+            Weighed(
+                asset=group.asset,
+                ppm=working.judgement.weight,
+                terms=[WeightTerm(*support) for support in working.supports],
+                checks=list(working.input_checks),
+            )
+            for group, working in zip(case.intent.body.classes, judgement.working.classes, strict=True)
+        ],
+    )
+
+
+def _permitted(case: Case, judgement: Judgement | Fault) -> list[PermittedOutput]:
+    """The outputs that a judgement permits."""
+    classes = () if isinstance(judgement, Fault) else judgement.classes
+    claims = [
+        Claim(
+            index=index,
+            mode=each.outcome.mode,
+            extent=each.outcome.extent,
+            state=each.state,
+            obligations=each.outcome.obligations,
+            live=each.live,
+        )
+        for index, each in enumerate(classes)
+        if each.outcome.mode.rank >= Mode.RESTRICT.rank
+    ]
+    return claimed_outputs(case.intent.body, claims)
+
+
+def reach_of(core: Core, judgement: Judgement, reachable: frozenset[str]) -> Reach:
+    epoch = core.holdings.epoch
+    present = reachable & set(epoch.members)
+    if len(present) < epoch.quorum:
+        parameters: dict[str, int | str] = {"votes": len(present), "quorum": epoch.quorum}
+        cause = TermForm("no_quorum", parameters, message=cause_sentence("no_quorum", parameters))
+        return Reach(causes=(cause,), outcome="held")
+    if outcome_of(judgement) not in ("execute", "restrict"):
+        return Reach()
+    silent = sorted({owner for each in judgement.classes for owner in each.live} - present)
+    if not silent:
+        return Reach()
+    causes: list[TermForm] = []
+    needs: list[TermForm] = []
+    for member in silent:
+        named: dict[str, int | str] = {"member": member}
+        if member in epoch.members:
+            causes.append(TermForm("owner_silent", named, message=cause_sentence("owner_silent", named)))
+            needs.append(TermForm("consent", named, message=need_sentence("consent", named)))
+        else:
+            causes.append(TermForm("owner_departed", named, message=cause_sentence("owner_departed", named)))
+            needs.append(TermForm("membership", named, message=need_sentence("membership", named)))
+    return Reach(causes=tuple(causes), needs=tuple(needs), outcome="defer")

@@ -1,0 +1,318 @@
+"""Files the intent of a step in one coalition, or finds the intent that the step resumes. Withdraws an intent."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
+from itertools import islice
+from typing import Any, Final
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.authority.credentials import Chain, read_chain, ticket_for
+from comity.attestation.authority.findings import Finding
+from comity.attestation.machines.pursuit import UNDECIDED
+from comity.attestation.machines.requester_events import Withdrawn
+from comity.node.client.forms import (
+    ContextForm,
+    StepAnswer,
+    StepForm,
+    WithdrawalAnswer,
+)
+from comity.node.client.problems import Refused
+from comity.node.core.core import Core
+from comity.node.core.intent_state import IntentState, decode_state
+from comity.node.facts.answers import UNGOVERNED, answer
+from comity.node.facts.assets import asset_id
+from comity.node.facts.evidence import has_device, is_aging, is_of_another
+from comity.node.facts.permit_use import doubtful, is_spoken_against
+from comity.node.facts.unnamed_runs import is_apart
+from comity.node.intents.drafting.attestations import attestation, replace_evidence
+from comity.node.intents.drafting.authorities import Defaults, realm_foreseen
+from comity.node.intents.drafting.drafts import RUN_CHARS, Draft, case_of, is_governed, is_observed, run_of
+from comity.node.intents.drafting.shares import Share
+from comity.node.intents.drafting.ways import Chosen, draft_least_harmful
+from comity.node.store.port import IntentRow, RunRow
+from comity.protocol.execution import Intent, Permit, Start
+from comity.protocol.governance import Revocation
+from comity.protocol.records import decode_body
+from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.ways import way_in
+
+ASKED_TOGETHER_MAX: Final = 64
+"""Intents of one run that are asked for again together at most, after their permits ran out."""
+
+
+def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
+    """File a step's intent, or find the one that it resumes.
+
+    Raises:
+        Refused: as `draft`.
+    """
+    if is_observed(core, form) or not is_governed(core, form):
+        return UNGOVERNED
+    if not form.outputs:
+        # Nothing is made, so there is nothing to decide. The inputs are still verified.
+        realm = realm_foreseen(core, form.credential, form.ticket)
+        return StepAnswer(
+            intent="",
+            outcome="ungoverned",
+            governed_inputs=_governed_names(core, form),
+            way=way_in(realm),
+            apart=realm if is_apart(core, realm) else "",
+        )
+    if core.identity.member not in core.holdings.epoch.members:
+        left = f"{core.identity.member} has left the coalition: it is no member of epoch {core.holdings.epoch.number}"
+        raise Refused("member_left", left, 409, "comity coalition show")
+    chosen = draft_least_harmful(core, form, defaults)
+    intent = file_step(core, form, chosen, resumable(core, chosen.draft, form))
+    ask_if_lapsed(core, intent, form.context)
+    return answer(core, intent)
+
+
+def ask_if_lapsed(core: Core, intent: bytes, context: ContextForm | None) -> None:
+    """Ask again for an intent whose permit can no longer be used, and for those of its run whose permits ran out.
+
+    If the context has a device, the ask follows its evidence.
+    """
+    if not has_device(core, context) and wants_asking(core, intent):
+        for lapsed in (intent, *_lapsed_beside(core, intent)):
+            core.ask_again(lapsed)
+
+
+def _measured_again(core: Core, intent: bytes, context: ContextForm | None) -> None:
+    """Give a resumed intent the evidence of the context that asks now, which may have other packages."""
+    pursuit = core.requester.pursuit(intent)
+    if pursuit is None or context is None or has_device(core, context):
+        return
+    will_ask = pursuit.standing != "permitted" or wants_asking(core, intent)
+    # If it was never asked for, it may wait for the device of a process that has failed.
+    if not pursuit.asks or is_of_another(core, pursuit, context) or (will_ask and is_aging(core, pursuit)):
+        replace_evidence(core, intent, attestation(core, intent, context))
+
+
+def file_step(
+    core: Core, form: StepForm, chosen: Chosen, known: bytes | None, together_with: Sequence[bytes] = ()
+) -> bytes:
+    """File the draft of a step, unless the step resumes an intent. Returns the id of its intent.
+
+    Args:
+        known: the intent that it resumes, as `resumable` finds it.
+        together_with: the intents of the step in all of its coalitions, if there are several.
+    """
+    drafted, linked = chosen.draft, [each.hex() for each in together_with]
+    if known is not None:
+        row = core.store.intent(known) if linked else None
+        if row is not None and (state := decode_state(row.state)).together_with != linked:
+            core.store.save_intent(replace(row, state=replace(state, together_with=linked).encoded()))
+        _let_begin(core, known, form.run)
+        _measured_again(core, known, form.context)
+        return known
+    crossed = (
+        {origin.hex(): list(slots) for origin, slots in form.crossed.items()}
+        if isinstance(form, Share)
+        else {}
+    )
+    # Only the ticket is noted: evidence names its intent and is found by that.
+    ticket = next((r.id for r in drafted.offered if r.header.kind == "launch_ticket"), b"")
+    row = IntentRow(
+        intent=drafted.intent.id,
+        run=run_of(form),
+        step=form.step,
+        dedup=drafted.dedup,
+        status="asking",
+        state=IntentState(ticket, list(chosen.tried), form.together, {}, linked, crossed).encoded(),
+        updated=core.clock.now(),
+    )
+    # In one batch: a row is useless without its intent, and nobody would pursue an intent without its row.
+    with core.store.batch():
+        core.store.save_intent(row)
+        core.file(
+            drafted.intent, drafted.offered, together=form.together, attests=has_device(core, form.context)
+        )
+        _let_begin(core, drafted.intent.id, form.run)
+    return drafted.intent.id
+
+
+def _governed_names(core: Core, form: StepForm) -> list[str]:
+    """The whole ids of a step's governed inputs. Nothing vouches for those that are under observation."""
+    governance, observed = core.holdings.governance(), core.observed()
+    names = {asset_id(core, entry.asset) for entry in form.inputs}
+    return sorted(
+        name
+        for name in names
+        if governance is not None and governance.governs(name) and not observed.covers(name)
+    )
+
+
+def resumable(core: Core, drafted: Draft, form: StepForm) -> bytes | None:
+    """The intent of the same step of the same run, or an open one with equal slots, code, configuration and inputs.
+
+    A permitted intent is open until its slots are filled. After that, the next intent has other slots. While a run that
+    was answered with the intent is still going, the intent belongs to that run, which is about to begin: a permit is
+    for one run.
+    """
+    open_one = _begun_before(core, drafted, form)
+    if open_one is not None:
+        return open_one
+    equal = dict.fromkeys((drafted.dedup, drafted.dedup_before))
+    for row in (row for dedup in equal for row in core.store.intents(dedup=dedup)):
+        own = row.run == run_of(form) and row.step == form.step
+        if not own and row.status not in (*UNDECIDED, "permitted"):
+            # A schedule may have been refused the same very often.
+            continue
+        pursuit = core.requester.pursuit(row.intent)
+        if pursuit is None or pursuit.standing == "withdrawn":
+            continue
+        if own:
+            return row.intent
+        if row.run not in form.resumes and not _could_ask(core, drafted, pursuit.intent):
+            continue
+        if pursuit.standing == "permitted" and any(may_begin(core, row.intent, run) for run in form.going):
+            continue
+        if pursuit.standing in ("asking", "deferred", "held", "permitted") and not started_by_others(
+            core, pursuit.permit, {form.run, *form.resumes}
+        ):
+            open_one = open_one or row.intent
+    return open_one
+
+
+def _could_ask(core: Core, drafted: Draft, other: AnyRecord) -> bool:
+    """Whether a run could ask by itself for what another run has asked for. Its own launch ticket has to cover that.
+
+    Otherwise a copied or narrower ticket would be as good as the one that was signed for the other run.
+    """
+    own, others = drafted.intent.header.subject, other.header.subject
+    if own == others:
+        return not own
+    case = case_of(core, drafted)
+    intent, t, governance = case.intent, case.ask.body.t, case.governance
+    chain = read_chain(intent.body.credential, case.relied, governance.epoch, governance.taxonomy, t)
+    return isinstance(chain, Chain) and not isinstance(ticket_for(intent, chain, case.relied, t), Finding)
+
+
+def _begun_before(core: Core, drafted: Draft, form: StepForm) -> bytes | None:
+    """The intent under which the work that a step continues was begun last; None if that work is done.
+
+    The intent has the same code, authority and purpose. If somebody executes another person's run again, that run gets
+    an intent of its own.
+    """
+    if not form.goes_on:
+        return None
+    wanted = _asked_by(decode_body(drafted.intent))
+    # Other ids belong to no run, and the store could not look for them.
+    runs = [run[:RUN_CHARS] for run in form.goes_on if run.isprintable()]
+    intents = [row.intent for run in runs for row in core.store.intents(run=run, step=form.step)]
+    intents += [row.intent for run in runs for row in core.store.of_run(run) if row.intent]
+    begun: dict[bytes, int] = {}
+    for intent in intents:
+        pursuit = core.requester.pursuit(intent)
+        if pursuit is None or pursuit.standing != "permitted" or pursuit.permit is None:
+            continue
+        if _asked_by(pursuit.intent.body) != wanted:
+            continue
+        about = core.holdings.under(pursuit.permit.id)
+        starts = [r.header.at for r in about if isinstance(r.body, Start) and r.body.run.run in runs]
+        if starts and not any(r.header.outcome == "promoted" for r in about):
+            begun[intent] = max(starts)
+    return max(begun, key=begun.__getitem__, default=None)
+
+
+def _asked_by(intent: Any) -> tuple[object, ...]:
+    """The step of an intent, its code, its credential and its purpose."""
+    return intent.run.step, intent.code.digest, intent.credential, intent.purpose
+
+
+def _let_begin(core: Core, intent: bytes, run: str) -> None:
+    """Remember that a run was answered with an intent that names another run."""
+    if not may_begin(core, intent, run):
+        core.store.save_run(RunRow(run[:RUN_CHARS], intent, updated=core.clock.now()))
+
+
+def may_begin(core: Core, intent: bytes, run: str) -> bool:
+    """Whether a run may begin the work of an intent: the run that it names, or one that has asked for the same.
+
+    Knowing the id of an intent is not enough to take its permit away from the run that waits for it.
+    """
+    asked = core.holdings.get(intent, Intent)
+    if asked is not None and asked.body.run.run in ("", run[:RUN_CHARS]):
+        return True
+    try:
+        run.encode()
+    except UnicodeEncodeError:
+        # No record could hold this id, so no run with it has asked.
+        return False
+    return any(row.intent == intent for row in core.store.of_run(run[:RUN_CHARS]))
+
+
+def started_by_others(core: Core, permit: VerifiedRecord[Permit] | None, runs: Collection[str]) -> bool:
+    """Whether the work under a permit was begun by a run that is not among `runs`."""
+    return permit is not None and begun_by_others(core.holdings.under(permit.id), permit.id, runs)
+
+
+def begun_by_others(about: Iterable[AnyRecord], permit: bytes, runs: Collection[str]) -> bool:
+    """The same as `started_by_others`, by the records about a permit."""
+    starts = (r.body for r in about if isinstance(r.body, Start))
+    return any(start.permit == permit and start.run.run not in runs for start in starts)
+
+
+def wants_asking(core: Core, intent: bytes) -> bool:
+    """Whether a permit has to be asked for again, because it ran out or can no longer be used."""
+    pursuit = core.requester.pursuit(intent)
+    if pursuit is None or pursuit.standing != "permitted" or pursuit.permit is None:
+        return False
+    permit = pursuit.permit
+    return (
+        core.clock.now() >= permit.body.expires
+        or bool(doubtful(core.holdings, permit))
+        or is_spoken_against(core.holdings, pursuit.intent, permit)
+    )
+
+
+def _lapsed_beside(core: Core, intent: bytes) -> list[bytes]:
+    """The intents of the same run whose permits ran out, too, before their work began.
+
+    If a run is late, all of its steps are late. They are asked for together, and each finds its permit.
+    """
+    row = core.store.intent(intent)
+    others = core.store.intents(run=row.run) if row is not None else []
+    lapsed = (
+        each.intent
+        for each in others
+        if each.intent != intent
+        and each.status == "permitted"
+        and wants_asking(core, each.intent)
+        and not is_begun(core, each.intent)
+    )
+    return list(islice(lapsed, ASKED_TOGETHER_MAX - 1))
+
+
+def is_begun(core: Core, intent: bytes) -> bool:
+    """Whether work has begun under the permit of an intent. The rest of it is asked for when it is needed."""
+    pursuit = core.requester.pursuit(intent)
+    permit = pursuit.permit if pursuit is not None else None
+    return permit is not None and any(isinstance(r.body, Start) for r in core.holdings.under(permit.id))
+
+
+def withdraw(core: Core, intent: bytes) -> WithdrawalAnswer:
+    """Take back an undecided intent of this node, and tell every member.
+
+    No member asks its people to approve it any more, and approvals that were given have no effect.
+
+    Raises:
+        Refused: `not_found`, or `intent_decided`: nothing is left to wait for.
+    """
+    pursuit = core.requester.pursuit(intent)
+    if pursuit is None:
+        raise Refused("not_found", f"this node has no open intent {intent.hex()[:16]}", 404)
+    if pursuit.standing not in UNDECIDED:
+        raise Refused(
+            "intent_decided",
+            f"the intent {intent.hex()[:16]} is {pursuit.standing}, and only an undecided intent can be withdrawn",
+        )
+    back = Revocation(salt=NO_SALT, reason="withdrawn")
+    record = core.identity.author.write("revocation", back, core.clock.now(), subject=(intent,))
+    # In one batch: otherwise the next process could take up the intent again, or partners would be shown it for ever.
+    with core.store.batch(durable=True):
+        core.request(Withdrawn(intent))
+        core.publish([record])
+    return WithdrawalAnswer(revocation=record.id.hex(), record=intent.hex())

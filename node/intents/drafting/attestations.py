@@ -1,0 +1,85 @@
+"""Writes the evidence of a step's context, and replaces it while the step waits.
+
+Spec: docs/spec/evidence.md sections 2 and 4.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import cast
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.machines.requester_events import Attested
+from comity.node.client.evidence_forms import ContextForm
+from comity.node.client.problems import Refused
+from comity.node.core.core import Core
+from comity.node.facts.evidence import is_challenged, measurement_in
+from comity.node.messages.misfits import misfit
+from comity.protocol.envelope import SignedRecord
+from comity.protocol.errors import DecodeError, LocalProtocolError
+from comity.protocol.evidence import binding_of
+from comity.protocol.execution import Attestation
+from comity.protocol.limits import CHALLENGE_AGE_S_MAX
+from comity.protocol.records import decode_body
+
+
+def attestation(
+    core: Core,
+    intent: bytes,
+    context: ContextForm,
+    challenges: Sequence[bytes] | None = None,
+    key: bytes = b"",
+    quoted: bytes = b"",
+) -> SignedRecord:
+    """Sign the evidence of a context. Without `quoted` it is a software measurement.
+
+    Args:
+        challenges: those that the evidence answers; by default the recent ones.
+
+    Raises:
+        Refused: `form_invalid`, `evidence_unwritable`.
+    """
+    now, author, measured = core.clock.now(), core.identity.author, measurement_in(core, context)
+    if challenges is None:
+        is_recent = is_challenged(core) and now - core.challenges.asked_at <= CHALLENGE_AGE_S_MAX
+        challenges = core.challenges.ids if is_recent else ()
+    pursuit = core.requester.peek(intent)
+    before = pursuit.evidence() if pursuit is not None else None
+    # A later time says which evidence is the newer one.
+    at = max(now, before.header.at + 1) if before is not None else now
+    try:
+        body = Attestation(
+            salt=NO_SALT,
+            type=context.device if quoted and context.device else "software",
+            intent=intent,
+            context=measured,
+            binding=binding_of(intent, author.signer.key_id, key, measured, challenges),
+            context_key=key,
+            challenges=tuple(challenges),
+            blob=quoted,
+        )
+        record = author.write("attestation", body, at, subject=(intent,))
+        decode_body(record)
+    except (LocalProtocolError, DecodeError) as exc:
+        raise Refused("evidence_unwritable", misfit(exc), 422) from exc
+    return record
+
+
+def replace_evidence(core: Core, intent: bytes, written: SignedRecord, *, lapsed: bool = False) -> None:
+    """Give an intent new evidence. The members are asked again if the context is another one.
+
+    A permit is also replaced if it has lapsed, or if it names the key of another process.
+    """
+    pursuit = core.requester.pursuit(intent)
+    if pursuit is None:
+        return
+    asked = [core.holdings.get(i) for i in pursuit.ask.body.relied] if pursuit.ask is not None else []
+    before = next(
+        (each.body for each in asked if each is not None and isinstance(each.body, Attestation)), None
+    )
+    new = cast("Attestation", decode_body(written))
+    if before is None or (before.type, before.context) != (new.type, new.context):
+        asks = True
+    else:
+        asks = not pursuit.is_waiting() and (lapsed or before.context_key != new.context_key)
+    core.request(Attested(intent, written, asks))

@@ -1,0 +1,285 @@
+"""Writes the share of a step for each coalition that decides on it. All that a coalition learns of the others is here.
+
+A version that a coalition has no record of crosses as its governance state, without its name, content or lineage.
+
+Spec: docs/spec/crossing.md section 2.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+from typing import Final
+
+import msgspec
+
+from comity.attestation.judgement.case import Fault
+from comity.attestation.judgement.explain import supposing
+from comity.attestation.judgement.following import EVERY, Classed, inherited, packed
+from comity.attestation.judgement.judge import judge
+from comity.attestation.judgement.lineage import Input, Parent, with_obligations
+from comity.attestation.machines.aftermath import against
+from comity.attestation.machines.releasing import lets_cross
+from comity.node.client.forms import InputForm, OutputForm, StepForm
+from comity.node.client.problems import Refused
+from comity.node.client.sql_sources import ALL_COLUMNS
+from comity.node.core.core import Core
+from comity.node.facts.assets import governance_in
+from comity.node.facts.outdated_versions import require_up_to_date
+from comity.node.facts.versions import lineage_problem
+from comity.node.intents.drafting.authorities import Defaults, defaults_in
+from comity.node.intents.drafting.deciders import Division, Version
+from comity.node.intents.drafting.drafts import case_of, columns_made, draft
+from comity.node.intents.drafting.purposes import common_purpose
+from comity.node.intents.drafting.shares import Share
+from comity.node.messages.escaping import word
+from comity.node.messages.terms import cause_form
+from comity.protocol.column_classes import column_key
+from comity.protocol.contradictions import Slot
+from comity.protocol.editions import Edition
+from comity.protocol.encoding import encode
+from comity.protocol.execution import Crossing
+from comity.protocol.governance_state import GovernanceState
+from comity.protocol.limits import OWNERS_MAX, TERMS_MAX
+from comity.protocol.outcome import union
+from comity.protocol.relied import lineage_of
+from comity.protocol.spelling import column_spelled
+
+ROUNDS_MAX: Final = 16
+"""Borders that the data of one step cross in a row, from one of its outputs to the next."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Data:
+    """Versions of one asset that are alike in all that crosses. `state` lacks the classes of columns."""
+
+    slots: tuple[Slot, ...]
+    state: GovernanceState
+    columns: Mapping[str, frozenset[bytes]]
+    marked: bool = False
+
+
+def shares_of(step: Division, defaults: Defaults) -> dict[Core, Share]:
+    """The share of each coalition that decides on a step.
+
+    Raises:
+        Refused: `crossing_not_agreed`, `crossing_not_possible`, or the cause for which a version is no lineage.
+    """
+    purpose, is_known = common_purpose(step.deciders, step.form.purpose, defaults.purpose)
+    given = {each.name: getattr(step.form, each.name) for each in fields(StepForm)}
+    whole = replace(Share(**given), purpose=purpose, purpose_known=is_known)
+    border = _Border(step, purpose)
+    for _ in range(ROUNDS_MAX):
+        shares = {core: border.share(core, whole) for core in step.deciders}
+        if not border.foresee(shares, defaults):
+            return shares
+    said = f"the data of this step cross between coalitions more than {ROUNDS_MAX} times in a row"
+    raise Refused("crossing_not_possible", said, 422, "make it in smaller parts: fewer assets in one step")
+
+
+class _Border:
+    """The data of one step as they cross."""
+
+    def __init__(self, step: Division, purpose: str) -> None:
+        self._step, self._purpose = step, purpose
+        self._inputs: dict[tuple[Core, str], list[_Data]] = {}
+        self._checked: set[tuple[Core, str]] = set()
+        self._parents: dict[str, _Data] = {}
+        """Outputs that cross into a coalition which does not decide on them, in the state that they will have."""
+
+    def share(self, core: Core, whole: Share) -> Share:
+        outputs = {asset: each for asset, each in self._step.outputs.items() if core in each.deciders}
+        read = sorted({name for output in outputs.values() for name in output.inputs})
+        inputs = [entry for name in read for entry in self._known(core, name)]
+        forms = [form for output in outputs.values() for form in output.forms]
+        crossings: dict[str, tuple[Crossing, ...]] = {}
+        crossed: dict[bytes, tuple[Slot, ...]] = {}
+        for asset, output in outputs.items():
+            data = [each for name in sorted(output.inputs) for each in self._crossing(core, name, asset)]
+            data += [self._parents[n] for n in sorted(output.parents - outputs.keys()) if n in self._parents]
+            if data:
+                _require_agreed(core, asset, self._purpose, data)
+                made = {_origin(core, each.slots): each for each in data}
+                crossings[asset] = tuple(_crossed(core, *each, output.forms) for each in sorted(made.items()))
+                crossed |= {origin: each.slots for origin, each in made.items()}
+        is_whole = len(outputs) == len(self._step.outputs)
+        return replace(
+            whole, outputs=forms, inputs=inputs, crossings=crossings, crossed=crossed, is_whole=is_whole
+        )
+
+    def _known(self, core: Core, asset: str) -> list[InputForm]:
+        """The slots of an input for which a coalition has to rely on its own records."""
+        slots = self._step.inputs[asset]
+        if _is_of_partner(core, asset):
+            return [entry for entry, _ in slots]
+        # Partitions that were never made are not missing, if others were.
+        is_made = bool(self._step.versions(asset))
+        return [
+            entry
+            for entry, version in slots
+            if (core in version.records if version is not None else not (is_made and entry.partition))
+        ]
+
+    def _crossing(self, core: Core, asset: str, output: str) -> list[_Data]:
+        """The versions of an input that cross into a coalition."""
+        if _is_of_partner(core, asset):
+            return []
+        versions = [each for each in self._step.versions(asset) if core not in each.records]
+        for version in versions:
+            self._require_sound(version, output)
+        if (core, asset) not in self._inputs:
+            alike: dict[bytes, list[_Data]] = {}
+            for data in map(_of_version, versions):
+                classes = sorted((name, sorted(keys)) for name, keys in data.columns.items())
+                alike.setdefault(encode([data.state, classes, data.marked]), []).append(data)
+            self._inputs[core, asset] = [
+                replace(some[0], slots=tuple(sorted(each.slots[0] for each in some)))
+                for some in alike.values()
+            ]
+        return self._inputs[core, asset]
+
+    def _require_sound(self, version: Version, output: str) -> None:
+        """Check a version in each coalition that has its record, and does not judge it for this output anyway."""
+        _, asset, partition, _ = version.slot
+        made = self._step.outputs[output]
+        for core in version.records.keys() - made.deciders:
+            require_up_to_date(core, asset, partition, self._step.realm, columns_made(core, made.forms))
+            if (core, f"{asset}@{partition}") not in self._checked:
+                self._checked.add((core, f"{asset}@{partition}"))
+                if (problem := lineage_problem(core, version.records[core])) is not None:
+                    said = cause_form(problem.cause)
+                    raise Refused(said.code, said.in_words(), 409, f"comity why {word(asset)}")
+
+    def foresee(self, shares: Mapping[Core, Share], defaults: Defaults) -> bool:
+        """Judge the outputs that cross, as the coalitions that decide on them will. Returns whether a state changed."""
+        outputs = self._step.outputs
+        crossing = {
+            n for each in outputs.values() for n in each.parents if not each.deciders <= outputs[n].deciders
+        }
+        found: dict[str, list[_Data]] = {}
+        for core, share in shares.items():
+            if any(core in outputs[name].deciders for name in crossing):
+                for asset, data in _foreseen(core, share, defaults_in(core, defaults)):
+                    found.setdefault(asset, []).append(data)
+        before, self._parents = self._parents, {n: _merged(found[n]) for n in crossing & found.keys()}
+        return self._parents != before
+
+
+def _is_of_partner(core: Core, asset: str) -> bool:
+    """Whether another member has to vouch for an asset itself, because the coalition's policy covers it."""
+    is_others = core.holdings.epoch.writer_of(asset) not in (None, core.identity.member)
+    return is_others and governance_in(core).governs(asset)
+
+
+def _of_version(version: Version) -> _Data:
+    """A version with all that any coalition says of it."""
+    found: list[_Data] = []
+    for core, state in version.states().items():
+        made = version.records[core]
+        relied, _ = lineage_of((made.id,), core.holdings.get)
+        spoken = (
+            against(core.holdings, made, core.clock.now()) if core.holdings.adverse_about({made.id}) else None
+        )
+        classed = inherited(governance_in(core), [Input(made, state)], relied)
+        found.append(_Data((version.slot,), state, _by_class(classed), spoken is not None and spoken.marked))
+    data = _merged(found)
+    owners = {*version.seats(), *({next(iter(version.records)).identity.member} & set(data.state.owners))}
+    return replace(data, state=msgspec.structs.replace(data.state, owners=tuple(sorted(owners))))
+
+
+def _foreseen(core: Core, share: Share, defaults: Defaults) -> Iterable[tuple[str, _Data]]:
+    """The outputs of a share as they will be if they get the approvals that they need."""
+    case = case_of(core, draft(core, share, defaults))
+    judgement = judge(case)
+    if not isinstance(judgement, Fault) and any(each.outcome.needs for each in judgement.classes):
+        needs = union(*(each.outcome.needs for each in judgement.classes))
+        judgement = judge(replace(case, granted=supposing(needs)))
+    if isinstance(judgement, Fault):
+        raise Refused("crossing_not_possible", f"{core.name} cannot judge the step: {judgement.code}", 503)
+    for group, judged in zip(case.intent.body.classes, judgement.classes, strict=True):
+        # The weight changes with time, and an equal step has to find its intent again.
+        state = msgspec.structs.replace(with_obligations(judged.state, judged.outcome.obligations), weight=0)
+        classed = inherited(case.governance, [Parent(group.asset, judged.outcome, state, marked=False)], {})
+        slots = tuple(
+            (case.intent.member, group.asset, item.partition, item.generation) for item in group.items
+        )
+        yield group.asset, _Data(slots, state, _by_class(classed))
+
+
+def _by_class(classed: Classed) -> dict[str, frozenset[bytes]]:
+    """The keys of the columns of each class, without the assets in which the classes were given."""
+    found: dict[str, frozenset[bytes]] = {}
+    for (name, _), keys in classed.items():
+        found[name] = found.get(name, frozenset[bytes]()) | keys
+    return found
+
+
+def _merged(some: Sequence[_Data]) -> _Data:
+    """The same data by the records of several coalitions: no owner, class or restriction of any gets lost."""
+    states = [each.state for each in some]
+    state = GovernanceState(
+        tier=max(each.tier for each in states),
+        realm=states[0].realm,
+        owners=tuple(sorted({name for each in states for name in each.owners})),
+        purpose=states[0].purpose,
+        weight=min(each.weight for each in states),
+        data_classes=tuple(sorted({name for each in states for name in each.data_classes})),
+        restrictions=union(*(each.restrictions for each in states)),
+    )
+    if len(state.owners) > OWNERS_MAX or max(len(state.data_classes), len(state.restrictions)) > TERMS_MAX:
+        said = f"{some[0].slots[0][1]} has more than {TERMS_MAX} owners, classes or restrictions in its coalitions"
+        raise Refused("crossing_not_possible", said, 422)
+    names = {name for each in some for name in each.columns}
+    columns = {name: frozenset(key for each in some for key in each.columns.get(name, ())) for name in names}
+    slots = tuple(sorted({slot for each in some for slot in each.slots}))
+    return _Data(slots, state, columns, any(each.marked for each in some))
+
+
+def _origin(core: Core, slots: Sequence[Slot]) -> bytes:
+    """The name of some versions in one coalition. Without this node's secret nobody can test a guess."""
+    return hmac.digest(core.identity.author.salt_key, encode(["crossing", core.coalition, slots]), "sha256")
+
+
+def _crossed(core: Core, origin: bytes, data: _Data, forms: Sequence[OutputForm]) -> Crossing:
+    """The crossing of some data into an output: the classes of only those columns that the output can have."""
+    governance, declared = governance_in(core), columns_made(core, forms)
+    classed: Classed = defaultdict(set)
+    for name, keys in data.columns.items():
+        classed[name, ""] = set(keys) if declared is None else {EVERY, *map(column_key, declared)} & keys
+        for note in forms[0].column_notes:
+            read = {column_key(column_spelled(source)) for source in note.sources}
+            if keys and (ALL_COLUMNS in note.sources or not keys.isdisjoint(read)):
+                classed[name, ""].add(column_key(column_spelled(note.name)))
+    state = msgspec.structs.replace(data.state, column_classes=packed(governance, classed))
+    if not core.is_alone:
+        state = msgspec.structs.replace(state, weight=0)
+    asset = data.slots[0][1]
+    is_named = governance.governs(asset) and core.holdings.epoch.writer_of(asset) == core.identity.member
+    return Crossing(origin=origin, state=state, asset=asset if is_named else None, marked=data.marked)
+
+
+def _require_agreed(core: Core, asset: str, purpose: str, data: Iterable[_Data]) -> None:
+    """Check that a coalition can read crossings, and that each owner outside of it has agreed to this one."""
+    if core.holdings.edition < Edition.THIRD:
+        raise Refused(
+            "crossing_not_possible",
+            f"{asset} is made from data that {core.name} has no record of, and its rules cannot take them in yet",
+            409,
+            f"when all of its nodes run this release: comity coalition upgrade --coalition {word(core.name)}",
+        )
+    outside = {owner for each in data for owner in each.state.owners} - core.holdings.epoch.members.keys()
+    for owner in sorted(outside) if not core.is_alone else ():
+        now = core.clock.now()
+        if not any(
+            lets_cross(each.holdings, owner, core.coalition, asset, purpose, now) for each in core.coalitions
+        ):
+            seats = (each.name for each in core.coalitions if owner in each.holdings.epoch.members)
+            raise Refused(
+                "crossing_not_agreed",
+                f"{asset} is made from data of {owner}, which has not agreed that they cross into {core.name}",
+                409,
+                f"ask {owner} to run: comity transition publish --type cross --to {core.coalition.hex()}"
+                f" --asset {word(asset)} --coalition {word(next(seats, 'NAME'))}",
+            )

@@ -1,0 +1,142 @@
+"""Puts into an intent what the definitions of a step say about its columns: their classes, and their sources."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+import msgspec
+
+from comity.attestation.judgement.case import Governance
+from comity.attestation.judgement.following import EVERY, labels_of, listing, unpacked
+from comity.attestation.judgement.lineage import Input
+from comity.node.client.forms import ColumnNoteForm, OutputForm
+from comity.node.client.problems import Refused
+from comity.node.client.sql_sources import ALL_COLUMNS
+from comity.node.core.core import Core
+from comity.node.core.heads import standing_heads
+from comity.node.facts.undeclared_columns import with_undeclared
+from comity.protocol.column_classes import PLAIN, column_key
+from comity.protocol.editions import Edition
+from comity.protocol.execution import ColumnNote, ItemClass
+from comity.protocol.spelling import column_as_written, column_spelled
+
+SOURCES_IN_DOUBT_MAX: Final = 256
+"""Classed columns that stand for `ALL_COLUMNS` in a note, so that an intent stays small. dbt's process finds
+a class that is lost by this, and refuses the model."""
+
+
+def with_notes(
+    core: Core,
+    classes: tuple[ItemClass, ...],
+    outputs: Mapping[str, OutputForm],
+    supposed: Sequence[Input] = (),
+) -> tuple[ItemClass, ...]:
+    """The classes of an intent with the notes of their outputs. Records before the third edition cannot hold notes.
+
+    Sources that have no class are left out. So the intent of a large dbt project stays small, and names few columns.
+
+    Args:
+        outputs: by whole asset id.
+        supposed: inputs that count as made, beside those of the classes.
+
+    Raises:
+        Refused: `form_invalid`, if a note names something that is not a class.
+    """
+    governance = core.holdings.governance()
+    if (
+        governance is None
+        or governance.edition < Edition.THIRD
+        or not any(each.column_notes or each.keeps_rows or each.is_unseen for each in outputs.values())
+    ):
+        return classes
+    classed: set[bytes] = set()
+    held = map(core.holdings.get, {each for group in classes for each in group.inputs})
+    read = (*held, *(each.actuation for each in supposed))
+    states = {
+        (made.body.asset, state.column_classes) for made in read if made and (state := made.header.governance)
+    }
+    for asset, entries in states:
+        classed.update(*unpacked(governance, entries).values(), *listing(governance, asset).values())
+    noted: list[ItemClass] = []
+    # Parents come before the outputs that are made from them.
+    for group in classes:
+        output = outputs[group.asset]
+        forms = output.column_notes
+        if any(ALL_COLUMNS in form.sources for form in forms):
+            names = sorted(
+                {each for each in _names_read(core, governance, group, noted) if column_key(each) in classed}
+            )
+            every = [column_as_written(each) for each in names[:SOURCES_IN_DOUBT_MAX]]
+            forms = [
+                replace(form, sources=[*form.sources, *every]) if ALL_COLUMNS in form.sources else form
+                for form in forms
+            ]
+        if output.keeps_rows and not group.columns:
+            forms = _with_older_rows(core, governance, group, forms)
+        notes = _notes(group.asset, forms, classed)
+        classed.update((column_key(note.name) for note in notes), *listing(governance, group.asset).values())
+        for crossing in group.crossings:
+            classed.update(*unpacked(governance, crossing.state.column_classes).values())
+        noted.append(msgspec.structs.replace(group, column_notes=notes))
+    return with_undeclared(core, noted, outputs, supposed)
+
+
+def _names_read(
+    core: Core, governance: Governance, group: ItemClass, earlier: Sequence[ItemClass]
+) -> Iterator[str]:
+    """The names that columns of an output's inputs may have, through the outputs of the same intent, too."""
+    reached, waiting = set[int](), [group]
+    while waiting:
+        each = waiting.pop()
+        assets = [earlier[index].asset for index in each.parents]
+        for made in filter(None, map(core.holdings.get, {*each.inputs, *each.items[0].inputs})):
+            yield from made.body.content.columns
+            assets.append(made.body.asset)
+        for rule in filter(
+            None, (bundle.rule_for(asset) for asset in assets for bundle in governance.bundles)
+        ):
+            yield from (column.name for column in rule.columns)
+        for index in set(each.parents) - reached:
+            yield from (note.name for note in earlier[index].column_notes)
+            reached.add(index)
+            waiting.append(earlier[index])
+
+
+def _with_older_rows(
+    core: Core, governance: Governance, group: ItemClass, forms: Iterable[ColumnNoteForm]
+) -> list[ColumnNoteForm]:
+    """Notes that also give each column the classes that it has in the versions whose rows may stay in the table."""
+    versions = {item.previous for item in group.items if item.previous is not None}
+    if group.items[0].partition:
+        # One table has all partitions.
+        versions.update(head.actuation for head in standing_heads(core.store, core.holdings, group.asset))
+    older = {
+        (state.column_classes, made.body.content.columns)
+        for made in map(core.holdings.get, versions)
+        if made and (state := made.header.governance)
+    }
+    found = {form.name: form for form in forms}
+    for entries, columns in older:
+        for name, labels in labels_of(governance, entries, columns).items():
+            form = found.get(column_as_written(name)) or ColumnNoteForm(column_as_written(name))
+            found[form.name] = replace(form, classes=[*form.classes, *(given for given, _ in labels)])
+    return list(found.values())
+
+
+def _notes(asset: str, forms: Iterable[ColumnNoteForm], classed: set[bytes]) -> tuple[ColumnNote, ...]:
+    found: list[ColumnNote] = []
+    for form in sorted(forms, key=lambda each: each.name):
+        name, classes = column_spelled(form.name), sorted(set(form.classes) - {PLAIN})
+        # The column's own name needs no note.
+        sources = {each for each in map(column_spelled, form.sources) if column_key(each) != column_key(name)}
+        kept = sorted(each for each in sources if EVERY in classed or column_key(each) in classed)
+        if classes or kept:
+            try:
+                found.append(msgspec.convert({"name": name, "classes": classes, "sources": kept}, ColumnNote))
+            except msgspec.ValidationError as exc:
+                said = f"the column {form.name!r:.80} of {asset} has the classes {classes!r:.80}: {exc}"
+                hint = "write a class in small letters, digits and _, as in personal"
+                raise Refused("form_invalid", said, 422, hint) from exc
+    return tuple(found)

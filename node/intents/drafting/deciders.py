@@ -1,0 +1,241 @@
+"""Finds the coalitions that decide on each output of a step, in a node that has several.
+
+A coalition decides on an output if its policy covers the output or something that the output is made from. It also
+decides if another of its members owns some of these data, whatever their names are by now.
+
+Spec: docs/spec/crossing.md section 1.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from graphlib import CycleError, TopologicalSorter
+
+from comity.attestation.judgement.lineage import was_member
+from comity.node.client.forms import InputForm, OutputForm, StepForm
+from comity.node.client.problems import Refused
+from comity.node.core.coalitions import certificate_end
+from comity.node.core.core import Core
+from comity.node.core.heads import standing_heads
+from comity.node.core.reach import OUT
+from comity.node.facts.assets import ADOPTION, asset_id, governance_in
+from comity.node.intents.drafting.drafts import require_open
+from comity.protocol.contradictions import Slot
+from comity.protocol.governance_state import GovernanceState
+from comity.protocol.toml_values import date_of
+from comity.protocol.verified import AnyRecord
+
+
+@dataclass(frozen=True, slots=True)
+class Version:
+    """The newest version of an input, with its record in each coalition that has one."""
+
+    records: dict[Core, AnyRecord]
+
+    @property
+    def slot(self) -> Slot:
+        made = next(iter(self.records.values()))
+        return made.member, made.body.asset, made.body.partition, made.body.generation
+
+    def states(self) -> dict[Core, GovernanceState]:
+        return {core: made.header.governance for core, made in self.records.items() if made.header.governance}
+
+    def seats(self) -> dict[str, list[Core]]:
+        """The other owners, each with the coalitions in which it is heard.
+
+        An owner is heard where it is a member, and only the records there say whether it has released its say. If it
+        is a member nowhere, it has agreed that its data cross into a coalition, and that one is heard in its place.
+        """
+        states, found = self.states(), dict[str, list[Core]]()
+        for owner in sorted({owner for core, state in states.items() for owner in _others(core, state)}):
+            own = [core for core in states if was_member(core.holdings.chain, owner)]
+            if not own:
+                found[owner] = [core for core in states if not core.is_alone]
+            elif owning := [core for core in own if owner in states[core].owners]:
+                found[owner] = [_successor(core, owner) for core in owning]
+        return found
+
+
+def _others(core: Core, state: GovernanceState) -> Iterator[str]:
+    return (owner for owner in state.owners if owner != core.identity.member)
+
+
+def _successor(core: Core, owner: str) -> Core:
+    """The coalition that has taken the place of another, if an owner went along; otherwise the same."""
+    later = core.coalitions.successor_of(core)
+    return _successor(later, owner) if later is not None and owner in later.holdings.epoch.members else core
+
+
+def newest_version(cores: Iterable[Core], asset: str, partition: str, realm: str) -> Version | None:
+    """The version of a slot with the highest generation in any coalition. Generations count across all of them."""
+    heads = {
+        core: head
+        for core in cores
+        for head in standing_heads(core.store, core.holdings, asset, partition, realm)
+    }
+    highest = max((head.generation for head in heads.values()), default=0)
+    held = {core: core.holdings.get(h.actuation) for core, h in heads.items() if h.generation == highest}
+    records = {core: made for core, made in held.items() if made is not None}
+    return Version(records) if records else None
+
+
+@dataclass(frozen=True, slots=True)
+class Output:
+    """One asset that a step makes.
+
+    Attributes:
+        inputs: the inputs of the step that it is made from, by their whole ids.
+        parents: the other outputs of the step that it is made from.
+        deciders: the coalitions that decide on it.
+    """
+
+    forms: list[OutputForm]
+    inputs: frozenset[str]
+    parents: frozenset[str]
+    deciders: frozenset[Core] = frozenset()
+
+
+@dataclass(frozen=True, slots=True)
+class Division:
+    """A step, divided among the coalitions of a node.
+
+    Attributes:
+        inputs: by asset, the slots that the step reads, each with its newest version if there is one.
+        outputs: by asset, each after its parents.
+        deciders: the coalitions with partners first. Empty if no policy covers the step.
+    """
+
+    form: StepForm
+    realm: str
+    inputs: dict[str, list[tuple[InputForm, Version | None]]]
+    outputs: dict[str, Output]
+    deciders: list[Core]
+
+    def versions(self, asset: str) -> list[Version]:
+        return [version for _, version in self.inputs[asset] if version is not None]
+
+
+def divided(cores: Sequence[Core], form: StepForm, realm: str) -> Division:
+    """Divide a step among coalitions.
+
+    Raises:
+        Refused: `governance_missing`; `member_left`: a coalition would have to decide that the organization has left;
+            `owner_departed`; `intent_unwritable`: assets are made from each other.
+    """
+    first = cores[0]
+    require_open(first, form)
+    if (form.orchestrator, form.step) == ADOPTION:
+        form = _with_earlier_versions(cores, form, realm)
+    inputs: dict[str, list[tuple[InputForm, Version | None]]] = {}
+    for entry in form.inputs:
+        asset = asset_id(first, entry.asset)
+        inputs.setdefault(asset, []).append((entry, newest_version(cores, asset, entry.partition, realm)))
+    step = Division(form, realm, inputs, _outputs(first, form, frozenset(inputs)), [])
+    present = [core for core in cores if first.coalitions.part_in(core) == "member"] or list(cores)
+    covering = {asset: _covering(cores, asset, output) for asset, output in step.outputs.items()}
+    covered = set[Core]().union(*covering.values())
+    if covered.isdisjoint(present):
+        _require_present(covered, present, "covers the step")
+        return step
+    _require_not_dismissed(covered)
+    heard_for = {asset: _heard(step.versions(asset)) for asset in inputs}
+    heard: dict[str, set[Core]] = {}
+    deciders: dict[str, set[Core]] = {}
+    for asset, output in step.outputs.items():
+        above = (*(heard_for[name] for name in output.inputs), *(heard[name] for name in output.parents))
+        heard[asset] = set[Core]().union(*above)
+        _require_present(heard[asset], present, f"has members that own data which {asset} is made from")
+        deciders[asset] = heard[asset] | covering[asset].intersection(present)
+    # A governed step makes nothing without a record. The organization's own coalition takes what no policy covers.
+    otherwise = [core for core in present if core.is_alone] + [core for core in present if core in covered]
+    outputs = {
+        asset: replace(output, deciders=frozenset(deciders[asset] or otherwise[:1]))
+        for asset, output in step.outputs.items()
+    }
+    deciding = [core for core in present if any(core in output.deciders for output in outputs.values())]
+    _require_certified(deciding)
+    return replace(step, outputs=outputs, deciders=sorted(deciding, key=lambda core: core.is_alone))
+
+
+def _with_earlier_versions(cores: Sequence[Core], form: StepForm, realm: str) -> StepForm:
+    """An adoption that is made from the versions that it replaces. Otherwise they would lose owners and classes."""
+    slots = ((each, asset_id(cores[0], each.asset)) for each in form.outputs)
+    known = [each for each, asset in slots if newest_version(cores, asset, each.partition, realm) is not None]
+    return replace(
+        form,
+        inputs=[InputForm(each.asset, each.partition) for each in known],
+        outputs=[replace(each, reads=[each.asset]) for each in form.outputs],
+    )
+
+
+def _outputs(core: Core, form: StepForm, inputs: frozenset[str]) -> dict[str, Output]:
+    forms: dict[str, list[OutputForm]] = {}
+    for output in form.outputs:
+        forms.setdefault(asset_id(core, output.asset), []).append(output)
+    outputs: dict[str, Output] = {}
+    for asset, listed in forms.items():
+        names = next((each.reads for each in listed if each.reads is not None), None)
+        read = frozenset(asset_id(core, name) for name in names or ())
+        outputs[asset] = Output(
+            listed, inputs if names is None else inputs & read, read.intersection(forms) - {asset}
+        )
+    try:
+        order = TopologicalSorter({asset: output.parents for asset, output in outputs.items()}).static_order()
+        return {asset: outputs[asset] for asset in order}
+    except CycleError as exc:
+        raise Refused(
+            "intent_unwritable", f"assets are made from each other: {', '.join(exc.args[1])}", 422
+        ) from exc
+
+
+def _covering(cores: Iterable[Core], asset: str, output: Output) -> set[Core]:
+    """The coalitions whose policy covers an output or what it is made from, or in which another member writes it."""
+    return {
+        core
+        for core in cores
+        if any(map(governance_in(core).governs, (asset, *output.inputs, *output.parents)))
+        or core.holdings.epoch.writer_of(asset) not in (None, core.identity.member)
+    }
+
+
+def _heard(versions: Iterable[Version]) -> set[Core]:
+    """The coalitions in which the other owners of some versions are heard."""
+    heard: set[Core] = set()
+    for version in versions:
+        for owner, seats in version.seats().items():
+            if not seats:
+                said = f"{owner} owns data of {version.slot[1]}, and this node has no coalition in which to ask it"
+                raise Refused("owner_departed", said, 409, "join the coalition again that the data came from")
+            heard.update(seats)
+    return heard
+
+
+def _require_certified(cores: Iterable[Core]) -> None:
+    """An intent under a certificate that has ended would be refused even after the renewal. So the step waits."""
+    for core in cores:
+        if (ends := certificate_end(core)) is not None and ends <= core.clock.now():
+            said = f"the coalition {core.name} decides on the step, and is out: this node's certificate in it ended"
+            raise Refused(
+                OUT, f"{said} on {date_of(ends)}", 503, "run `comity coalition sign`, and restart the node"
+            )
+
+
+def _require_not_dismissed(covering: Iterable[Core]) -> None:
+    """Other members must not be able to take their rules off a step without anybody here noticing it."""
+    for core in covering:
+        if core.coalitions.has_dismissed(core):
+            said = f"the coalition {core.name} covers the step, and has dismissed this organization"
+            leave = f"comity coalition leave --at-once --coalition {core.coalition.hex()[:16]}"
+            raise Refused("member_left", said, 409, f"to go on without its rules: {leave}")
+
+
+def _require_present(needed: Iterable[Core], present: Sequence[Core], because: str) -> None:
+    gone = sorted(core.name for core in needed if core not in present)
+    if gone:
+        raise Refused(
+            "member_left",
+            f"the coalition {gone[0]} {because}, and this organization takes no part in it any more",
+            409,
+            "comity coalition list. Own assets can move under a policy of another coalition",
+        )

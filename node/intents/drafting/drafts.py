@@ -1,0 +1,453 @@
+"""Drafts an intent from a step as the bridge describes it. The intent is not filed yet.
+
+The bridge names assets and hashes. The node adds what only it knows: the slots, the actuations of the inputs, the
+credential, and its signature. Signed policy says which assets are governed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from graphlib import CycleError, TopologicalSorter
+from typing import Final, TypeAlias
+
+import msgspec
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.authority.verification import verify
+from comity.attestation.judgement.case import Case
+from comity.attestation.machines.gathering import gather
+from comity.attestation.machines.voter import build_case
+from comity.node.client.forms import OutputForm, StepForm
+from comity.node.client.launch_forms import continues
+from comity.node.client.problems import Refused, first_of, id_in_form
+from comity.node.core.core import Core
+from comity.node.core.heads import generation_made, is_previewed, replaced, standing_heads
+from comity.node.facts.assets import asset_id, columns_listed, governance_in, named_here
+from comity.node.facts.bounds import require_bounds
+from comity.node.facts.outdated_versions import columns_outdated, require_up_to_date
+from comity.node.facts.unnamed_runs import realm_under
+from comity.node.intents.drafting.attestations import attestation
+from comity.node.intents.drafting.authorities import Defaults, credential_of, ticket_of
+from comity.node.intents.drafting.column_notes import with_notes
+from comity.node.intents.drafting.purposes import purpose_of, require_purpose
+from comity.node.intents.drafting.shares import Share
+from comity.node.messages.escaping import word
+from comity.node.messages.misfits import misfit
+from comity.protocol.editions import Edition
+from comity.protocol.encoding import encode
+from comity.protocol.envelope import SignedRecord
+from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
+from comity.protocol.execution import (
+    Ask,
+    CodeReference,
+    Crossing,
+    Intent,
+    Item,
+    ItemClass,
+    Partition,
+    RunReference,
+    ScopeEpoch,
+)
+from comity.protocol.identifiers import PRODUCTION, sha256
+from comity.protocol.limits import ASK_AGE_S_MAX
+from comity.protocol.spelling import column_spelled
+from comity.protocol.verified import VerifiedRecord
+from comity.protocol.ways import Way, realm_of
+
+ATTEMPTS_MAX: Final = 100
+"""Attempts of one intent: the retries of a step in its run, and in the runs that execute that run again. Each attempt
+begins before its work. A start has no larger number."""
+RUN_CHARS: Final = 255
+"""Characters of a run's id that an intent and a start contain: as many as a short text holds."""
+
+
+_Slot: TypeAlias = tuple[str, tuple[str, ...], str, bool, bool]
+"""The common facts of the items of a class: asset, columns, media type, reversibility, and outside effect."""
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """An intent that is not filed yet, with the records that come with it."""
+
+    intent: SignedRecord
+    offered: tuple[SignedRecord, ...]
+    dedup: bytes
+    dedup_before: bytes
+    """The same with the code as earlier releases of the bridge name it."""
+
+
+def is_governed(core: Core, form: StepForm) -> bool:
+    """Whether signed policy covers an output or an input of a step: a step that reads a governed input is governed.
+
+    A step that would make another member's asset is always governed, because only the asset's writer makes it.
+
+    Raises:
+        Refused: `governance_missing`, also if a coalition that is out has a say on the step.
+    """
+    governance = governance_in(core)
+    if isinstance(form, Share):
+        return True
+    require_open(core, form)
+    made = [asset_id(core, output.asset) for output in form.outputs]
+    if any(core.holdings.epoch.writer_of(name) not in (None, core.identity.member) for name in made):
+        return True
+    return any(governance.governs(name) for name in [*made, *(asset_id(core, i.asset) for i in form.inputs)])
+
+
+def require_open(core: Core, form: StepForm) -> None:
+    """Check that no coalition which is out has a say on a step, unless all that it makes is under observation.
+
+    Raises:
+        Refused: `governance_missing`.
+    """
+    if core.coalitions.out:
+        made = [asset_id(core, output.asset) for output in form.outputs]
+        if not made or not all(map(core.observed().covers, made)):
+            core.coalitions.require_open([*made, *(asset_id(core, each.asset) for each in form.inputs)])
+
+
+def is_observed(core: Core, form: StepForm) -> bool:
+    """Whether a step runs as before, and the node only records how it would have decided on the step.
+
+    Observation has to cover everything that the step makes, or else every governed asset that it makes or reads.
+    """
+    observed = core.observed()
+    if not observed.patterns or isinstance(form, Share):
+        return False
+    made = [asset_id(core, output.asset) for output in form.outputs]
+    if made and all(map(observed.covers, made)):
+        return True
+    governance = core.holdings.governance()
+    concerned = {*made, *(asset_id(core, entry.asset) for entry in form.inputs)}
+    named = [name for name in concerned if governance is None or governance.governs(name)]
+    return bool(named) and all(map(observed.covers, named))
+
+
+def versions_read(
+    core: Core,
+    slots: Iterable[tuple[str, str]],
+    realm: str = PRODUCTION,
+    kept: frozenset[str] | None = None,
+) -> tuple[set[bytes], list[tuple[str, str]]]:
+    """The newest promoted actuations of `slots` (asset, partition) that a realm can see, and the missing slots.
+
+    A step may read several partitions of an asset of which some were never made. Those are not missing: there is
+    nothing to read. If data without lineage lie there after all, they are refused when they are read.
+
+    A version that holds columns which policy withholds today is missing until it is made again.
+
+    Args:
+        kept: the columns that the step makes, as in `columns_made`.
+    """
+    governance = core.holdings.governance()
+    found: dict[str, set[bytes]] = {}
+    missing: list[tuple[str, str]] = []
+    outdated: list[tuple[str, str]] = []
+    for name, partition in slots:
+        asset = asset_id(core, name)
+        heads = standing_heads(core.store, core.holdings, asset, partition, realm)
+        if heads and columns_outdated(core, heads[0].actuation, kept):
+            outdated.append((asset, partition))
+        elif heads:
+            found.setdefault(asset, set()).add(heads[0].actuation)
+        elif governance is None or governance.governs(asset):
+            missing.append((asset, partition))
+    return {each for some in found.values() for each in some}, [
+        *outdated,
+        *((asset, each) for asset, each in missing if not each or asset not in found),
+    ]
+
+
+def missing_inputs(
+    core: Core,
+    slots: Iterable[tuple[str, str]],
+    realm: str = PRODUCTION,
+    kept: frozenset[str] | None = None,
+) -> list[tuple[str, str]]:
+    """The missing slots, as in `versions_read`."""
+    return versions_read(core, slots, realm, kept)[1]
+
+
+def columns_made(core: Core, outputs: Iterable[OutputForm]) -> frozenset[str] | None:
+    """All columns that a step may make, as records hold them. None if an output may have any column."""
+    listed = [_declared(core, each) for each in outputs]
+    return frozenset(name for columns in listed for name in columns) if all(listed) else None
+
+
+def run_of(form: StepForm) -> str:
+    """The run that a step belongs to: the run that its own one continues, or else its own."""
+    return form.continues or form.run
+
+
+def draft(core: Core, form: StepForm, defaults: Defaults, way: Way = "staged") -> Draft:
+    """Write the intent of a step, in one way.
+
+    Raises:
+        Refused: the step cannot become an intent: no credential, an input without lineage, an invalid ticket.
+    """
+    run = _run(core, form)
+    ticket = ticket_of(core, form.ticket, run)
+    credential = credential_of(core, form, defaults)
+    purpose = purpose_of(core, form.purpose or defaults.purpose)
+    require_purpose(core, purpose, credential.body, is_known=isinstance(form, Share) and form.purpose_known)
+    realm = realm_of(way) or realm_under(credential.body)
+    classes = with_notes(
+        core, _classes(core, form, realm), {asset_id(core, o.asset): o for o in form.outputs}
+    )
+    code = id_in_form(form.code, "code")
+
+    def equal(digest: bytes) -> bytes:
+        """Equal for intents that ask for the same work with this code."""
+        asked = {
+            "classes": [sha256(encode(group)) for group in classes],
+            "code": digest,
+            "credential": credential.id,
+            "job": form.job,
+            "purpose": purpose,
+            "step": form.step,
+        }
+        if way != "staged":
+            asked["way"] = way
+        if form.configuration:
+            asked["configuration"] = id_in_form(form.configuration, "configuration")
+        return sha256(encode(asked))
+
+    dedup = equal(code)
+    # Until release 9728908 the bridge named the code of the evidence, with files that nothing uses.
+    before = equal(id_in_form(form.context.code, "context.code")) if form.context is not None else dedup
+    now = core.clock.now()
+    # A withdrawn intent stays withdrawn. An equal one within the same second differs from it by its `expires`.
+    withdrawn = sum(row.status == "withdrawn" for row in core.store.intents(dedup=dedup))
+    body = Intent(
+        salt=NO_SALT,
+        requester=credential.body.subject,
+        credential=credential.id,
+        purpose=purpose,
+        code=CodeReference(
+            digest=code,
+            location="" if _is_outside(core) else form.location[:255],
+            revision=form.revision[:255],
+        ),
+        run=run,
+        classes=classes,
+        expires=now + ASK_AGE_S_MAX - withdrawn,
+        attempts_max=ATTEMPTS_MAX,
+    )
+    require_bounds(body, core.holdings.edition)
+    try:
+        under = (ticket.id,) if ticket is not None else ()
+        intent = core.identity.author.write("intent", body, now, realm=realm, subject=under)
+    except (LocalProtocolError, DecodeError) as exc:
+        raise Refused("intent_unwritable", misfit(exc, body), 422) from exc
+    offered = [ticket] if ticket is not None else []
+    if form.context is not None:
+        offered.append(attestation(core, intent.id, form.context))
+    return Draft(intent, tuple(offered), dedup, before)
+
+
+def _is_outside(core: Core) -> bool:
+    """Whether partners read an intent who take no part in some of the organization's work."""
+    return core.coalitions.are_several and not core.is_alone
+
+
+def _run(core: Core, form: StepForm) -> RunReference:
+    """The reference to the run that a step belongs to: the run that its own one continues, or else its own.
+
+    Raises:
+        Refused: the form says that the run continues another one, but its id is not that of such a run.
+    """
+    if form.continues and not continues(form.run, form.continues):
+        raise Refused("form_invalid", f"run {form.run[:64]} does not go on for {form.continues[:64]}", 422)
+    step, job = form.step, form.job
+    if _is_outside(core):
+        # Names of steps and jobs tell of other assets. Only voters who check a launch ticket need the job.
+        step = "" if isinstance(form, Share) and not form.is_whole else step
+        job = job if form.ticket or form.credential else ""
+    return RunReference(form.orchestrator[:255], run_of(form)[:RUN_CHARS], step[:255], job[:255])
+
+
+def _classes(core: Core, form: StepForm, realm: str) -> tuple[ItemClass, ...]:
+    """One class per output asset with equal declarations; its items are the partitions."""
+    inputs = _inputs(core, form, realm)
+    origins = _origins(core, form, inputs)
+    crossings: Mapping[str, tuple[Crossing, ...]] = form.crossings if isinstance(form, Share) else {}
+    groups: dict[_Slot, list[Item]] = {}
+    for output in form.outputs:
+        asset = asset_id(core, output.asset)
+        slot = (asset, _declared(core, output), output.media_type, output.reversible, output.external_effect)
+        groups.setdefault(slot, []).append(_item(core, asset, output, realm))
+    try:
+        slots = _parents_first(sorted(groups), origins)
+        return tuple(
+            ItemClass(
+                asset=slot[0],
+                items=tuple(sorted(groups[slot], key=lambda item: item.partition)),
+                columns=slot[1],
+                inputs=origins[slot[0]].inputs if slot[0] in origins else inputs,
+                media_type=slot[2],
+                reversible=slot[3],
+                external_effect=slot[4],
+                crossings=crossings.get(slot[0], ()),
+                parents=tuple(
+                    i
+                    for i, each in enumerate(slots)
+                    if slot[0] in origins and each[0] in origins[slot[0]].parents
+                ),
+            )
+            for slot in slots
+        )
+    except ValueError as exc:
+        raise Refused("intent_unwritable", misfit(exc), 422) from exc
+
+
+@dataclass(frozen=True, slots=True)
+class _Origins:
+    """The origins of an output: versions that exist, and assets that the same step makes first."""
+
+    inputs: tuple[bytes, ...]
+    parents: frozenset[str]
+
+
+def _origins(core: Core, form: StepForm, inputs: Iterable[bytes]) -> dict[str, _Origins]:
+    """The origins of each asset for which the step names them. Other assets are made from all inputs of the step.
+
+    Records of the first edition cannot name them.
+    """
+    naming = [output for output in form.outputs if output.reads is not None]
+    if not naming or core.holdings.edition is Edition.FIRST:
+        return {}
+    made = {asset_id(core, output.asset) for output in form.outputs}
+    versions: dict[str, list[bytes]] = {}
+    for each in inputs:
+        record = core.holdings.get(each)
+        versions.setdefault(record.body.asset if record is not None else "", []).append(each)
+    origins: dict[str, _Origins] = {}
+    for output in naming:
+        asset = asset_id(core, output.asset)
+        read = {asset_id(core, name) for name in output.reads or ()}
+        if asset not in origins:
+            found = sorted(each for name in read for each in versions.get(name, ()))
+            origins[asset] = _Origins(tuple(found), frozenset(read & made - {asset}))
+    return origins
+
+
+def _parents_first(slots: list[_Slot], origins: Mapping[str, _Origins]) -> list[_Slot]:
+    """The classes of an intent in an order in which each comes after those that it is made from.
+
+    Raises:
+        ValueError: assets are made from each other.
+    """
+    if not origins:
+        return slots
+    above = {slot[0]: origins[slot[0]].parents if slot[0] in origins else () for slot in slots}
+    try:
+        order = {asset: place for place, asset in enumerate(TopologicalSorter(above).static_order())}
+    except CycleError as exc:
+        raise ValueError(f"assets are made from each other: {', '.join(exc.args[1])}") from exc
+    return sorted(slots, key=lambda slot: order[slot[0]])
+
+
+def _declared(core: Core, output: OutputForm) -> tuple[str, ...]:
+    """The columns that an output declares. If its definition declares none, signed policy may list them."""
+    if output.columns is not None:
+        return tuple(map(column_spelled, output.columns))
+    governance = core.holdings.governance()
+    return columns_listed(governance, asset_id(core, output.asset)) if governance is not None else ()
+
+
+def _item(core: Core, asset: str, output: OutputForm, realm: str) -> Item:
+    try:
+        msgspec.convert(output.partition, Partition)
+    except msgspec.ValidationError as exc:
+        bound = (
+            "a record names one in at most 255 characters, without line breaks and others that are not seen"
+        )
+        raise Refused(
+            "form_invalid", f"partition {output.partition[:80]!r} of {asset}: {bound}", 422
+        ) from exc
+    # Numbers go on after a rollback, and over all realms and coalitions: each generation has one version for ever.
+    # A copy of a store does not know what the original has made since. It goes on from the second in which it was
+    # copied, because no partition gets a new version every second for all of its life.
+    made = max(
+        max(generation_made(each.store, each.coalition, asset, output.partition), each.store.copied)
+        for each in core.coalitions
+    )
+    before = replaced(core.store, core.holdings, asset, output.partition, realm)
+    return Item(generation=made + 1, partition=output.partition, previous=before.get(output.partition))
+
+
+def _inputs(core: Core, form: StepForm, realm: str) -> tuple[bytes, ...]:
+    """The newest promoted actuation of every governed input that a realm can see."""
+    kept = columns_made(core, form.outputs)
+    found, missing = versions_read(core, ((each.asset, each.partition) for each in form.inputs), realm, kept)
+    for asset, partition in missing[:1]:
+        require_up_to_date(core, asset, partition, realm, kept)
+        slot = f"partition {partition!r} of {asset}" if partition else asset
+        others = sorted({each for each, _ in missing} - {asset})
+        also = f", nor of {first_of(others)}" if others else ""
+        raise Refused(
+            "input_without_lineage",
+            f"this node has no record of how {slot} was made{also}",
+            409,
+            input_hint(core, asset, realm, partition, others),
+        )
+    return tuple(sorted(found))
+
+
+def observed_hint(core: Core, asset: str) -> str:
+    """Say what to do about an input whose versions have no lineage, because it is under observation. Empty if not."""
+    if not core.observed().covers(asset):
+        return ""
+    name = word(named_here(core, asset))
+    return (
+        f"it is under observation, so its versions have no lineage. Enforce it first, with `comity observe end {name}`."
+        f" Then bring its data into lineage, with `comity adopt {name} --file FILE`, or make it again"
+    )
+
+
+def input_hint(core: Core, asset: str, realm: str, partition: str = "", others: Iterable[str] = ()) -> str:
+    """Say what to do about inputs that are not known here. The message before this hint names them."""
+    observed = observed_hint(core, asset)
+    if observed:
+        return observed
+    known = [head.partition for head in standing_heads(core.store, core.holdings, asset, realm=realm)]
+    if known:
+        listed = first_of([repr(each) for each in known])
+        first = "; materialize this one under governance first" if partition else ""
+        return f"known partitions are {listed}{first}"
+    if is_previewed(core.store, core.coalition, asset):
+        return "it was made only in a preview, which nobody else reads: make it in production"
+    if core.holdings.epoch.writer_of(asset) is None:
+        return "its writer has left the coalition: have the members admit it again, or use other inputs"
+    if core.holdings.epoch.writer_of(asset) != core.identity.member:
+        return "start the node of its writer, or have the writer materialize it under governance"
+    own = [each for each in (asset, *others) if core.holdings.epoch.writer_of(each) == core.identity.member]
+    name = word(",".join(named_here(core, each) for each in own))
+    return (
+        f"materialize it under governance first, or bring its data in with `comity adopt {name} --file FILE`"
+    )
+
+
+def case_of(core: Core, drafted: Draft) -> Case:
+    """The case of an ask that is never sent, from the records that this node holds."""
+    holdings, governance = core.holdings, governance_in(core)
+    try:
+        intent: VerifiedRecord[Intent] = verify(drafted.intent, holdings.directory)
+        offered = [holdings.get(r.id) or verify(r, holdings.directory) for r in drafted.offered]
+    except (VerificationError, DecodeError) as exc:
+        raise Refused("intent_unwritable", misfit(exc), 422) from exc
+    t = core.clock.now()
+    relied = gather(intent, holdings, t, offered)
+    body = Ask(
+        salt=NO_SALT,
+        intent=intent.id,
+        t=t,
+        epochs=(ScopeEpoch(scope=governance.epoch.coalition, epoch=governance.epoch.id),),
+        relied=tuple(sorted(relied.named)),
+        lineage=bool(relied.lineage),
+    )
+    ask = core.identity.author.write_verified(
+        holdings.directory, "ask", body, at=t, subject=(intent.id,), realm=intent.header.realm
+    )
+    return build_case(governance, holdings, intent, ask, relied.all())

@@ -1,0 +1,245 @@
+"""Decides on runs before they are launched, and explains the steps that cannot be decided yet.
+
+If the inputs of a step exist, the launch asks for the step as the step itself would. With the same facts, the step
+later finds its intent and its permit again. A step that reads an output of its own run cannot be asked for before that
+output is made. Such a step is explained, so that a run that cannot succeed does not begin.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from typing import Final
+
+from comity.node.client.forms import ExplainAnswer, StepAnswer, StepForm, TermForm
+from comity.node.client.launch_forms import (
+    LAUNCHED_LATER_MAX,
+    LAUNCHED_STEPS_MAX,
+    LaunchedStep,
+    LaunchForm,
+    RunStanding,
+)
+from comity.node.client.problems import Refused
+from comity.node.core.core import Core
+from comity.node.facts.answers import UNGOVERNED
+from comity.node.facts.evidence import has_device
+from comity.node.intents.deciding.decisions import Part, answer, drafted, is_under_observation, submit
+from comity.node.intents.deciding.forecasts import explain_jointly
+from comity.node.intents.drafting.authorities import Defaults
+from comity.node.intents.drafting.drafts import Draft, case_of
+from comity.node.intents.runs import holding
+from comity.protocol.encoding import pack
+from comity.protocol.identifiers import sha256
+from comity.protocol.limits import ITEMS_MAX
+
+REPEAT_S_MIN: Final = 60
+REPEAT_S_MAX: Final = 3_600
+"""A refused step of a run that nobody started by hand is asked for again after a pause that doubles, between these
+bounds, or as soon as a record arrives that matters to it."""
+REFUSALS_KEPT_MAX: Final = 1_024
+
+WAITING: Final = frozenset(
+    {
+        "input_without_lineage",
+        "governance_missing",
+        "starting",
+        "credential_missing",
+        "crossing_not_agreed",
+        "restore_unconfirmed",
+    }
+)
+"""Codes of problems that can be solved without changing the run. A step with such a problem is held, not refused. For
+example, the automation's credential ended overnight, or its successor is issued a moment after its revocation."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Refusal:
+    """A refused step of a run that nobody started by hand. `basis`: what the refusal rested on."""
+
+    intent: bytes
+    times: int
+    until: int
+    basis: bytes
+
+
+class RefusedRepeats:
+    """Remembers recent refusals.
+
+    Without it, a schedule that runs every minute would make every member judge the same step every minute.
+    """
+
+    def __init__(self) -> None:
+        self._refused: OrderedDict[bytes, _Refusal] = OrderedDict()
+
+    def standing(self, dedup: bytes, now: int, basis: bytes) -> _Refusal | None:
+        """The refusal that still answers for an equal step, or None."""
+        known = self._refused.get(dedup)
+        return known if known is not None and now < known.until and known.basis == basis else None
+
+    def note(self, dedup: bytes, intent: bytes, now: int, basis: bytes) -> None:
+        known = self._refused.pop(dedup, None)
+        if known is not None and known.intent == intent:
+            self._refused[dedup] = known
+            return
+        times = known.times + 1 if known is not None and known.basis == basis else 1
+        pause = min(REPEAT_S_MIN * 2 ** (times - 1), REPEAT_S_MAX)
+        self._refused[dedup] = _Refusal(intent, times, now + pause, basis)
+        while len(self._refused) > REFUSALS_KEPT_MAX:
+            self._refused.popitem(last=False)
+
+
+def _basis(parts: Iterable[Part]) -> bytes:
+    return b"".join(basis_of(part.core, part.chosen.draft) for part in parts)
+
+
+def basis_of(core: Core, written: Draft) -> bytes:
+    """A digest of what the answer to a step rests on. It stays equal until something new could change the answer.
+
+    It covers:
+    - the epoch, which names taxonomy and policies;
+    - the records that an ask would name, such as credentials, the inputs' lineage and their owners' consents;
+    - the records that speak against any of these.
+
+    Records that came with the step itself are left out, because its evidence is different each time.
+    """
+    case = case_of(core, written)
+    offered = {record.id for record in written.offered}
+    against = {record.id for record in case.candidates}
+    return sha256(pack([core.holdings.epoch.id, sorted(case.relied.keys() - offered), sorted(against)]))
+
+
+def require_bounds(form: LaunchForm) -> None:
+    """Refuse a launch with too many steps, outputs or inputs.
+
+    Raises:
+        Refused: `form_invalid`.
+    """
+    for name, listed, most in (
+        ("steps", form.steps, LAUNCHED_STEPS_MAX),
+        ("later", form.later, LAUNCHED_LATER_MAX),
+    ):
+        if len(listed) > most:
+            raise Refused("form_invalid", f"{name}: at most {most}", 422)
+    for unit in (*form.steps, *form.later):
+        if len(unit.outputs) > ITEMS_MAX or len(unit.inputs) > ITEMS_MAX:
+            raise Refused("form_invalid", f"{unit.step[:64]}: at most {ITEMS_MAX} outputs and inputs", 422)
+
+
+def step_form(form: LaunchForm, unit: LaunchedStep) -> StepForm:
+    """A step of a launch as it will ask for itself."""
+    return StepForm(
+        orchestrator=form.orchestrator,
+        run=form.run,
+        step=unit.step,
+        job=form.job,
+        code=form.code,
+        outputs=unit.outputs,
+        inputs=unit.inputs,
+        location=form.location,
+        revision=form.revision,
+        purpose=unit.purpose or form.purpose,
+        credential=form.credential,
+        ticket=form.ticket,
+        context=form.context,
+        continues=form.continues,
+        resumes=form.resumes,
+        configuration=form.configuration,
+        going=form.going,
+        together=unit.together,
+    )
+
+
+def submit_unit(
+    core: Core, form: LaunchForm, unit: LaunchedStep, defaults: Defaults, repeats: RefusedRepeats
+) -> StepAnswer:
+    """File the intent of one step of a launch. If that is refused, the answer says why."""
+    asked = step_form(form, unit)
+
+    def answered() -> StepAnswer:
+        nonlocal asked
+        if asked.context is not None and any(has_device(each, asked.context) for each in core.coalitions):
+            # The run has no process yet that could attest. If nothing else is missing, the step asks by itself.
+            everybody = frozenset(name for each in core.coalitions for name in each.holdings.epoch.members)
+            if explain_unit(core, form, unit, defaults, everybody).outcome in ("execute", "restrict"):
+                return UNGOVERNED
+            asked = replace(asked, context=replace(asked.context, device=""))
+        parts = drafted(core, asked, defaults) if form.recurring else []
+        known = (
+            repeats.standing(parts[0].chosen.draft.dedup, core.clock.now(), _basis(parts)) if parts else None
+        )
+        if known is None or parts[0].core.requester.pursuit(known.intent) is None:
+            return submit(core, asked, defaults)
+        said = answer(core, known.intent)
+        term = TermForm(
+            "refused_before",
+            {"until": known.until},
+            message="an equal step was refused before; it is asked for again later, or when what that rests on changes",
+        )
+        return replace(said, causes=[*said.causes, term])
+
+    return _as_answer(answered)
+
+
+def note_refusals(
+    core: Core,
+    form: LaunchForm,
+    answers: Iterable[tuple[LaunchedStep, StepAnswer]],
+    defaults: Defaults,
+    repeats: RefusedRepeats,
+) -> None:
+    """Remember the refused steps of a run that nobody started by hand."""
+    for unit, said in answers:
+        if form.recurring and said.outcome == "refuse" and said.intent:
+            parts = drafted(core, step_form(form, unit), defaults)
+            for first in parts[:1]:
+                repeats.note(
+                    first.chosen.draft.dedup, bytes.fromhex(said.intent), core.clock.now(), _basis(parts)
+                )
+
+
+def explain_unit(
+    core: Core, form: LaunchForm, unit: LaunchedStep, defaults: Defaults, reachable: frozenset[str]
+) -> ExplainAnswer:
+    """Explain what would be decided on a step that cannot be asked for yet."""
+    asked = step_form(form, unit)
+    try:
+        if is_under_observation(core, asked):
+            return ExplainAnswer(outcome="ungoverned")
+        return explain_jointly(core, asked, defaults, reachable)
+    except Refused as exc:
+        return ExplainAnswer(
+            outcome="defer" if exc.code in WAITING else "refuse", causes=[_term(exc)], needs=[]
+        )
+
+
+def standing_of(core: Core, run: str) -> RunStanding:
+    """The standing of a run: what it is held for, or else the newest intent of each of its steps."""
+    held = holding.standing_of(core, run)
+    if held is not None:
+        return held
+    steps: dict[str, StepAnswer] = {}
+    for each in core.coalitions:
+        for row in each.store.intents(run=run):
+            if row.step not in steps and each.requester.pursuit(row.intent) is not None:
+                steps[row.step] = answer(each, row.intent)
+    if not steps:
+        return RunStanding(run, "unknown")
+    waits = any(said.outcome in ("defer", "held") for said in steps.values())
+    return RunStanding(run, "waits" if waits else "decided", steps)
+
+
+def _as_answer(answered: Callable[[], StepAnswer]) -> StepAnswer:
+    """The answer to a step. If the step could not become an intent, the answer says why."""
+    try:
+        return answered()
+    except Refused as exc:
+        term = _term(exc)
+        if exc.code in WAITING:
+            return StepAnswer(intent="", outcome="defer", causes=[term], needs=[term])
+        return StepAnswer(intent="", outcome="refuse", causes=[term])
+
+
+def _term(exc: Refused) -> TermForm:
+    message = f"{exc.message}; {exc.hint}" if exc.hint else exc.message
+    return TermForm(exc.code, message=message)

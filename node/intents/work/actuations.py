@@ -1,0 +1,372 @@
+"""Records what became of an output: it is promoted or discarded. The bridge hashes, and the node checks the permit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final, Literal
+
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.judgement.lineage import state_after
+from comity.node.client.forms import (
+    STARTED_TOGETHER_MAX,
+    ActuationAnswer,
+    ActuationForm,
+    DiscardAnswer,
+    DiscardForm,
+)
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.core.core import Core
+from comity.node.facts.assets import asset_id
+from comity.node.facts.permit_use import (
+    permitted_slot,
+    promoted_partitions,
+    require_free_slot,
+    require_nothing_adverse,
+    require_within,
+)
+from comity.node.intents.work.sidecars import sidecar_for
+from comity.node.messages.misfits import misfit
+from comity.node.messages.terms import cause_of
+from comity.node.store.port import Withheld
+from comity.protocol.editions import Edition, excess
+from comity.protocol.envelope import SignedRecord
+from comity.protocol.errors import DecodeError, LocalProtocolError
+from comity.protocol.execution import (
+    Actuation,
+    Claim,
+    Content,
+    Intent,
+    ItemClass,
+    Metering,
+    Permit,
+    Start,
+    Verification,
+)
+from comity.protocol.extracts import source_of
+from comity.protocol.spelling import column_spelled
+from comity.protocol.verified import AnyRecord
+from comity.protocol.ways import way_in
+
+CHECKS_MAX: Final = 64
+"""Reasons that one verification names, as its form has it."""
+SIDECARS_CHARS: Final = 4 * 1_048_576
+"""Characters of sidecars in one answer. Once an answer has more, no other version joins it."""
+
+
+def actuate(core: Core, form: ActuationForm, *, repeats: bool = False) -> ActuationAnswer:
+    """Record what was made under a start as promoted, and answer with the sidecar to lay beside it.
+
+    The versions in `also` are recorded with it, up to the first that cannot be. That one is refused, with its reason,
+    when it is sent by itself.
+
+    Args:
+        repeats: whether the request may have been answered before. If a version was recorded under its start then, the
+            record is the answer again.
+
+    Raises:
+        Refused: `start_unknown`, `not_permitted`, `permit_used`, `slot_taken`, `adverse_held`, `lineage_wrong`; nothing
+            is recorded then.
+    """
+    if len(form.also) > STARTED_TOGETHER_MAX:
+        raise Refused("form_invalid", f"also: more than {STARTED_TOGETHER_MAX} versions", 422)
+    versions = _recordable(core, form, repeats=repeats)
+    made: list[ActuationAnswer] = []
+    size = longest = 0
+    with core.store.batch(durable=True):
+        while len(made) < len(versions) and size <= SIDECARS_CHARS:
+            # The sidecars of a step are about as long as the first one, which is made alone. Few are longer.
+            room = 1 + (SIDECARS_CHARS - size) // longest if longest else 1
+            some = versions[len(made) :][:room]
+            try:
+                done = _promoted(core, some)
+            except Refused:
+                if made:
+                    break
+                raise
+            made += done
+            size += sum(len(each.sidecar) for each in done)
+            longest = max(longest, *(len(each.sidecar) for each in done))
+            if len(done) < len(some):
+                break
+    core.tell_news()
+    first, *also = made
+    return replace(first, also=also)
+
+
+def count_recordable(core: Core, form: ActuationForm, *, repeats: bool = False) -> int:
+    """The number of versions that `actuate` could record. Nothing is written.
+
+    Raises:
+        Refused: as `actuate`.
+    """
+    versions = _recordable(core, form, repeats=repeats)
+    for count, each in enumerate(versions):
+        try:
+            _actuation(core, each, "promoted")
+        except Refused:
+            if count:
+                return count
+            raise
+    return len(versions)
+
+
+def record_twins(core: Core, forms: Sequence[ActuationForm]) -> None:
+    """Record versions that another coalition has recorded. They exist, whatever has happened since their check.
+
+    Raises:
+        Refused: `start_unknown`, or the content is not permitted.
+    """
+    with core.store.batch(durable=True):
+        _promoted(core, [_Version(form, *_begun(core, form)) for form in forms])
+
+
+@dataclass(frozen=True, slots=True)
+class _Version:
+    """A version that may be recorded, and what it is made under. `held` is its record if it was recorded before."""
+
+    form: ActuationForm
+    asset: str
+    started: AnyRecord
+    permit: AnyRecord
+    intent: AnyRecord
+    held: AnyRecord | None = None
+
+
+def _recordable(core: Core, form: ActuationForm, *, repeats: bool) -> list[_Version]:
+    """The versions of a request, up to the first that may not be recorded.
+
+    Raises:
+        Refused: as `actuate`, for the first version.
+    """
+    asset, _, permit, intent = _begun(core, form)
+    if way_in(intent.header.realm) == "dry_run":
+        raise Refused("not_permitted", "a dry run is verified and taken away: it promotes nothing")
+    if source_of(asset) and core.holdings.edition >= Edition.THIRD:
+        raise Refused("not_permitted", f"{asset} is the name of an extract, which never becomes a version")
+    under = core.holdings.under(permit.id)
+    filled = promoted_partitions(under, permit.id, asset)
+    promoted = (r for r in under if r.header.outcome == "promoted" and _is_own(core, r)) if repeats else ()
+    known = {(record.body.start, record.body.partition): record for record in promoted}
+    found: list[_Version] = []
+    # No record of others arrives during this call, so one look serves all versions.
+    looked = False
+    for each in (form, *form.also):
+        try:
+            begun = _begun(core, each)
+            if (begun[0], begun[2].id) != (asset, permit.id):
+                break
+            held = known.get((begun[1].id, each.partition))
+            if held is None or not _is_same_version(each, held.body):
+                held = None
+                if each.partition in filled:
+                    raise Refused("permit_used", "something was made under this permit already")
+                require_free_slot(core, intent, asset, each.partition)
+                if not looked:
+                    require_nothing_adverse(core.holdings, intent, permit)
+                    looked = True
+        except Refused:
+            if found:
+                break
+            raise
+        found.append(_Version(each, *begun, held))
+        filled.add(each.partition)
+    return found
+
+
+def _is_own(core: Core, record: AnyRecord) -> bool:
+    return isinstance(record.body, Actuation) and record.member == core.identity.member
+
+
+def _is_same_version(form: ActuationForm | DiscardForm, made: Actuation) -> bool:
+    content = made.content
+    return (made.partition, content.digest.hex(), content.size) == (form.partition, form.digest, form.size)
+
+
+def _promoted(core: Core, versions: Sequence[_Version]) -> list[ActuationAnswer]:
+    """Record versions, up to the first whose content is not permitted. Everything else was checked before.
+
+    Raises:
+        Refused: the content of the first version is not permitted.
+    """
+    ids: list[bytes] = []
+    written: list[SignedRecord] = []
+    for each in versions:
+        if each.held is not None:
+            ids.append(each.held.id)
+            continue
+        try:
+            record = _actuation(core, each, "promoted")
+        except Refused:
+            if ids:
+                break
+            raise
+        ids.append(record.id)
+        written.append(record)
+    rejected = core.admit(written, own=True, durable=True, tell=False).rejected
+    if rejected:
+        raise Refused("actuation_unwritable", misfit(rejected[0][1]), 422)
+    core.store.save_withheld(
+        Withheld(
+            intent=each.intent.id,
+            asset=each.asset,
+            obligation=entry.obligation,
+            column=entry.column,
+            rows=entry.rows,
+            values=tuple(entry.values),
+            partition=each.form.partition,
+        )
+        for each in versions[: len(ids)]
+        if each.held is None
+        for entry in each.form.withheld
+    )
+    return [ActuationAnswer(actuation=i.hex(), sidecar=sidecar_for(core, i, own=True)) for i in ids]
+
+
+def discard(core: Core, form: DiscardForm, *, repeats: bool = False) -> DiscardAnswer:
+    """Record what was staged under a start, and why it is not promoted. Readers see neither.
+
+    Args:
+        repeats: whether the request may have been answered before. The records of that answer are the answer again.
+
+    Raises:
+        Refused: `start_unknown`, `permit_used`, `actuation_unwritable`.
+    """
+    staged, said = discard_records(core, form, repeats=repeats)
+    admission = core.admit([staged, said], own=True, durable=True)
+    if admission.rejected:
+        raise Refused("actuation_unwritable", misfit(admission.rejected[0][1]), 422)
+    return DiscardAnswer(actuation=staged.id.hex(), verification=said.id.hex())
+
+
+def discard_records(core: Core, form: DiscardForm, *, repeats: bool) -> tuple[SignedRecord, SignedRecord]:
+    """The actuation and the verification of a discard. Nothing is written.
+
+    Raises:
+        Refused: as `discard`.
+    """
+    asset, started, permit, intent = _begun(core, form)
+    if form.partition in promoted_partitions(core.holdings.under(permit.id), permit.id, asset):
+        raise Refused("permit_used", "something was made under this permit already")
+    for record in core.holdings.under(permit.id) if repeats else ():
+        if _is_own(core, record) and record.header.outcome == "staged" and record.body.start == started.id:
+            about = (*core.holdings.about(record.id), *core.holdings.adverse_about({record.id}))
+            said = [r for r in about if r.header.kind == "verification" and r.member == record.member]
+            if _is_same_version(form, record.body) and said:
+                return record.record, said[0].record
+    described = form.digest, form.size, form.media_type, form.partition, form.rows
+    content = ActuationForm(form.intent, form.start, form.asset, *described)
+    staged = _actuation(core, _Version(content, asset, started, permit, intent), "staged")
+    checks = tuple(cause_of(term) for term in form.causes[:CHECKS_MAX])
+    try:
+        failed = core.identity.author.write(
+            "verification",
+            Verification(salt=NO_SALT, checks=checks),
+            core.clock.now(),
+            subject=(staged.id,),
+            outcome="passed" if form.passed else "failed",
+            realm=staged.header.realm,
+        )
+    except (LocalProtocolError, DecodeError) as exc:
+        raise Refused("actuation_unwritable", misfit(exc), 422) from exc
+    return staged, failed
+
+
+def _begun(core: Core, form: ActuationForm | DiscardForm) -> tuple[str, AnyRecord, AnyRecord, AnyRecord]:
+    """The asset, the start, the permit and the intent of work that was begun.
+
+    Raises:
+        Refused: `start_unknown`.
+    """
+    intent_id = id_in_form(form.intent, "intent")
+    asset = asset_id(core, form.asset)
+    started = core.holdings.get(id_in_form(form.start, "start"), Start)
+    if started is None or started.body.intent != intent_id:
+        raise Refused("start_unknown", "no such start of this intent", 404)
+    permit = core.holdings.get(started.body.permit, Permit)
+    asked = core.holdings.get(intent_id, Intent)
+    if permit is None or asked is None or started.body.asset != asset:
+        raise Refused("start_unknown", "the start is of another asset", 409)
+    if not started.body.covers(form.partition):
+        raise Refused("start_unknown", "the start is of another partition", 409)
+    return asset, started, permit, asked
+
+
+def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
+    form, asset, permit, intent = version.form, version.asset, version.permit, version.intent
+    group, item, claim = _slot(intent.body, permit.body, asset, form.partition)
+    body = Actuation(
+        salt=NO_SALT,
+        intent=intent.id,
+        permit=permit.id,
+        start=version.started.id,
+        asset=asset,
+        generation=item.generation,
+        attempt=version.started.body.attempt,
+        content=Content(
+            digest=id_in_form(form.digest, "digest"),
+            size=form.size,
+            media_type=form.media_type,
+            rows=form.rows,
+            columns=tuple(map(column_spelled, form.columns)),
+            bound_by=_bound_by(core, form),
+        ),
+        metering=Metering(
+            authority=intent.body.credential, rows=form.rows, bytes=form.size, duration_ms=form.duration_ms
+        ),
+        inputs=tuple(
+            sorted({*group.inputs, *item.inputs, *_parents_made(core, permit, intent.body, group, form)})
+        ),
+        partition=form.partition,
+        previous=item.previous,
+        subjects=id_in_form(form.subjects, "subjects") if form.subjects else None,
+        pseudonym_keys=tuple(form.pseudonym_keys),
+        signature=form.signature if claim.state.context_key else b"",
+    )
+    if outcome == "promoted":
+        require_within(body, claim, group)
+    if (found := excess(body, core.holdings.edition)) is not None:
+        what = f"{found.count} {found.what} where the epoch's engines read {found.most}"
+        raise Refused("actuation_unwritable", what, 422)
+    try:
+        record = core.identity.author.write(
+            "actuation",
+            body,
+            core.clock.now(),
+            subject=(permit.id,),
+            outcome=outcome,
+            realm=claim.state.realm,
+            governance=state_after(claim),
+        )
+    except (LocalProtocolError, DecodeError) as exc:
+        raise Refused("actuation_unwritable", misfit(exc, body), 422) from exc
+    return record
+
+
+def _parents_made(
+    core: Core, permit: AnyRecord, intent: Intent, group: ItemClass, form: ActuationForm
+) -> Iterator[bytes]:
+    """The versions under the same permit that a version is made from."""
+    if not group.parents:
+        return
+    parents = {intent.classes[i].asset for i in group.parents}
+    for record in core.holdings.under(permit.id):
+        made = record.body
+        if not isinstance(made, Actuation) or record.header.outcome != "promoted":
+            continue
+        if made.asset in parents and (not form.partition or made.partition in ("", form.partition)):
+            yield record.id
+
+
+def _bound_by(core: Core, form: ActuationForm) -> Literal["nothing", "table", "value"] | None:
+    """The value for the record. Under the first edition the field does not exist, and the media type says the same."""
+    if core.holdings.edition is Edition.FIRST and form.bound_by != "nothing":
+        return None
+    return form.bound_by or None
+
+
+def _slot(intent: Intent, permit: Permit, asset: str, partition: str) -> tuple[Any, Any, Claim]:
+    found = permitted_slot(intent, permit, asset, partition)
+    if found is None:
+        raise Refused("not_permitted", f"the permit says nothing of {asset} {partition}".rstrip())
+    return found

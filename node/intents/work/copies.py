@@ -1,0 +1,144 @@
+"""Copies of versions for partners: whether policy allows them, and notes of those that only a wildcard makes.
+
+The node keeps a note of each such asset in its home until the asset is published by its name. `comity node doctor`
+reads the notes (`node/maintenance/doctor_published.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import astuple
+
+import msgspec
+
+from comity.attestation.machines.releasing import Lacking, lacking, release, released
+from comity.node.client.forms import GovernanceForm, PublishedForm, TermForm
+from comity.node.client.governance_forms import EVERYBODY, ReleaseAnswer, ReleaseForm
+from comity.node.client.problems import Refused, not_found
+from comity.node.core.core import Core
+from comity.node.facts.assets import governance_in
+from comity.node.facts.unconfirmed import approvers_waiting, term_of
+from comity.node.home.copy_notes import Note
+from comity.node.home.home import Home
+from comity.node.home.owner_files import write_file
+from comity.node.intents.drafting.unconfirmed_lists import require_lists_of_version
+from comity.node.intents.work.refusals import forget_copies
+from comity.node.intents.work.sidecars import sidecar_for
+from comity.node.messages.copy_causes import copy_lacks
+from comity.node.messages.terms import governance_form
+from comity.protocol.execution import Actuation
+from comity.protocol.governance_state import GovernanceState
+from comity.protocol.identifiers import sha256
+from comity.protocol.verified import VerifiedRecord, is_a
+
+
+def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAnswer:
+    """Whether a member, or everybody else, may get a copy of a version of this organization now.
+
+    If the copy is about to be made, the release is recorded first, and the owners of the data are told.
+
+    Raises:
+        Refused: `not_found`: this organization has made no such version; `form_invalid`; `governance_missing`.
+    """
+    core = core.coalitions.holder(actuation, core)
+    made, _ = _own_version(core, actuation)
+    records = {core: made, **dict(core.coalitions.twins(core, made))}
+    sharing = _sharing(records, form.member)
+    if len(sharing) != 1:
+        return ReleaseAnswer(False, [], [], [_not_shared(made.body.asset, form.member, sharing)], "", "")
+    try:
+        require_lists_of_version(core, records.values(), made.header.realm)
+    except Refused as exc:
+        return ReleaseAnswer(False, [], [], [term_of(exc)], "", "")
+    core = sharing[0]
+    made, state = _own_version(core, records[core].id)
+    members = core.holdings.epoch.members
+    # A coalition of one has nobody else yet: then the release has to be for everybody.
+    others = [each for each in members if each != core.identity.member] or [EVERYBODY]
+    now = core.clock.now()
+    found = {
+        member: _all(
+            lacking(each.holdings, governance_in(each), twin, member, now) for each, twin in records.items()
+        )
+        for member in (others if form.member == EVERYBODY else [form.member])
+    }
+    allowed = not any(found.values())
+    record = released(core.holdings, made, form.member)
+    if record is None and allowed and form.copying:
+        said = release(core.identity.author, made, form.member, now)
+        core.publish([said], set(state.owners) & set(members))
+        record = said.id
+        for each in core.coalitions:
+            forget_copies(each, made.body.asset)
+    wanted = {name for each in found.values() for name in each.approvals}
+    lacks = [term for member, each in found.items() for term in copy_lacks(made.body.asset, member, each)]
+    return ReleaseAnswer(
+        allowed,
+        sorted({name for each in found.values() for name in each.needed}),
+        sorted({name for each in found.values() for name in each.withheld}),
+        lacks + [term for each in records for term in approvers_waiting(each, wanted)][:1],
+        record.hex() if record is not None else "",
+        sidecar_for(core, made.id) if allowed and form.copying else "",
+    )
+
+
+def _sharing(cores: Iterable[Core], member: str) -> list[Core]:
+    """Those of the coalitions of a version in which it could be given to a member, or to everybody.
+
+    Raises:
+        Refused: `form_invalid`: the only coalition of the node does not have the member.
+    """
+    cores = list(cores)
+    every, present = cores[0].coalitions, cores[0].coalitions.present()
+    if member == EVERYBODY:
+        # The members of a coalition that the organization has left may still read the location.
+        is_alone = all(each.is_alone for each in every)
+        return cores[:1] if is_alone else [each for each in cores if each in present and not each.is_alone]
+    if not every.are_several and member not in cores[0].holdings.epoch.members:
+        raise Refused("form_invalid", f"member: {member!r:.80} is not a member of the coalition", 422)
+    return [each for each in cores if each in present and member in each.holdings.epoch.members][:1]
+
+
+def _not_shared(asset: str, member: str, sharing: Sequence[Core]) -> TermForm:
+    """Why a copy is not made: its sidecar would show the records of a coalition to somebody outside of it."""
+    names, whom = " and ".join(each.name for each in sharing), "partners" if member == EVERYBODY else member
+    message = (
+        f"{names} have each decided on {asset}, so name a location for each member instead of one for everybody"
+        if sharing
+        else f"no coalition with {whom} has decided on this version of {asset}: its policy has to cover it"
+    )
+    return TermForm("copy_not_shared", {"asset": asset, "member": member}, message=message)
+
+
+def _all(found: Iterable[Lacking]) -> Lacking:
+    """The reasons against a copy in all coalitions together."""
+    lists: Iterable[tuple[tuple[str, ...], ...]] = zip(*map(astuple, found), strict=True)
+    return Lacking(*(tuple(dict.fromkeys(name for some in each for name in some)) for each in lists))
+
+
+def published(core: Core, home: Home, actuation: bytes, form: PublishedForm) -> GovernanceForm:
+    """Keep a note of a copy that a wildcard makes, and drop the note of an asset that is published by its name.
+
+    Raises:
+        Refused: `not_found`: this organization has made no such version.
+    """
+    made, state = _own_version(core.coalitions.holder(actuation, core), actuation)
+    asset = made.body.asset
+    path = home.given_away / f"{sha256(asset.encode()).hex()[:32]}.json"
+    if form.wildcard:
+        home.given_away.mkdir(mode=0o700, exist_ok=True)
+        note = Note(asset, form.wildcard, form.copy, form.exchange, state.data_classes)
+        write_file(path, msgspec.json.encode(note))
+    else:
+        path.unlink(missing_ok=True)
+    return governance_form(state)
+
+
+def _own_version(core: Core, actuation: bytes) -> tuple[VerifiedRecord[Actuation], GovernanceState]:
+    made = core.holdings.get(actuation)
+    state = made.header.governance if made is not None and made.member == core.identity.member else None
+    if not is_a(made, Actuation) or state is None:
+        kind = made.header.kind if made is not None else ""
+        missing = f"no version {actuation.hex()[:16]} of this organization is held here"
+        raise not_found(actuation, kind, "a version of this organization", missing, "")
+    return made, state

@@ -1,0 +1,108 @@
+"""The refusals of the bridge itself. No record says it, so a node keeps the newest sentences until it ends.
+
+If a step has read restricted data and failed, the sentence says what policy had withheld.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from comity.node.client.forms import InputRead, RefusalAnswer, RefusalForm
+from comity.node.client.problems import id_in_form
+from comity.node.core.core import Core
+from comity.node.facts.assets import asset_id, named_here
+from comity.node.facts.refusals import is_of_copy
+from comity.node.messages.sentences import with_columns
+from comity.node.messages.terms import cause_form
+from comity.protocol.execution import Actuation, Intent, Permit, Vote
+from comity.protocol.outcome import Cause, Mode, indices_of, union
+from comity.protocol.spelling import column_as_written
+
+if TYPE_CHECKING:
+    pass
+
+WORDS_MAX: Final = 2_000
+"""Characters of a sentence, and of a name."""
+NAMES_MAX: Final = 64
+"""Assets and codes of one refusal."""
+
+
+def note_everywhere(core: Core, form: RefusalForm, since: int | None = None) -> RefusalAnswer:
+    """Keep a refusal for each coalition of the node, as `note` does."""
+    said = [note(each, form, since) for each in core.coalitions]
+    return RefusalAnswer(said[0].at, list(dict.fromkeys(words for each in said for words in each.withheld)))
+
+
+def note(core: Core, form: RefusalForm, since: int | None = None) -> RefusalAnswer:
+    """Keep a refusal, or the failure of a step that read restricted inputs. The oldest is dropped if there are many.
+
+    Args:
+        since: if the request may have been answered before, the time from which on.
+    """
+    now = core.clock.now()
+    if form.inputs:
+        withheld = [said for read in form.inputs[:NAMES_MAX] if (said := _withheld_from(core, read))]
+        if withheld:
+            message = f"{form.message[:WORDS_MAX]}. {'. '.join(withheld)}"
+            note(core, replace(form, message=message, inputs=[]), since)
+        return RefusalAnswer(now, withheld)
+    short = replace(
+        form,
+        run=form.run[:WORDS_MAX],
+        step=form.step[:WORDS_MAX],
+        assets=[asset_id(core, each[:WORDS_MAX]) for each in form.assets[:NAMES_MAX]],
+        message=form.message[:WORDS_MAX],
+        codes=[each[:WORDS_MAX] for each in form.codes[:NAMES_MAX]],
+    )
+    if since is not None:
+        for at, kept in core.refusals:
+            if at >= since and kept == short:
+                return RefusalAnswer(at)
+    core.refusals.append((now, short))
+    return RefusalAnswer(now)
+
+
+def _withheld_from(core: Core, read: InputRead) -> str:
+    """Name the columns and rows that a version lacks, with the rules that withheld them. Empty if it lacks nothing."""
+    made = core.holdings.get(id_in_form(read.actuation, "actuation"), Actuation)
+    if made is None:
+        return ""
+    body = made.body
+    permit, intent = core.holdings.get(body.permit, Permit), core.holdings.get(body.intent, Intent)
+    causes: tuple[Cause, ...] = ()
+    columns: set[str] = set()
+    if permit is not None and intent is not None:
+        causes, columns = _restricted(core, body, permit.body, intent.body)
+    said = [with_columns(cause_form(cause, core.sentences())) for cause in causes]
+    unnamed = sorted(set(read.columns) - columns)
+    if unnamed:
+        said.append(f"neither its definition nor a policy names {', '.join(unnamed)}")
+    if not said:
+        return ""
+    slot = named_here(core, body.asset) + (f"@{body.partition}" if body.partition else "")
+    listed = ", ".join(sorted({*columns, *unnamed}))
+    return f"{slot} {f'lacks the columns {listed}' if listed else 'may lack rows'}: {'; '.join(said)}"
+
+
+def _restricted(
+    core: Core, made: Actuation, permit: Permit, intent: Intent
+) -> tuple[tuple[Cause, ...], set[str]]:
+    """Why the permit of a version allowed only a part of it, and the declared columns that it withheld."""
+    for claim in permit.claims:
+        group = intent.classes[claim.index]
+        partitions = (group.items[i].partition for i in indices_of(claim.extent.items))
+        if group.asset != made.asset or made.partition not in partitions or claim.mode is not Mode.RESTRICT:
+            continue
+        votes = core.holdings.get_all(permit.votes, Vote)
+        causes = union(*(vote.body.judgements[claim.index].outcome.causes for vote in votes))
+        kept = indices_of(claim.extent.columns)
+        return causes, {column_as_written(name) for i, name in enumerate(group.columns) if i not in kept}
+    return (), set()
+
+
+def forget_copies(core: Core, asset: str) -> None:
+    """Forget why partners got no copy of an asset, because they get one now."""
+    left = [each for each in core.refusals if asset not in each[1].assets or not is_of_copy(each[1])]
+    core.refusals.clear()
+    core.refusals.extend(left)

@@ -1,0 +1,121 @@
+"""The agents of a node as people see them: their credentials, and their calls. Functions of the core."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from comity.attestation.machines.gathering import chain_of
+from comity.node.client.agent_forms import AgentCall, AgentCredential, AgentDetails, AgentSummary
+from comity.node.client.problems import Refused, first_of
+from comity.node.client.selections import Selection
+from comity.node.core.core import Core
+from comity.node.facts.agents import parted, requests_of, start_of_day, suspended_until, suspensions
+from comity.node.store.agent_requests import AgentRequest
+from comity.node.views import lists, node_state
+
+CALLS_USUAL: Final = 50
+IN_FORCE: Final = ("in force", "replaced")
+
+
+def credentials(core: Core, key: str = "") -> list[AgentCredential]:
+    """The credentials of agents in all coalitions, the newest first; with `key` only the own ones for that key."""
+    found: list[tuple[int, AgentCredential]] = []
+    for each in core.coalitions.present():
+        rows = [row for row in node_state.credentials(each) if row["subject_kind"] == "agent"]
+        continued = {(row["subject"], row.get("previous")) for row in rows}
+        for row in rows:
+            if key and (row["member"], row["key"]["value"]) != (each.identity.member, key):
+                continue
+            own, *above = chain_of(bytes.fromhex(row["credential"]), each.holdings)
+            reads, makes = parted(row["member"], row["assets"])
+            shown: AgentCredential = {
+                **row,
+                "coalition": each.coalition.hex(),
+                "coalition_name": each.name,
+                "delegators": [link.body.subject for link in above],
+                "reads": reads,
+                "makes": makes,
+                "current": (row["subject"], row["credential"]) not in continued,
+                "suspended_until": suspended_until(each, own),
+                "suspensions": len(suspensions(each, own)),
+                "unconfirmed": each.restored.waiting_link(own.id) is not None,
+            }
+            found.append((own.header.number, shown))
+    return [row for _, row in sorted(found, key=lambda each: -each[0])]
+
+
+def agents(core: Core) -> list[AgentSummary]:
+    """All agents that have credentials, this organization's first."""
+    found: dict[str, AgentSummary] = {}
+    for row in credentials(core):
+        name, state = row["subject"], row["state"]
+        if name not in found:
+            today = requests_of(core).count(name, start_of_day(core))
+            found[name] = {
+                "agent": name,
+                "member": row["member"],
+                "state": state,
+                "credentials": [],
+                "requests_today": today,
+            }
+        found[name]["credentials"].append(row)
+        if state in IN_FORCE:
+            found[name]["state"] = "in force"
+    return sorted(found.values(), key=lambda each: (each["member"] != core.identity.member, each["agent"]))
+
+
+def agent_named(listed: list[AgentSummary], name: str, member: str) -> AgentSummary:
+    """The agent with a SPIFFE id, or with its end. An own agent comes before a partner's.
+
+    Raises:
+        Refused: `not_found`.
+    """
+    fitting = [each for each in listed if each["agent"] == name or each["agent"].endswith(f"/{name}")]
+    fitting = [each for each in fitting if each["member"] == member] or fitting
+    if len(fitting) != 1:
+        known = first_of([each["agent"] for each in fitting or listed]) or "none"
+        said = "several agents are" if fitting else "no agent is"
+        raise Refused("not_found", f"{said} named {name!r:.80}: there are {known}", 404, "comity agent list")
+    return fitting[0]
+
+
+def details(
+    core: Core, name: str, before: str = "", since: int = 0, limit: int = CALLS_USUAL
+) -> AgentDetails:
+    """An agent with one page of its calls.
+
+    Raises:
+        Refused: `not_found`.
+    """
+    summary = agent_named(agents(core), name, core.identity.member)
+    requests = requests_of(core)
+    calls = requests.of_agent(summary["agent"], limit + 1, before, since)
+    wanted = Selection(since=since, person=summary["agent"], member=summary["member"], limit=limit)
+    intents: list[Any] = [
+        row
+        for each in (() if before else core.coalitions.present())
+        for row in lists.intents(each, wanted).rows
+        if row["requester"] == summary["agent"] and requests.get(row["run"]) is None
+    ]
+    return {
+        **summary,
+        "calls": [_call(each) for each in calls[:limit]],
+        "next": calls[limit - 1].id if len(calls) > limit else "",
+        "intents": sorted(intents, key=lambda row: -row["at"])[:limit],
+    }
+
+
+def _call(request: AgentRequest) -> AgentCall:
+    return {
+        "request": request.id,
+        "at": request.at,
+        "tool": request.tool,
+        "arguments": request.arguments,
+        "tables": sorted(request.versions),
+        "intents": request.intents,
+        "outcome": request.outcome,
+        "code": request.code,
+        "detail": request.detail,
+        "rows": request.rows,
+        "version": request.version,
+    }

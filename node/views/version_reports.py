@@ -1,0 +1,55 @@
+"""The reports for and against a version. A function of the core."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from comity.attestation.judgement.reporting_rights import is_report
+from comity.attestation.machines.aftermath import taken_back
+from comity.attestation.machines.voter import adverse_to
+from comity.node.client.plain_values import plain
+from comity.node.core.core import Core
+from comity.node.facts.versions import held_version, report_counts, revoked_by
+
+if TYPE_CHECKING:
+    from comity.node.client.version_answers import VersionReport, VersionReports
+SAID_MAX: Final = 200
+"""The number of reports on one version in a list. For each member at most `ADVERSE_PER_SUBJECT_MAX` are read."""
+
+
+def said_of(core: Core, target: bytes) -> VersionReports:
+    """The reports for and against a version that this node holds, and whether each counts."""
+    made = held_version(core, target)
+    against, _ = adverse_to({made.id}, core.holdings)
+    favourable = [r for r in core.holdings.about(made.id) if r.header.kind in ("verification", "observation")]
+    back = core.holdings.adverse_about({record.id for record in favourable})
+    withdrawn = revoked_by((*against.values(), *back))
+    rows: list[VersionReport] = []
+    for said in (*favourable, *(r for r in against.values() if is_report(r))):
+        body = plain(said.body)
+        rows.append(
+            {
+                "record": said.id.hex(),
+                "kind": said.header.kind,
+                "member": said.member,
+                "outcome": said.header.outcome,
+                "at": said.header.at,
+                "claim": body.get("claim", ""),
+                "check": str(body.get("parameters", {}).get("check", "")),
+                "checks": body.get("checks", []),
+                "counts": is_report(said) and said.id not in withdrawn and report_counts(core, said, made),
+                "withdrawn": said.id in withdrawn,
+            }
+        )
+    states = taken_back(core.holdings, made)
+    # Many reports with late dates must not displace those that count.
+    rows.sort(key=lambda row: (row["counts"], row["at"], row["record"]))
+    listed = sorted(rows[-SAID_MAX:], key=lambda row: (row["at"], row["record"]))
+    return {
+        "actuation": made.id.hex(),
+        "asset": made.body.asset,
+        "partition": made.body.partition,
+        "generation": made.body.generation,
+        "state": min(states, default=made.header.outcome or ""),
+        "said": listed,
+    }
