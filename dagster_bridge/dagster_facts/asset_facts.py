@@ -22,7 +22,7 @@ from comity.dagster_bridge.dagster_facts.column_facts import (
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, partition_loading_context
 from comity.dagster_bridge.dagster_facts.stores import Stores
 from comity.node.client import InputForm, OutputForm
-from comity.node.client.dbt_manifest import dbt_subject
+from comity.node.client.sql.dbt_manifest import dbt_subject
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ITEMS_MAX
 from comity.protocol.spelling import asset_spelled

@@ -9,7 +9,7 @@ from typing import Any, Final
 import dagster as dg
 
 from comity.node.client import ColumnNoteForm
-from comity.node.client.dbt_manifest import dbt_columns, dbt_keeps_rows
+from comity.node.client.sql.dbt_manifest import dbt_columns, dbt_keeps_rows
 
 COLUMN_SCHEMA: Final = "dagster/column_schema"
 COLUMN_LINEAGE: Final = "dagster/column_lineage"

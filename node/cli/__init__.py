@@ -1,4 +1,7 @@
-"""The command `comity`. Its commands are in a folder for each subject; `app` puts them together."""
+"""The command `comity`. `app` puts it together from a folder for each subject.
+
+A module has the name of its command: `comity node backup` is in `node.py`, or in a `node_*.py` beside it.
+"""
 
 import codecs
 import gc

@@ -1,6 +1,6 @@
 """`comity`: the commands of a node, of the members of a coalition, and for verifying what they made.
 
-Each group of commands has a module. A command imports what it needs when it runs. So help is quick, and `comity`
+A command imports what it needs when it runs. So help is quick, and `comity`
 without the packages of a node has all commands that need none of them.
 """
 
@@ -11,15 +11,36 @@ from typing import Annotated
 import typer
 
 from comity import __version__
-from comity.node.cli.authority import agent, credential, shared_keys
-from comity.node.cli.decisions import approve, cause, intent, why, withheld
-from comity.node.cli.membership import coalition, memberships, proposals, successors
-from comity.node.cli.operating import custody, doctor, init, node, page, prune, worker
-from comity.node.cli.output.terminal import STATUSES, Commands
-from comity.node.cli.provenance import audit, lineage, uses, verification
-from comity.node.cli.rules import evidence, observe, policy, publish, release
+from comity.node.cli.authority import agent, credential, key, key_sharing, mcp
+from comity.node.cli.decisions import approve, cause, decision, intent, ticket, waiting, why
+from comity.node.cli.membership import coalition, coalition_changes, coalition_proposals
+from comity.node.cli.operating import (
+    config,
+    init,
+    node,
+    node_backup,
+    node_doctor,
+    node_prune,
+    node_status,
+    page,
+    worker,
+)
+from comity.node.cli.provenance import audit, lineage, usage, uses, verification, verify, withheld
+from comity.node.cli.rules import (
+    evidence,
+    observe,
+    owner_policy,
+    policy,
+    record,
+    reference,
+    release,
+    taxonomy,
+    transition,
+)
 from comity.node.cli.running import adopt, dev, launch, preview
 from comity.node.cli.running import exec as exec_command
+from comity.node.cli.terminal.commands import Commands
+from comity.node.cli.terminal.errors import STATUSES
 
 app = typer.Typer(
     name="comity",
@@ -42,52 +63,53 @@ app = typer.Typer(
     add_completion=False,
     pretty_exceptions_enable=False,
 )
-node.app.add_typer(custody.nodes)
-coalition.app.add_typer(memberships.app)
-coalition.app.add_typer(successors.app)
-coalition.app.add_typer(proposals.app)
-node.app.add_typer(doctor.app)
-node.app.add_typer(prune.app)
-credential.keys.add_typer(custody.keys)
-credential.keys.add_typer(shared_keys.keys)
-for group in (
-    init.app,
-    node.app,
-    node.config,
-    coalition.app,
-    credential.app,
-    credential.keys,
-    agent.app,
-    agent.top,
-    policy.app,
-    policy.taxonomy,
-    preview.app,
-    intent.app,
-    intent.decision,
-    publish.transition,
-    publish.owner_policy,
-    publish.reference,
-    evidence.app,
-    publish.record,
-    release.app,
-    lineage.app,
-    verification.app,
-    adopt.app,
-    approve.app,
-    dev.app,
-    exec_command.app,
-    launch.app,
-    audit.app,
-    lineage.top,
-    observe.app,
-    page.app,
-    uses.app,
-    cause.app,
-    why.app,
-    withheld.app,
-    worker.app,
+# Help lists the commands in this order.
+for module in (node_status, node_backup, node_doctor, node_prune):
+    node.app.add_typer(module.app)
+for module in (coalition_changes, coalition_proposals):
+    coalition.app.add_typer(module.app)
+key.app.add_typer(key_sharing.app)
+for module in (
+    init,
+    node,
+    config,
+    coalition,
+    credential,
+    key,
+    agent,
+    mcp,
+    policy,
+    taxonomy,
+    preview,
+    intent,
+    decision,
+    transition,
+    owner_policy,
+    reference,
+    evidence,
+    record,
+    release,
+    lineage,
+    verification,
+    adopt,
+    waiting,
+    approve,
+    ticket,
+    dev,
+    exec_command,
+    launch,
+    audit,
+    usage,
+    verify,
+    observe,
+    page,
+    uses,
+    cause,
+    why,
+    withheld,
+    worker,
 ):
-    app.add_typer(group)
+    app.add_typer(module.app)
 
 
 def _print_version(value: bool) -> None:  # noqa: FBT001  Typer calls it so
@@ -105,12 +127,3 @@ def _options(
 ) -> None:
     """Options of `comity` itself."""
     del version  # its callback has printed it
-
-
-def main() -> None:
-    """The entry point."""
-    app()
-
-
-if __name__ == "__main__":
-    main()

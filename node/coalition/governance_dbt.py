@@ -23,7 +23,7 @@ from comity.attestation.policy.obligations import (
 from comity.attestation.policy.releases import class_within
 from comity.attestation.policy.value_doubts import columns_named
 from comity.attestation.policy.vocabulary import PolicyNames
-from comity.node.client.dbt_manifest import DbtStatement, DbtTable, dbt_tables
+from comity.node.client.sql.dbt_manifest import DbtStatement, DbtTable, dbt_tables
 from comity.node.coalition.governance_files import FILE_BYTES_MAX
 from comity.node.coalition.governance_names import NameWarning, warning_at
 from comity.node.home.owner_files import read_file, read_toml

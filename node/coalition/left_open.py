@@ -9,9 +9,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 from typing import TYPE_CHECKING
 
-from comity.node.client.dbt_manifest import DbtTable
 from comity.node.client.problems import first_of
-from comity.node.client.sql_sources import ALL_COLUMNS
+from comity.node.client.sql.columns import ALL_COLUMNS
+from comity.node.client.sql.dbt_manifest import DbtTable
 from comity.node.coalition.governance_dbt import Entries
 from comity.node.coalition.personal_names import personal_columns
 from comity.protocol.column_classes import PLAIN, column_key

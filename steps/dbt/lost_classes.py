@@ -11,7 +11,8 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 from comity.node.client import TermForm
-from comity.node.client.sql_sources import ALL_COLUMNS, sql_sources
+from comity.node.client.sql.columns import ALL_COLUMNS
+from comity.node.client.sql.sources import sql_sources
 from comity.protocol.column_classes import KEY_BYTES, column_key
 from comity.protocol.spelling import column_spelled
 from comity.steps.dbt.narrowing import require_anew

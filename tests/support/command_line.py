@@ -13,7 +13,7 @@ import typer.main
 from typer.testing import CliRunner
 
 from comity.node.cli.app import app
-from comity.node.cli.output.terminal import _USAGE_ERROR
+from comity.node.cli.terminal.commands import _USAGE_ERROR
 
 
 @dataclass(frozen=True)

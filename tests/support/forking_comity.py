@@ -161,11 +161,11 @@ def _know_engines() -> None:
 
 def _run(words: Sequence[str]) -> int:
     """Run a command, and answer with its exit status."""
-    from comity.node.cli.app import main
+    from comity.node.cli.app import app
 
     sys.argv = ["comity", *words]
     try:
-        main()
+        app()
     except SystemExit as exc:
         return exc.code if isinstance(exc.code, int) else 0
     finally:

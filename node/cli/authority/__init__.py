@@ -1,1 +1,1 @@
-"""Commands about who may act: keys, credentials and agents."""
+"""Who may act: `comity key`, `credential`, `agent` and `mcp`."""

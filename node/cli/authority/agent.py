@@ -1,34 +1,21 @@
-"""`comity mcp` and `comity agent`: serve an agent, see what it does, and suspend, resume or narrow it."""
+"""`comity agent`: see what an agent does, and suspend, resume or narrow it."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from comity.node.cli.authority.credential import RequestsOption, RowsOption
-from comity.node.cli.output.listing import seconds_of
-from comity.node.cli.output.terminal import (
-    NEGATIVE,
-    Here,
-    PassphraseOption,
-    Signer,
-    argument,
-    command,
-    counted,
-    flag,
-    minute,
-    new_app,
-    number,
-    option,
-    short,
-    show,
-    show_rows,
-    when,
-)
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.listing import seconds_of
+from comity.node.cli.terminal.options import Here, Signer, argument, flag, number, option
+from comity.node.cli.terminal.output import show, show_rows
+from comity.node.cli.terminal.words import counted, minute, short, when
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -40,9 +27,7 @@ if TYPE_CHECKING:
     from comity.protocol.envelope import SignedRecord
 
 app = new_app("agent", "See what agents ask for, and suspend, resume or narrow them.")
-top = new_app()
 
-VARIABLES_BYTES_MAX: Final = 65_536
 NameArgument = Annotated[str, argument("NAME", "The agent, such as agent/a1, or the end of its name.")]
 KeyOption = Annotated[
     Path | None, option("FILE", "The delegator's own private key. Default: the organization's key.", "--key")
@@ -57,54 +42,6 @@ WaitOption = Annotated[
         metavar="SECONDS",
     ),
 ]
-
-
-@command(top, "mcp", "comity mcp --key agent.pem")
-def mcp(
-    at: Here,
-    key: Annotated[Path, option("FILE", "The agent's own private key.", "--key")],
-    passphrase_file: PassphraseOption = None,
-) -> None:
-    """Serve an agent the tools to query data under policy, by the Model Context Protocol on standard input and output.
-
-    The agent's client starts this command. It finds the node by the file beside the key that ends with `.env`, as
-    `comity worker issue --agent` writes it. Without that file it takes the variables of a worker, or else the home.
-    """
-    from importlib.util import find_spec
-
-    if find_spec("mcp") is None:
-        raise ConfigError(
-            "this command needs the package mcp. Install it from where Comity was installed: pip install"
-            " '/path/to/comity[mcp]'"
-        )
-    from comity.node.cli.authority.mcp_server import Caller, serve
-    from comity.node.client import NodeClient, worker_access
-    from comity.node.client.agent_client import AgentClient
-    from comity.node.home.home import find_home
-    from comity.node.home.keystore import author_from_key
-    from comity.node.home.owner_files import read_file
-    from comity.node.signing.hand import passphrase_from
-
-    author = author_from_key(key, "", passphrase=passphrase_from(passphrase_file))
-    beside = key.with_name(f"{key.name.removesuffix('.pem')}.env")
-
-    def client() -> AgentClient:
-        """Read for each call, so that a renewed token needs no restart."""
-        variables: Any = os.environ
-        if beside.exists():
-            lines = read_file(beside, VARIABLES_BYTES_MAX)[0].decode("utf-8-sig", "replace").splitlines()
-            variables = {name.strip(): value for name, _, value in (line.partition("=") for line in lines)}
-        access = worker_access(variables) if at.home is None else None
-        if access is not None:
-            return AgentClient(NodeClient.of_worker(access))
-        home = find_home(at.home, os.environ)
-        if not os.access(home.config, os.R_OK):
-            raise ConfigError(
-                f"no node is named: its operator writes {beside} with `comity worker issue NAME --agent --out FILE`"
-            )
-        return AgentClient(NodeClient.of_home(home.path))
-
-    serve(Caller(author, client))
 
 
 def _client(at: Here) -> AgentClient:

@@ -1,4 +1,4 @@
-"""`comity credential` and `comity key`: the authority to act in an organization's name."""
+"""`comity credential`: the authority to act in an organization's name."""
 
 from __future__ import annotations
 
@@ -9,27 +9,21 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from comity.node.cli.output.listing import page_of, show_listed
-from comity.node.cli.output.terminal import (
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.listing import page_of, show_listed
+from comity.node.cli.terminal.options import (
     DaysOption,
-    JsonOption,
     Lister,
     OutOption,
-    PassphraseOption,
     Signer,
     StrictOption,
     argument,
-    command,
     flag,
-    minute,
-    new_app,
     number,
     option,
-    short,
-    show,
-    warn,
-    when,
 )
+from comity.node.cli.terminal.output import show, warn
+from comity.node.cli.terminal.words import minute, short, when
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -49,7 +43,6 @@ class Action(StrEnum):
 
 
 app = new_app("credential", "Issue, list and revoke the authority of people, agents and code locations.")
-keys = new_app("key", "Make keys for people and agents, and replace lost or stolen ones.")
 
 UnderOption = Annotated[
     str, option("CREDENTIAL", "The delegator's credential: its file, or its id at the node.", "--under")
@@ -113,40 +106,6 @@ RowsOption = Annotated[int, number(0, 10_000, "The most rows of one answer throu
 PreviousOption = Annotated[
     str, option("CREDENTIAL", "The credential of the same subject that the new one continues.")
 ]
-
-
-@command(keys, "new", "comity key new dpo.pem", "comity key new agent.pem --encrypt")
-def key_new(
-    file: Annotated[Path, argument("FILE", "The file for the private key. It must not exist yet.")],
-    encrypt: Annotated[bool, flag("--encrypt", "Encrypt the key with a passphrase.")] = False,
-    passphrase_file: PassphraseOption = None,
-    as_json: JsonOption = False,
-) -> None:
-    """Make a key for a person or an agent: a private file, and beside it a public file.
-
-    The organization issues a credential for the public file. The private file stays with the person or the agent;
-    nobody else needs it, and no node does.
-    """
-    from comity.node.home.keystore import companion, create_key
-    from comity.node.signing.hand import passphrase_from
-
-    secret = passphrase_from(passphrase_file)(file) if encrypt else None
-    key = create_key(file, passphrase=secret)
-    value = {
-        "private": str(file),
-        "public": str(companion(file)),
-        "key_id": key.key_id.hex(),
-        "encrypted": encrypt,
-    }
-
-    def say(out: Console) -> None:
-        out.print(f"Private key: {file}. Keep it, and give it to nobody.")
-        out.print(f"Public key:  {companion(file)}. Ask the organization to issue a credential for it:")
-        out.print(
-            f"  comity credential issue --subject operator/7f3a --kind person --public {companion(file)} ..."
-        )
-
-    show(value, as_json, say)
 
 
 @command(

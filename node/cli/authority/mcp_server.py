@@ -22,7 +22,7 @@ from mcp.server.stdio import stdio_server
 
 from comity import __version__
 from comity.attestation.authority.authoring import Author
-from comity.node.cli.output.terminal import described
+from comity.node.cli.terminal.errors import described
 from comity.node.client.agent_client import AgentClient, Cancel
 from comity.node.client.agent_forms import JOB, TOOLS, AgentCredential, AgentForm, ToolAnswer
 from comity.node.client.problems import Refused

@@ -1,1 +1,1 @@
-"""Commands about decisions: what waits, approvals, intents, and the reasons for an outcome."""
+"""Decisions and their reasons: `comity intent`, `decision`, `why`, `cause`, `waiting`, `approve` and `ticket`."""

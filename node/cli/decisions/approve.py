@@ -1,4 +1,4 @@
-"""`comity waiting`, `approve`, `ticket`: list what waits for people, and sign with a person's own key."""
+"""`comity approve`: a person approves or declines an intent with their own key."""
 
 from __future__ import annotations
 
@@ -8,28 +8,21 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from comity.node.cli.decisions.intent_words import say_intent, say_waiting
-from comity.node.cli.output.listing import page_of, show_list
-from comity.node.cli.output.terminal import (
-    NEGATIVE,
-    ForceOption,
+from comity.node.cli.decisions.intent_words import say_intent
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.options import (
     Here,
     IntentArgument,
-    Lister,
     OutOption,
     PassphraseOption,
     PersonCredentialOption,
     PersonKeyOption,
-    StrictOption,
-    command,
     flag,
-    new_app,
     number,
     option,
-    require_free,
-    show,
-    warn,
 )
+from comity.node.cli.terminal.output import show
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -45,28 +38,6 @@ app = new_app()
 HoursOption = Annotated[
     int, number(1, 168, "Hours for which the approval is valid. An intent is open for a week.")
 ]
-
-
-@command(app, "waiting", "comity waiting", "comity waiting --json", in_each=True)
-def waiting(at: Lister) -> None:
-    """List what waits, for what, and what you can do about it.
-
-    The list has this node's own intents. It also has partners' intents that this organization's own vote deferred for
-    an approval which its people may give, and steps whose results partners get as soon as somebody agrees. After the
-    list come the proposals of another epoch that this organization has not signed.
-    """
-    from comity.node.cli.membership.proposals import say_proposals
-
-    hand = at.hand()
-    page = page_of(at, "waiting")
-
-    def say(out: Console) -> None:
-        proposed = [each for each in hand.reader().proposals() if each["yours"]]
-        if page.rows or not proposed:
-            say_waiting(out, page.rows, hand.config().member)
-        say_proposals(out, hand, proposed)
-
-    show_list(page, at, say)
 
 
 @command(
@@ -286,98 +257,3 @@ def _take_back(
             console.print(f"Withdrew {what} by {each['record']}, {where}")
 
     show({"intent": intent_id, "withdrawn": done}, as_json, say)
-
-
-@command(
-    app,
-    "ticket",
-    "comity ticket --key op.pem --credential CREDENTIAL --run RUN --job study --asset released",
-    "comity ticket --key agent.pem --credential credential.bin --run RUN --job study --asset 'drafts/**'"
-    " --out t.bin",
-)
-def ticket(
-    at: Here,
-    key: PersonKeyOption,
-    credential: PersonCredentialOption,
-    job: Annotated[str, option("NAME", "The job of the run.")],
-    asset: Annotated[
-        list[str],
-        option("PATTERN", "An asset that the run may make: `released`, `drafts/**`. May be repeated."),
-    ],
-    out: Annotated[
-        Path | None,
-        option("FILE", "The file to write the ticket to. Without it, the held run goes on with it.", "--out"),
-    ] = None,
-    run: Annotated[
-        str,
-        option(
-            "ID",
-            "The run that the ticket is for, by its id in the orchestrator. Without it, the ticket is for the "
-            "first run that uses it.",
-        ),
-    ] = "",
-    partition: Annotated[
-        list[str] | None,
-        option("KEY", "A partition that the run may make; without it, any. May be repeated."),
-    ] = None,
-    purpose: Annotated[str, option("NAME", "Its only purpose; without it, any.")] = "",
-    minutes: Annotated[int, number(1, 10_080, "Minutes that it is valid for, including any wait.")] = 10_080,
-    strict: StrictOption = False,
-    force: ForceOption = False,
-    passphrase_file: PassphraseOption = None,
-) -> None:
-    """Sign a launch ticket: a statement by a person or an agent, with its own key, that it wants this run.
-
-    If the run is held because nobody has asked for it, you need no file: the run goes on under your credential.
-
-    With --out, a code location submits the ticket with the steps of the run. If you also give the credential as a file,
-    the command needs no node.
-    """
-    from comity.node.signing.asking import TicketWords, beyond_credential, launch_ticket
-    from comity.node.signing.counterparts import credentials_for_run, holder_under
-    from comity.node.signing.hand import credential_body
-
-    hand = at.hand(passphrase_file)
-    held, *others = credentials_for_run(hand, credential)
-    holder = hand.holder(key, held)
-    words = TicketWords(
-        run=run,
-        job=job,
-        assets=tuple(asset),
-        partitions=tuple(partition or ()),
-        purpose=purpose,
-        minutes=minutes,
-        domains=hand.domains(),
-    )
-    warnings = beyond_credential(credential_body(held), words, holder.member)
-    warn(warnings, strict=strict)
-    require_free(out, force=force)
-    if out is None and not _is_held(hand, run):
-        raise ConfigError(
-            "no held run has this id; name one with --run, or write the ticket to a file with --out"
-        )
-    record = launch_ticket(holder, words)
-    further = [launch_ticket(holder_under(holder, each), words) for each in others]
-    _hand_in(hand, [record, *further], out, force=force)
-    told, where = f"run {run}" if run else "one run", f"in {out}" if out else "which goes on with it"
-    file = str(out) if out else ""
-    value = {"ticket": record.id.hex(), "file": file, "credential": held.id.hex(), "warnings": warnings}
-    show(value, at.as_json, lambda console: console.print(f"Ticket {record.id.hex()} for {told}, {where}"))
-
-
-def _hand_in(hand: Hand, tickets: list[SignedRecord], out: Path | None, *, force: bool) -> None:
-    """Give the tickets of a run, one for each coalition, to the node or to a file."""
-    from comity.node.home.owner_files import write_file
-
-    if out is not None:
-        write_file(out, b"".join(each.encoded() for each in tickets), replace=force)
-    for each in tickets if out is None else ():
-        hand.deliver(each, None)
-
-
-def _is_held(hand: Hand, run: str) -> bool:
-    """Whether a run waits. A run whose results wait to be copied for partners is over."""
-    from comity.node.signing.counterparts import hands_of
-
-    rows = [row for each in hands_of(hand) for row in each.reader().waiting()] if run else []
-    return any(each["run"] == run and (each["intent"] or each["standing"] == "unasked") for each in rows)

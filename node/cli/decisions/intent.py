@@ -1,21 +1,26 @@
-"""`comity intent` and `comity decision`: explain, list and withdraw intents, and show decisions."""
+"""`comity intent`: explain, list, show and withdraw intents."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from comity.node.cli.decisions.intent_words import say_explained, say_intent, slots_of, standing_in_list
-from comity.node.cli.decisions.why import say_decision
-from comity.node.cli.decisions.working import say_workings
-from comity.node.cli.output.listing import assets_wanted, page_of, show_list, show_listed
-from comity.node.cli.output.progress import work
-from comity.node.cli.output.terminal import (
-    NEGATIVE,
+from comity.node.cli.decisions.intent_words import (
+    ID_DIGITS,
+    RUN_DIGITS,
+    say_explained,
+    say_intent,
+    slots_of,
+    standing_in_list,
+)
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.listing import assets_wanted, page_of, show_listed
+from comity.node.cli.terminal.options import (
     DraftPoliciesOption,
     DraftTaxonomyOption,
     Here,
@@ -23,32 +28,19 @@ from comity.node.cli.output.terminal import (
     Lister,
     RunCredentialOption,
     TicketOption,
-    argument,
-    command,
-    flag,
-    minute,
-    new_app,
     number,
     option,
-    show,
-    table,
-    warn,
 )
+from comity.node.cli.terminal.output import show, warn
+from comity.node.cli.terminal.words import minute
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.signing.asking import StepWords
     from comity.node.signing.hand import Hand
 
-RUN_DIGITS: Final = 8
-"""Digits of a run's id in a list, as many as Dagster shows. `show` and `--json` have the whole id."""
-ID_DIGITS: Final = 12
-"""Digits of a record's id in a list. Commands take 6 or more."""
 
 app = new_app("intent", "Explain, list and withdraw intents.")
-decision = new_app("decision", "List and show decisions: permits and refusals, with every vote.")
 
 
 ColumnsOption = Annotated[
@@ -87,9 +79,6 @@ IsolatesOption = Annotated[
         show_default=False,
     ),
 ]
-
-
-# Intents
 
 
 @command(
@@ -249,93 +238,3 @@ def withdraw(at: Here, intent: IntentArgument) -> None:
         at.as_json,
         lambda out: out.print(f"Withdrawn by {said.revocation}; every member learns of it."),
     )
-
-
-# Decisions
-
-
-@command(
-    decision,
-    "list",
-    "comity decision list",
-    "comity decision list --asset 'reports/**' --person operator/me",
-    in_each=True,
-)
-def list_decisions(at: Lister) -> None:
-    """List the newest permits and refusals that the local node holds: its own, and partners' that reached it.
-
-    A partner's decision reaches this node together with its output, if that output is read here. Other decisions of
-    partners do not.
-    """
-    page, wanted, own = page_of(at, "decisions"), assets_wanted(at), at.hand().config().member
-
-    def say(out: Console) -> None:
-        table(
-            out,
-            ("ASSETS", "OUTCOME", "AT", "STEP", "RUN", "DECISION", "INTENT"),
-            (
-                (
-                    slots_of(each["slots"], wanted, own),
-                    each["outcome"],
-                    minute(each["t"]),
-                    each["step"],
-                    each["run"][:RUN_DIGITS],
-                    each["decision"][:ID_DIGITS],
-                    each["intent"][:ID_DIGITS],
-                )
-                for each in page.rows
-            ),
-            "No decisions.",
-        )
-        out.print(
-            "Partners' decisions are listed once they have reached this node, together with data that is read "
-            "here."
-        )
-
-    show_list(page, at, say)
-
-
-@command(
-    decision,
-    "show",
-    "comity decision show DECISION",
-    "comity decision show INTENT --working",
-    "comity decision show VOTE --working --json",
-)
-def show_decision(
-    at: Here,
-    named: Annotated[
-        str, argument("DECISION", "The id of the decision or of its intent, or at least its first 6 digits.")
-    ],
-    working: Annotated[
-        bool,
-        flag(
-            "--working",
-            "Judge every vote again, and show how it came about: credentials, evidence, approvals, weights, "
-            "rules, inputs and adverse records. Also works for an intent without a decision, and for one "
-            "vote.",
-        ),
-    ] = False,
-) -> None:
-    """Show one decision, with every vote that carries it and the reasons of each.
-
-    With --working the status is 1 if a vote differs from what is judged here, or cannot be judged again.
-    """
-    hand = at.hand()
-    client = hand.reader()
-    wanted = hand.id_of(named, "permit", "refusal", "intent", *(("vote",) if working else ()))
-    if not working:
-        value = client.decision(wanted)
-        show(value, at.as_json, lambda out: say_decision(out, value))
-        return
-    with work("the node judges again, and fetches what other members hold", as_json=at.as_json):
-        found = client.workings(wanted)
-    decided = client.decision(found["decision"]) if found["decision"] else None
-
-    def say(out: Console) -> None:
-        say_decision(out, decided) if decided else out.print(f"Intent {found['intent']}: not decided")
-        say_workings(out, found)
-
-    show({**decided, **found} if decided else found, at.as_json, say)
-    if found["votes_missing"] or not all(v["equal"] for w in found["workings"] for v in w["votes"]):
-        raise typer.Exit(NEGATIVE)

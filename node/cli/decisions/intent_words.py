@@ -1,11 +1,10 @@
-"""Intents and decisions in words: what `comity intent`, `decision`, `waiting` and `approve` print."""
+"""Intents in words: what `comity intent`, `waiting` and `approve` print."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.cli.decisions.working import term
-from comity.node.cli.output.terminal import own_name, short, slot_of, when
+from comity.node.cli.terminal.words import own_name, short, slot_of, term, when
 from comity.node.messages.escaping import named
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.spelling import column_as_written
@@ -43,6 +42,10 @@ ASSETS_SHOWN: Final = 2
 """Assets that one line of a list names. `show` names all of them."""
 VOTES: Final = frozenset({*MODES, "silent"})
 """The votes in `votes`. Any other value is the code of the reason why a member gave no vote."""
+RUN_DIGITS: Final = 8
+"""Digits of a run's id in a list, as many as Dagster shows. `show` and `--json` have the whole id."""
+ID_DIGITS: Final = 12
+"""Digits of a record's id in a list. Commands take 6 or more."""
 
 
 def slots_of(rows: Iterable[RequestedAsset], wanted: str = "", own: str = "") -> str:

@@ -1,32 +1,18 @@
-"""`comity why`: the reasons for a state, and who can fix it. `subjects` has the decisions about one person."""
+"""`comity why`: the reasons for a state, and who can fix it. `why_subject` has the decisions about one person."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.decisions.cause import plain_page
-from comity.node.cli.decisions.intent_words import (
-    MODES,
-    VOTES,
-    because,
-    because_open,
-    columns_of,
-    say_ways,
-    slots_of,
-)
-from comity.node.cli.decisions.subjects import about_subject
+from comity.node.cli.decisions.decision_words import say_decided, say_term
+from comity.node.cli.decisions.intent_words import MODES, VOTES, because_open, say_ways, slots_of
 from comity.node.cli.decisions.why_column import say_column
-from comity.node.cli.output.terminal import (
-    Here,
-    argument,
-    command,
-    new_app,
-    option,
-    short,
-    show,
-    slot_of,
-    when,
-)
+from comity.node.cli.decisions.why_subject import about_subject
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.options import Here, argument, option
+from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.words import short, when
 from comity.node.messages.escaping import named, visible, word
 from comity.protocol.errors import ConfigError
 
@@ -35,14 +21,7 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
-    from comity.node.client.answers import (
-        ApprovalSummary,
-        CastVote,
-        DecisionDetails,
-        IntentDetails,
-        Term,
-        WaitingSummary,
-    )
+    from comity.node.client.answers import ApprovalSummary, IntentDetails, WaitingSummary
     from comity.node.client.forms import ModeForm
     from comity.node.client.reason_answers import BridgeRefusal, ReasonIntent, Reasons
     from comity.node.client.version_answers import WrongVersionDetails
@@ -70,9 +49,6 @@ _RESTRICTED: Final = "input_restricted"
 """The code of a step whose own function failed. The bridge did not refuse it."""
 _OF_DISCARDS: Final[tuple[Family, ...]] = ("bridge", "cause", "node")
 """Families of the codes that say why a staged output was discarded. The bridge or the node gives them."""
-
-
-# Why
 
 
 @command(
@@ -294,7 +270,7 @@ def _say_told(out: Console, each: ReasonIntent, found: Reasons) -> None:
     if decided is not None and standing in STANDINGS_OPEN and not asked["stopped"] and not each["work"]:
         out.print(f"  an earlier decision, of {when(decided['t'])}, no longer counts: it was asked for again")
     elif decided is not None:
-        _say_decided(out, decided, asked, decided["quorum"], has_failed=has_failed)
+        say_decided(out, decided, asked, decided["quorum"], has_failed=has_failed)
     if decided is None or standing in STANDINGS_OPEN:
         _say_open(out, asked)
     _say_evidence(out, asked)
@@ -384,64 +360,6 @@ def _is_unfinished(each: ReasonIntent) -> bool:
     return "start" in newest_kinds.values()
 
 
-def say_decision(out: Console, said: DecisionDetails) -> None:
-    """Print a permit or refusal that was asked for by its id."""
-    out.print(f"{said['kind'].capitalize()} {said['decision']}: {said['outcome']}")
-    out.print(f"  of intent {said['intent']} by {said['requester']}")
-    if said["expires"]:
-        out.print(f"  to be started before {when(said['expires'])}")
-    _say_decided(out, said, {**said, "assets": said["slots"], "open": False})
-
-
-def _say_decided(
-    out: Console, decided: DecisionDetails, asked: Any, quorum: int = 0, *, has_failed: bool = False
-) -> None:
-    """Print a decision with its votes, and each cause once, with the members whose votes name it."""
-    voters = ", ".join(
-        f"{vote['member']} {_lowest(vote)}"
-        for vote in sorted(decided["votes"], key=lambda vote: vote["member"])
-    )
-    lost = len(decided["votes_missing"])
-    total = len(decided["votes"]) + lost
-    count = "one vote" if total == 1 else f"{total} votes"
-    needed = f" where {quorum} decide" if quorum else ""
-    elsewhere = f"{lost} not held here" if lost else ""
-    named_votes = ", ".join(filter(None, (voters, elsewhere)))
-    out.print(f"  decided: {decided['outcome']}, {when(decided['t'])}, by {count}{needed}: {named_votes}")
-    if decided["outputs"]:
-        out.print("  the permit says:")
-    for output in decided["outputs"]:
-        slot = slot_of(output["asset"], output["partition"])
-        out.print(f"    {output['mode']} {slot}: {columns_of(output, asked)}")
-    said: dict[str, tuple[str, Term, set[str]]] = {}
-    judged = [(group, vote["member"]) for vote in decided["votes"] for group in vote["classes"]]
-    # The causes of a refusal come before those of a mere restriction.
-    for group, member in sorted(judged, key=lambda each: MODES.index(each[0]["mode"])):
-        for cause in group["causes"]:
-            key = repr((cause["code"], cause["rule"], sorted(cause["parameters"].items())))
-            said.setdefault(key, (because(group, cause), cause, set()))[2].add(member)
-    for begins, term, members in said.values():
-        whose = "" if len(members) == len(decided["votes"]) else f" (said by {', '.join(sorted(members))})"
-        say_term(out, begins, term, whose, ("cause",), asked)
-    for obligation in _obligations(decided):
-        # An obligation usually asks nothing of anybody. After a failure that would be wrong advice.
-        say_term(
-            out, "under the obligation:", obligation, "", ("obligation",), asked, is_advised=not has_failed
-        )
-
-
-def _obligations(decided: DecisionDetails) -> list[Term]:
-    found: dict[str, Term] = {}
-    for output in decided["outputs"]:
-        for each in output["obligations"]:
-            found.setdefault(repr((each["code"], sorted(each["parameters"].items()))), each)
-    return list(found.values())
-
-
-def _lowest(vote: CastVote) -> str:
-    return min((str(group["mode"]) for group in vote["classes"]), key=MODES.index)
-
-
 def _say_open(out: Console, asked: IntentDetails) -> None:
     """Print the state of an undecided intent: who said what, why, and what is missing."""
     if asked["standing"] == "seen" and not asked["open"]:
@@ -466,7 +384,7 @@ def _say_open(out: Console, asked: IntentDetails) -> None:
 
 def _say_evidence(out: Console, asked: IntentDetails) -> None:
     """Print the tier of the evidence. Its checks follow if a device gave it, or if a tier or freshness is missing."""
-    from comity.node.cli.decisions.working import say_lines
+    from comity.node.cli.decisions.decision_workings import say_lines
 
     terms = {term["code"] for term in (*asked.get("needs", ()), *asked.get("causes", ()))}
     is_lacking = bool(terms & {"tier", "fresh", "trust_slope"})
@@ -493,55 +411,6 @@ def _say_higher_tier(out: Console, asked: IntentDetails) -> None:
         elif deciding in ("code", "lock", "platform"):
             out.print(f"      {' or '.join(each['publishers'])} can recognise it, at its own node:")
             out.print(f"        comity reference publish --from-intent {asked['intent']}")
-
-
-def say_term(
-    out: Console,
-    begins: str,
-    term: Any,
-    whose: str,
-    families: tuple[Family, ...],
-    asked: Any,
-    *,
-    is_advised: bool = True,
-) -> None:
-    """Print a cause or a need of an intent with its code, its meaning, and, if advised, who can fix it, and how."""
-    from comity.node.client.forms import TermForm
-    from comity.node.messages.catalogue import page_for
-    from comity.node.messages.remedies import completed
-    from comity.node.messages.sentences import deed_for, spelled, with_columns
-    from comity.node.messages.terms import ROWS_BY_MISSING
-
-    form = TermForm(term["code"], term.get("parameters", {}), term.get("rule", ""), term.get("message", ""))
-    words = spelled(form)
-    code = f" [{form.code}]" if form.message else ""
-    columns = with_columns(form).removeprefix(words)
-    out.print(f"  {begins} {words}{code}{columns}{whose}")
-    # The author of a policy may give a rule any reason, even one of Comity's own codes.
-    page = page_for(form.code, *families) if not form.rule or form.code == ROWS_BY_MISSING else None
-    if page is not None and _lifts_nothing(page, asked):
-        return
-    if page is None:
-        out.print("      a rule of the policy; its text: comity coalition show --full")
-        return
-    out.print(f"      {page.meaning}")
-    if not is_advised:
-        return
-    # If the context was measured, `govern(defs)` is no advice. The next lines say which part nobody recognises.
-    how = "" if page.code == "tier" and asked.get("evidence") else f" {page.how}"
-    out.print(f"      Who can fix it: {page.who}.{how}")
-    deed = deed_for(form, asked["intent"]) if "need" in families else ""
-    deeds = (deed,) if deed.startswith("comity ") else page.commands
-    if page.code == "tier":
-        # The evidence says which command helps.
-        return
-    for line in completed(deeds, form.parameters, asked):
-        out.print(f"        {line}")
-
-
-def _lifts_nothing(page: CausePage, asked: Any) -> bool:
-    """Return whether it is too late for a fix such as an approval, because the intent is decided or over."""
-    return not asked.get("open", True) and (page.family == "need" or page.effect == "explains")
 
 
 def _say_work(out: Console, each: ReasonIntent, found: Reasons, *, has_failed: bool) -> None:

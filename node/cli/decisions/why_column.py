@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from comity.node.cli.decisions.working import term
+from comity.node.cli.terminal.words import term
 from comity.node.messages.escaping import named
 from comity.protocol.spelling import column_as_written
 

@@ -1,1 +1,1 @@
-"""The commands of `comity coalition`: found a coalition, join it, and change its members."""
+"""Who belongs: `comity coalition`."""

@@ -1,15 +1,15 @@
-"""`comity coalition`: found a coalition, sign its epochs, join it, admit others."""
+"""`comity coalition`: found a coalition, sign its epochs, join it, and show it."""
 
 from __future__ import annotations
 
-import sys
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from comity.node.cli.membership.coalition_proposals import require_kept
+from comity.node.cli.membership.coalition_sign import renew_certificates, sign_file, undo_signature
 from comity.node.cli.membership.coalition_words import (
     RULE_WARNINGS_MAX,
     say_changes,
@@ -19,12 +19,10 @@ from comity.node.cli.membership.coalition_words import (
     say_standing,
     say_warnings,
 )
-from comity.node.cli.membership.memberships import say_further
-from comity.node.cli.membership.proposals import require_kept, require_open
-from comity.node.cli.membership.signing_again import renew_certificates, undo_signature
-from comity.node.cli.output.meant import running
-from comity.node.cli.output.terminal import (
-    NEGATIVE,
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import naming
+from comity.node.cli.terminal.invocation import running
+from comity.node.cli.terminal.options import (
     DraftFileOption,
     ForceOption,
     Here,
@@ -32,15 +30,13 @@ from comity.node.cli.output.terminal import (
     NodeDaysOption,
     Signer,
     argument,
-    command,
     flag,
-    naming,
-    new_app,
     number,
     option,
     require_free,
-    show,
 )
+from comity.node.cli.terminal.output import show, show_rows
+from comity.node.cli.terminal.words import short
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
@@ -182,140 +178,7 @@ def sign(
         undo_signature(at, file, yes=yes)
     else:
         require_free(out, file, force=force)
-        _sign_file(at, file, days, out, yes=yes)
-
-
-def _sign_file(at: Signer, file: Path, days: int, out: Path | None, *, yes: bool) -> None:
-    from comity.node.cli.membership.consequences import consequences
-    from comity.node.coalition.cards import read_card
-    from comity.node.coalition.coalition_file import read_coalition, write_coalition
-    from comity.node.coalition.founding import require_author, sign_draft, verified
-    from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
-    from comity.node.coalition.memberships import require_new_name
-    from comity.node.coalition.signed_successors import keep_to_successor
-    from comity.node.coalition.view import changes_of, standing_of
-    from comity.node.maintenance.kept_proposals import proposal_file
-    from comity.node.signing.hand import now
-
-    hand = at.hand()
-    require_kept(hand, file)
-    given = read_coalition(file)
-    hand = hand.within(given.coalition)
-    running().home = hand.home
-    with naming(file):
-        verified(given)
-        require_author(given)
-        require_new_name(hand.home, given)
-        require_open(hand, given, "sign")
-        changes = changes_of(given)
-        _require_visible(given)
-    effects = consequences(hand, given)
-    if not at.as_json:
-        show(changes, at.as_json, lambda console: _say_draft(console, given, changes, hand, effects))
-    asks = given.draft is not None and not yes and not at.as_json and sys.stdin.isatty()
-    if asks and not typer.confirm("Sign this?"):
-        raise typer.Exit(NEGATIVE)
-    author = hand.organization(at.organization_key, given.coalition)
-    with naming(file):
-        keep_to_successor(hand.home, author.member, given.draft, file=out or file)
-        signed = sign_draft(given, author, read_card(hand.home.card), now(), days=days)
-        # A file that would not verify is never written: the members would be left without one.
-        value = standing_of(signed) | {
-            "file": str(out or file),
-            "changes": changes,
-            "consequences": effects,
-            "changed": signed != given,
-            "warnings": epoch_warnings(given) + rule_warnings(given),
-        }
-    write_coalition(out or file, signed)
-    is_proposed = given.draft is not None and proposal_file(hand.home, given.draft.id).exists()
-    value["node_told"] = (value["ballot"] or is_proposed) and _hand_in(hand, signed)
-
-    show(value, at.as_json, lambda console: _say_signed(console, value, given, hand))
-
-
-def _say_signed(console: Console, value: Any, given: CoalitionFile, hand: Hand) -> None:
-    """Print the state of a signed file, and what the signature changed in the given file."""
-    say_standing(console, value)
-    if value["node_told"]:
-        console.print("The running node has the signature, and passes it on.")
-    if given.draft is not None:
-        if not value["changed"]:
-            signed = f"{hand.config().member} has signed epoch {given.draft.header.number} already"
-            console.print(f"Nothing changed: {signed}.")
-    elif value["changed"]:
-        console.print(
-            "The file has a new certificate for this home's node, which uses it from its next start."
-        )
-        console.print(f"Next: comity coalition join {value['file']} --home {hand.home.word}")
-        if hand.home.has_several:
-            console.print(
-                f"To renew it in the other coalitions, too: comity coalition sign --home {hand.home.word}"
-            )
-        console.print("Then restart the node.")
-    else:
-        done = f"epoch {value['epoch']} is signed by all, and the certificate of this home's node is in it"
-        console.print(f"Nothing changed: {done}.")
-
-
-def _hand_in(hand: Hand, file: CoalitionFile) -> bool:
-    """Give the signature to the running node. Return whether it has it."""
-    from comity.node.cli.membership.proposals import hand_in
-    from comity.node.client import NodeError
-    from comity.node.coalition.view import newest_epoch
-
-    if not hand.home.coalition.exists():
-        return False
-    newest = newest_epoch(file)
-    try:
-        hand_in(hand, file)
-    except NodeError:
-        # The node reads the folder `proposals`, too. With the last signature, the epoch may be in force already.
-        with suppress(NodeError):
-            return newest is not None and hand.reader().coalition()["epoch_id"] == newest.id.hex()
-        return False
-    return True
-
-
-def _require_visible(file: CoalitionFile) -> None:
-    """Check that the rules of a draft are in the file, so that nobody signs rules that cannot be seen.
-
-    Raises:
-        ConfigError: they are not.
-    """
-    from comity.node.coalition.view import bodies_missing
-
-    missing = bodies_missing(file, file.draft) if file.draft is not None else []
-    if missing:
-        raise ConfigError(
-            f"the file lacks {', '.join(missing)}, so you cannot see what you would sign: get the file again from "
-            "the member that drafted it"
-        )
-
-
-def _say_draft(
-    console: Console, file: CoalitionFile, changes: list[dict[str, Any]], hand: Hand, effects: list[str]
-) -> None:
-    """Print what is about to be signed: all rules for a new member, otherwise what changes in them."""
-    from comity.node.coalition.founding import epoch_of
-    from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
-    from comity.node.coalition.view import governance_of
-
-    if file.draft is None:
-        return
-    belongs = file.epochs and hand.config().member in {
-        member.id for member in epoch_of(file.epochs[-1]).members
-    }
-    if not belongs:
-        say_governance(console, governance_of(file, file.draft))
-    if file.epochs:
-        say_changes(console, changes, len(file.epochs) - 1)
-    for sentence in effects:
-        console.print(sentence)
-    say_warnings(console, epoch_warnings(file))
-    say_warnings(console, rule_warnings(file), RULE_WARNINGS_MAX)
-    say_slow_draft(console, file.draft)
-    console.print("")
+        sign_file(at, file, days, out, yes=yes)
 
 
 @command(
@@ -435,12 +298,32 @@ def join(
                 f"Then, in another terminal: comity node status --home {hand.home.word} --until all"
             )
         if joined.is_further:
-            say_further(console, hand, joined.file)
+            _say_further(console, hand, joined.file)
         if left is not None:
             console.print(f"Only epoch {value['epoch']} was joined: {left}.")
             console.print(left.todo)
 
     show(value, at.as_json, say)
+
+
+def _say_further(out: Console, hand: Hand, file: CoalitionFile) -> None:
+    """Say what is left to do in a home that has joined one more coalition."""
+    from comity.node.client.coalition_choice import label
+    from comity.node.coalition.memberships import memberships
+    from comity.node.coalition.view import taxonomy_of
+
+    found = {each.home: each.belonging for each in memberships(hand.home)}
+    name = word(label(found[hand.home], list(found.values())))
+    taxonomy = taxonomy_of(file, file.epochs[-1])
+    classes = " or ".join(each.name for each in taxonomy.classes[:4]) if taxonomy is not None else "CLASS"
+    out.print(f"This home has {len(found)} coalitions now. Commands take this one with --coalition {name}.")
+    out.print(
+        f"Runs need a credential in each coalition that decides on them. Choose a class, such as {classes}:"
+    )
+    out.print(
+        f"  comity credential issue --coalition {name} --kind automation --node-key --subject automation/dagster"
+        " --class CLASS"
+    )
 
 
 @command(
@@ -547,3 +430,48 @@ def roots(
             console.print(line)
 
     show(value, at.as_json, say)
+
+
+@command(app, "list", "comity coalition list", "comity coalition list --json")
+def list_coalitions(at: Here) -> None:
+    """List the coalitions of this home, with their members. The node does not have to run.
+
+    Other commands take a name or an id of this list with --coalition.
+    """
+    from comity.node.coalition.founding import epoch_of
+    from comity.node.coalition.memberships import belongings, memberships
+
+    hand = at.hand()
+    hand.require_made()
+    rows: list[dict[str, Any]] = [
+        {
+            "name": each.belonging.name,
+            "coalition": each.belonging.coalition,
+            "part": each.belonging.part,
+            "epoch": len(each.file.epochs) - 1,
+            "members": [member.id for epoch in each.file.epochs[-1:] for member in epoch_of(epoch).members],
+            "file": str(each.home.coalition),
+            "roots": str(each.home.roots),
+        }
+        for each in sorted(memberships(hand.home), key=lambda each: each.belonging.name)
+    ]
+    listed = {row["coalition"] for row in rows}
+    rows += [
+        {"name": e.name, "coalition": e.coalition, "part": e.part, "epoch": -1, "members": []}
+        | {"file": str(home.coalition), "roots": str(home.roots)}
+        for home, e in belongings(hand.home).items()
+        if e.coalition not in listed
+    ]
+    show_rows(
+        rows,
+        at.as_json,
+        ("NAME", "ID", "PART", "EPOCH", "MEMBERS"),
+        lambda row: (
+            row["name"],
+            short(row["coalition"]),
+            row["part"],
+            row["epoch"] if row["members"] else "unknown",
+            ", ".join(row["members"]),
+        ),
+        "This home belongs to no coalition yet: comity coalition join FILE",
+    )

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.cli.output.terminal import counted, table, when
+from comity.node.cli.terminal.output import table
+from comity.node.cli.terminal.words import counted, when
 from comity.node.messages.escaping import named
 
 if TYPE_CHECKING:

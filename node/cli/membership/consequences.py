@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.cli.output.terminal import counted
+from comity.node.cli.terminal.words import counted
 from comity.protocol.identifiers import pattern_matches
 
 if TYPE_CHECKING:

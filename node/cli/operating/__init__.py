@@ -1,1 +1,1 @@
-"""Commands that make, run, check, back up and restore a node, and give workers and browsers access to it."""
+"""Make and run a node, and give access to it: `comity init`, `node`, `config`, `worker` and `page`."""

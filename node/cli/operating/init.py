@@ -11,8 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from comity.node.cli.output.progress import work
-from comity.node.cli.output.terminal import Here, argument, command, counted, new_app, option, show, table
+from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposals
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.options import Here, argument, option
+from comity.node.cli.terminal.output import show
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER, local_node_for
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
@@ -20,7 +22,6 @@ from comity.protocol.errors import ConfigError
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from comity.node.dev.dagster_processes import Location
     from comity.node.home.home import Home
     from comity.node.maintenance.new_home import NewHome
 
@@ -28,11 +29,6 @@ app = new_app()
 
 PORTS: Final = range(14_000, 20_000)
 """The ports of nodes without --listen. They lie below those that systems give to outgoing connections."""
-_SIGNS: Final = ("workspace.yaml", "definitions.py", "dg.toml", "pyproject.toml")
-"""A folder without any of these files is not read, unless somebody names it."""
-DagsterOption = Annotated[
-    Path | None, option("DIR", "The folder of a Dagster project to propose rules for.", "--dagster")
-]
 
 
 @command(
@@ -145,69 +141,6 @@ def _found(home: Home, wanted: NewHome, policy: Path, taxonomy: Path) -> None:
         raise
 
 
-def propose_rules(folder: Path, dagster: Path | None, *, as_json: bool) -> dict[str, Any]:
-    """Write the rules that a folder lacks. Return the files, and what was found in the project, as JSON values.
-
-    A policy that exists stays as it is. `additions` has what it lacks for the project, by the file where it belongs.
-
-    Args:
-        dagster: the folder of the project. If it is None, the current folder may have one.
-    """
-    from comity.node.coalition.governance_files import read_policy
-    from comity.node.coalition.proposed_rules import additions, proposed_files, write_missing
-    from comity.node.dev.dagster_processes import ProjectFailedError
-
-    ruled = (folder / POLICY_FILE).exists()
-    with work("reading the Dagster project", as_json=as_json):
-        found = _read_project(dagster)
-    read = {name: each for name, each in found.items() if not each.problem}
-    unread = {name: each.problem.split("\n  ") for name, each in found.items() if each.problem}
-    if unread and not read and not ruled:
-        name, (problem, *lines) = next(iter(unread.items()))
-        raise ProjectFailedError("\n  ".join([f"{name}: {problem}; nothing was made", *lines]))
-    tables = tuple({table.asset: table for each in read.values() for table in each.tables}.values())
-    lacking: dict[str, str] = {}
-    if ruled and tables:
-        source = read_policy(folder / POLICY_FILE)
-        texts = additions(source.policy, tables)
-        lacking = {
-            str(path): text
-            for path, text in zip((folder / POLICY_FILE, source.rules_path), texts, strict=True)
-            if text
-        }
-    files, notable = proposed_files(tables, {name for each in read.values() for name in each.read})
-    return {
-        "written": list(map(str, write_missing(folder, files))),
-        "ruled": ruled,
-        "policy": str(folder / POLICY_FILE),
-        "locations": list(read),
-        "assets": len(tables),
-        "proposals": [] if ruled else [each.value() for each in notable],
-        "additions": lacking,
-        "unread": [
-            {"location": name, "problem": why[0], "traceback": why[1:]} for name, why in unread.items()
-        ],
-    }
-
-
-def _read_project(dagster: Path | None) -> dict[str, Location]:
-    """The code locations in the named folder, or else in the current folder if it has a Dagster project."""
-    from comity.node.dev.dagster_processes import Location, read_tables
-    from comity.node.dev.project import NoProjectError, find_projects, require_packages
-
-    if dagster is None and not any(Path(sign).exists() for sign in _SIGNS):
-        return {}
-    try:
-        if dagster is not None and not dagster.is_dir():
-            raise ConfigError("there is no such folder; name that of the Dagster project")
-        projects = list(find_projects(dagster or Path()))
-        require_packages(webserver=False)
-    except ConfigError as exc:
-        is_other = dagster is None and isinstance(exc, NoProjectError)
-        return {} if is_other else {str(dagster or Path.cwd()): Location(problem=str(exc))}
-    return read_tables(projects)
-
-
 def _say_made(out: Console, made: dict[str, Any], home: Home) -> None:
     from comity.node.home.home import HOME_VARIABLE, ORGANIZATION_KEY
 
@@ -241,42 +174,3 @@ def _say_made(out: Console, made: dict[str, Any], home: Home) -> None:
     for each in locations:
         place = f"--file {word(os.path.relpath(each))}" if each.endswith(".py") else f"--module {each}"
         out.print(f"  comity adopt '*' {place}")
-
-
-def say_proposals(out: Console, made: dict[str, Any]) -> None:
-    """Print what was found in a project, so that people look at it."""
-    for each in made["unread"]:
-        out.print(f"Nothing is proposed for the assets of {each['location']}, because {each['problem']}:")
-        for line in each["traceback"]:
-            out.print(f"  {line}")
-    for path, text in made["additions"].items():
-        if path.endswith(".toml"):
-            out.print(
-                f"{path} lacks entries for assets of the project. Add them before its first [[assets]],"
-            )
-            out.print("because the first entry that matches an asset applies:")
-        else:
-            out.print(f"These entries need a rule. Add it to {path}:")
-        for line in ["", *text.splitlines(), ""]:
-            out.print(line)
-    if made["additions"]:
-        out.print("If your node runs with these rules, bring the change into force:")
-        out.print(f"  comity policy publish {word(str(made['policy']))}")
-    if not made["assets"] or made["ruled"]:
-        return
-    out.print(f"The rules were proposed from the {counted(made['assets'], 'asset')} that the project makes.")
-    if not made["proposals"]:
-        out.print("No column looks personal, and no asset seems to leave the organization.")
-        return
-    rows = (
-        (
-            each["asset"],
-            ", ".join(each["personal"]) or "-",
-            each["leaves"] or "-",
-            ", ".join(each["withheld"])
-            or ("-" if each["columns_known"] or not each["leaves"] else "columns unknown"),
-        )
-        for each in made["proposals"]
-    )
-    out.print("Look at these assets, and correct the rules if they are wrong:")
-    table(out, ("ASSET", "LOOKS PERSONAL", "LEAVES THE ORGANIZATION", "WITHHELD"), rows, "")

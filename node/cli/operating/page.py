@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated
 
-from comity.node.cli.output.terminal import Here, command, flag, new_app, show
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.options import Here, flag
+from comity.node.cli.terminal.output import show
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -7,20 +7,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
-from comity.node.cli.output.terminal import (
-    Here,
-    JsonOption,
-    argument,
-    command,
-    flag,
-    new_app,
-    number,
-    option,
-    show,
-    show_rows,
-    warn,
-    when,
-)
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.options import Here, JsonOption, argument, flag, number, option
+from comity.node.cli.terminal.output import show, show_rows, warn
+from comity.node.cli.terminal.words import when
 
 if TYPE_CHECKING:
     from comity.node.signing.hand import Hand

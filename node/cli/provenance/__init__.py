@@ -1,1 +1,1 @@
-"""Commands about what was made: lineage, uses, verification, and reports for auditors."""
+"""What was made, and its proof: `comity lineage`, `verify`, `verification`, `uses`, `withheld`, `audit`, `usage`."""

@@ -1,4 +1,4 @@
-"""`comity audit` and `comity usage`, and the part of `comity verify` that checks their folders."""
+"""`comity audit`: write a report for an auditor."""
 
 from __future__ import annotations
 
@@ -8,29 +8,19 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from comity.node.cli.output.listing import seconds_of
-from comity.node.cli.output.progress import work
-from comity.node.cli.output.terminal import (
-    NEGATIVE,
-    Here,
-    command,
-    counted,
-    flag,
-    new_app,
-    option,
-    short,
-    show,
-    table,
-    warn,
-    when,
-)
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.listing import seconds_of
+from comity.node.cli.terminal.options import Here, flag, option
+from comity.node.cli.terminal.output import show, warn
+from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.words import counted
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from comity.attestation.bundles.roots import Roots
     from comity.node.audit.coverage import Coverage
     from comity.node.audit.page import Audit
     from comity.node.audit.past import Past
@@ -47,7 +37,7 @@ Names = Annotated[bool, flag("--names", "Name people. Without it, a number stand
 Several = list[str] | None
 
 
-def _period(since: str, until: str, now: int) -> tuple[int, int]:
+def period_of(since: str, until: str, now: int) -> tuple[int, int]:
     """Return the first second of a period, and the one after its last."""
     is_day = len(until) <= len("2026-11-30")
     begin = seconds_of("--since", since)
@@ -100,7 +90,7 @@ def audit(
 
     hand, names = at.hand(), names or bool(person)
     with sources(hand, names=names) as given:
-        begin, end = _period(since, until, given.past.now)
+        begin, end = period_of(since, until, given.past.now)
         member, domains = given.past.member, hand.domains()
         question = Question(
             since=begin,
@@ -134,8 +124,8 @@ def _say_written(out: Path, report: Audit, unproved: int, *, as_json: bool) -> N
     from comity.node.audit.report import PAGE
 
     def say(console: Console) -> None:
-        console.print(f"Wrote {out}: {_rows(report.totals)}.", f"Read {out / PAGE}.", sep="\n")
-        _say_coverage(console, report.coverage)
+        console.print(f"Wrote {out}: {rows_in_words(report.totals)}.", f"Read {out / PAGE}.", sep="\n")
+        say_coverage(console, report.coverage)
         if unproved:
             console.print(f"No bundle proves {counted(unproved, 'row')}. docs/audit.md names the reasons.")
         if not report.question.names and any(name.startswith("bundles/") for name in report.files):
@@ -145,7 +135,7 @@ def _say_written(out: Path, report: Audit, unproved: int, *, as_json: bool) -> N
         console.print(f"Anybody can check it without a node: comity verify {word(out)}")
 
     value = {"folder": str(out), "rows": sum(report.totals.values()), "rows_unproved": unproved}
-    show({**value, "totals": report.totals, **_coverage(report.coverage)}, as_json, say)
+    show({**value, "totals": report.totals, **coverage_value(report.coverage)}, as_json, say)
 
 
 def _require_known(question: Question) -> None:
@@ -197,18 +187,18 @@ def _unknown_names(question: Question, past: Past, store: History) -> list[str]:
     ]
 
 
-def _rows(totals: dict[str, int]) -> str:
+def rows_in_words(totals: dict[str, int]) -> str:
     each = ", ".join(f"{count} {outcome}" for outcome, count in totals.items())
     return counted(sum(totals.values()), "row") + (f" ({each})" if each else "")
 
 
-def _coverage(coverage: Coverage) -> dict[str, Any]:
+def coverage_value(coverage: Coverage) -> dict[str, Any]:
     import msgspec
 
     return {"complete": coverage.is_complete, **msgspec.structs.asdict(coverage)}
 
 
-def _say_coverage(out: Console, coverage: Coverage) -> None:
+def say_coverage(out: Console, coverage: Coverage) -> None:
     out.print(coverage.in_words())
     for each in coverage.restores()[:SAID_MAX]:
         out.print(f"  {each}")
@@ -216,169 +206,3 @@ def _say_coverage(out: Console, coverage: Coverage) -> None:
         out.print(f"  {each}")
     for member, why in coverage.unasked.items():
         out.print(f"  {member}: {why}.")
-
-
-@command(
-    app,
-    "usage",
-    "comity usage --since 2026-11-01 --until 2026-11-30 --out november",
-    "comity usage --compare november",
-    statuses="Exit status: 0 done; 1 a line is disputed, or the statement is not genuine; 2 an option is wrong.",
-)
-def usage(
-    at: Here,
-    since: Since = "",
-    until: Until = "",
-    out: Annotated[
-        Path | None, option("FOLDER", "Also write a signed statement into this new folder.", "--out")
-    ] = None,
-    compare: Annotated[
-        Path | None, option("FOLDER", "A statement to compare with this node's records.")
-    ] = None,
-    names: Names = False,
-) -> None:
-    """Count governed materializations by member, credential and asset, or compare a partner's count with your own.
-
-    A node holds all versions of its own organization, and those of partners that it has needed.
-    """
-    from comity.node.audit.folder import new_folder
-    from comity.node.audit.sources import sources
-    from comity.node.audit.usage import Usage, lines_of, write_lines
-
-    if compare is not None:
-        if since or until or out is not None:
-            raise ConfigError(
-                "a statement names its own period: give --compare without --since, --until and --out"
-            )
-        _compare(at, compare)
-        return
-    with sources(at.hand(), names=names) as given, work("reading the store", as_json=at.as_json):
-        begin, end = _period(since, until, given.past.now)
-        lines = lines_of(given.store, given.past, begin, end)
-        if out is not None:
-            with new_folder(out) as folder:
-                write_lines(folder, lines)
-                given.sign(folder, Usage(claim="usage", **given.heading(), since=begin, before=end))
-
-    def say(console: Console) -> None:
-        cells = (
-            (e.member, e.holder, short(e.credential), e.asset, e.materializations, e.rows, e.size)
-            for e in lines
-        )
-        heads = ("MEMBER", "HOLDER", "CREDENTIAL", "ASSET", "MADE", "ROWS", "BYTES")
-        table(console, heads, cells, "Nothing was made in this time.")
-        if out is not None:
-            console.print(f"Signed {out}. The payer compares it: comity usage --compare {word(out)}")
-
-    value = {"since": begin, "before": end, "lines": [line.figures() for line in lines]}
-    show(value | {"folder": str(out or "")}, at.as_json, say)
-
-
-def _compare(at: Here, folder: Path) -> None:
-    import msgspec
-
-    from comity.attestation.bundles.roots import Roots
-    from comity.node.audit.folder import STATEMENT, decoded, verified_statement
-    from comity.node.audit.sources import sources
-    from comity.node.audit.usage import Usage, disputes, read_lines
-
-    with sources(at.hand(), names=False) as given, work("comparing", as_json=at.as_json):
-        # The statement may be older than the newest epoch.
-        first = given.store.coalition
-        statement, _ = verified_statement(folder, Roots(first, 0, first, "", 0))
-        if statement.claim != "usage":
-            raise ConfigError(f"{folder} is a report of `comity audit`: check it with `comity verify`")
-        lines = read_lines(folder, statement)
-        said = decoded((folder / STATEMENT).read_bytes(), Usage, STATEMENT)
-        found, requested = disputes(given.store, given.past, said, lines)
-    total = sum(line.materializations for line in lines)
-
-    def say(out: Console) -> None:
-        out.print(
-            f"{said.member} states {counted(total, 'materialization')} in {counted(len(lines), 'line')}."
-        )
-        if requested:
-            out.print(
-                f"For {requested} of them this node holds only the request, and cannot compare rows or bytes."
-            )
-        for each in found:
-            out.print(f"Disputed: {each.asset}, under credential {short(each.credential)}")
-            for record, why in list(each.records.items())[:SAID_MAX]:
-                out.print(f"  {record}: {why}")
-            if len(each.records) > SAID_MAX:
-                out.print(f"  --json names {len(each.records) - SAID_MAX} more.")
-        out.print(f"Disputed lines: {len(found)}.")
-
-    value = {"member": said.member, "materializations": total, "only_requested": requested}
-    show(value | {"disputed": msgspec.to_builtins(found)}, at.as_json, say)
-    if found:
-        raise typer.Exit(NEGATIVE)
-
-
-def verify_folder(folder: Path, roots: Roots, *, is_pinned: bool, as_json: bool) -> None:
-    """Check a folder of `comity audit` or `comity usage`, and print the result.
-
-    Args:
-        is_pinned: whether the reader knows the roots from elsewhere.
-    """
-    from comity.attestation.bundles.roots import fingerprint
-    from comity.node.audit.folder import verified_statement
-    from comity.node.audit.report import check
-    from comity.node.audit.usage import read_lines
-
-    with work("checking the files", as_json=as_json) as shown:
-        statement, unlisted = verified_statement(folder, roots)
-        checked = check(folder, roots, shown.told) if statement.claim == "audit" else None
-        lines = read_lines(folder, statement) if checked is None else []
-    value: dict[str, Any] = {"verified": True, "claim": statement.claim, "member": statement.member}
-    value |= {"made": statement.made, "fingerprint": fingerprint(roots).hex(), "roots_pinned": is_pinned}
-    value |= {"coalition": roots.coalition.hex(), "coalition_name": roots.name, "unlisted": unlisted}
-    if checked is not None:
-        rows = sum(checked.audit.totals.values())
-        value |= {"level": checked.level, "rows": rows, "rows_unproved": rows - checked.proved}
-        value |= {"totals": checked.audit.totals, "records": checked.records, "notes": list(checked.notes)}
-        value |= {"votes_rejudged": checked.votes_rejudged, "reworded": sorted(checked.reworded)}
-        value |= {"form": checked.audit.v, "left_out": checked.left_out}
-        value |= _coverage(checked.audit.coverage)
-
-    def say(out: Console) -> None:
-        out.print(f"Roots: {roots.name}, pinned at epoch {roots.epoch_number}")
-        out.print(f"  fingerprint {value['fingerprint']}")
-        if not is_pinned:
-            out.print(
-                "  These roots came with the folder. Compare the fingerprint with one that a member gives you."
-            )
-        out.print(f"Signed by {statement.member} at {when(statement.made)}. No signed file was changed.")
-        if checked is None:
-            out.print(
-                f"It states usage in {counted(len(lines), 'line')}. A member can check them: comity usage --compare"
-            )
-        else:
-            out.print(
-                f"Rows that follow from the records: {checked.proved} of {_rows(checked.audit.totals)}."
-            )
-            if checked.bundles:
-                judged = counted(checked.votes_rejudged, "vote")
-                out.print(
-                    f"Level: {checked.level}, with {counted(checked.records, 'record')} and {judged} judged again."
-                )
-            out.print(f"By the word of {statement.member}:")
-            _say_coverage(out, checked.audit.coverage)
-            for name in sorted(checked.reworded):
-                out.print(
-                    f"Note: the sentences in {name} are not those that this version writes. Rely on the fields."
-                )
-            for note in checked.notes:
-                out.print(f"Note: {note}.")
-            for row in checked.left_out[:SAID_MAX]:
-                out.print(
-                    f"The report leaves out or misstates this row, which follows from its bundles: {row}"
-                )
-            if len(checked.left_out) > SAID_MAX:
-                out.print("--json names more such rows.")
-        for name in unlisted[:SAID_MAX]:
-            out.print(f"Note: {name} is no part of what was signed.")
-
-    show(value, as_json, say)
-    if checked is not None and checked.audit.coverage.missing_count:
-        raise typer.Exit(NEGATIVE)

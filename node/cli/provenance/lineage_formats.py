@@ -6,7 +6,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.cli.output.terminal import counted, short, show
+from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.words import counted, short
 from comity.node.messages.escaping import named
 
 if TYPE_CHECKING:

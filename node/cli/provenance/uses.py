@@ -5,23 +5,12 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, Annotated, Final
 
-from comity.node.cli.output.listing import seconds_of
-from comity.node.cli.output.progress import work
-from comity.node.cli.output.terminal import (
-    Here,
-    argument,
-    command,
-    counted,
-    flag,
-    minute,
-    new_app,
-    option,
-    own_name,
-    show,
-    slot_of,
-    table,
-    when,
-)
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.listing import seconds_of
+from comity.node.cli.terminal.options import Here, argument, flag, option
+from comity.node.cli.terminal.output import show, table
+from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.words import counted, minute, own_name, slot_of, when
 
 if TYPE_CHECKING:
     from rich.console import Console

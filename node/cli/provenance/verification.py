@@ -9,22 +9,18 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from comity.node.cli.output.terminal import (
-    NEGATIVE,
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.options import (
     Here,
     VersionArgument,
     VersionPartitionOption,
     argument,
-    command,
     flag,
-    new_app,
     option,
-    short,
-    show,
-    slot_of,
-    table,
-    when,
 )
+from comity.node.cli.terminal.output import show, table
+from comity.node.cli.terminal.words import short, slot_of, when
 from comity.node.messages.escaping import named
 from comity.protocol.errors import ConfigError
 

@@ -1,1 +1,5 @@
-"""Commands about rules: write and try policies, observe assets, and publish what owners agree to and trust."""
+"""What an organization sets down and publishes.
+
+`comity policy`, `taxonomy` and `observe` are about rules. `owner-policy`, `transition` and `release` are an owner's
+consent. `reference` and `evidence` are about trusted code and machines. `record` handles any signed record.
+"""

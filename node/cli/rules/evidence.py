@@ -12,18 +12,12 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from comity.node.cli.output.listing import seconds_of
-from comity.node.cli.output.terminal import (
-    NEGATIVE,
-    Json,
-    JsonOption,
-    argument,
-    command,
-    new_app,
-    option,
-    show,
-    when,
-)
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.listing import seconds_of
+from comity.node.cli.terminal.options import JsonOption, argument, option
+from comity.node.cli.terminal.output import Json, show
+from comity.node.cli.terminal.words import when
 from comity.protocol.errors import ConfigError, DecodeError
 
 if TYPE_CHECKING:

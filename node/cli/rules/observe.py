@@ -7,18 +7,10 @@ from collections import defaultdict
 from itertools import groupby
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
-from comity.node.cli.output.terminal import (
-    Here,
-    argument,
-    command,
-    counted,
-    new_app,
-    number,
-    option,
-    show,
-    warn,
-    when,
-)
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.options import Here, argument, number, option
+from comity.node.cli.terminal.output import show, warn
+from comity.node.cli.terminal.words import counted, when
 from comity.node.client.problems import first_of
 from comity.node.messages.escaping import visible_word
 

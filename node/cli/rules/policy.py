@@ -1,4 +1,4 @@
-"""`comity policy` and `comity taxonomy`: write rules, check them, and bring them into force."""
+"""`comity policy`: write rules, check them, try them on past decisions, and bring them into force."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ import typer
 
 from comity.node.cli.membership.coalition_words import replaced_draft, say_changes, say_next, say_warnings
 from comity.node.cli.membership.consequences import newly_shared
-from comity.node.cli.operating.init import DagsterOption, propose_rules, say_proposals
-from comity.node.cli.output.progress import work
-from comity.node.cli.output.terminal import (
-    NEGATIVE,
+from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposals
+from comity.node.cli.rules.observe import say_left_open
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.options import (
     DraftFileOption,
     DraftTaxonomyOption,
     ForceOption,
@@ -20,17 +21,14 @@ from comity.node.cli.output.terminal import (
     JsonOption,
     Signer,
     argument,
-    command,
-    counted,
     flag,
-    new_app,
     number,
     option,
     require_free,
-    show,
-    table,
 )
-from comity.node.cli.rules.observe import say_left_open
+from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.words import counted
 from comity.node.client.problems import first_of
 from comity.protocol.errors import ConfigError
 
@@ -59,7 +57,6 @@ MembersOption = Annotated[
 ]
 
 app = new_app("policy", "Start policies from templates, check them, and publish them.")
-taxonomy = new_app("taxonomy", "Check the taxonomy, which publishes the classes of authority.")
 
 
 @command(
@@ -286,7 +283,7 @@ def try_policy(
 
     Status 1 if a decision would have been another, or if no decision can be judged again.
     """
-    from comity.node.cli.rules.trial_words import grouped, say_tried
+    from comity.node.cli.rules.policy_test_words import grouped, say_tried
     from comity.node.client.governance_forms import DecisionTrialForm, OtherDecision, UnjudgedDecision
     from comity.node.coalition.governance_files import draft_form
     from comity.node.signing.hand import DAY_S, now
@@ -458,27 +455,3 @@ def _say_outdated(out: Console, outdated: Sequence[dict[str, Any]] | None, epoch
             out.print(f"  Remove the copy when epoch {epoch} is in force.")
     if outdated:
         out.print("`comity node doctor` names what is left to do then.")
-
-
-@command(taxonomy, "check", "comity taxonomy check site/taxonomy.toml")
-def check(
-    file: Annotated[Path, argument("FILE", "The taxonomy file (TOML).")], as_json: JsonOption = False
-) -> None:
-    """Check a taxonomy file, and list the classes that it publishes. An error names file, line and key."""
-    from comity.node.coalition.governance_files import read_taxonomy
-
-    classes = read_taxonomy(file).classes
-    value = [
-        {"name": c.name, "weight": c.weight, "issuers": list(c.issuers), "within": c.within or ""}
-        for c in classes
-    ]
-
-    def say(out: Console) -> None:
-        table(
-            out,
-            ("CLASS", "WEIGHT (ppm)", "WITHIN", "ISSUED BY"),
-            ((c.name, c.weight, c.within or "-", ", ".join(c.issuers) or "all members") for c in classes),
-            "",
-        )
-
-    show(value, as_json, say)

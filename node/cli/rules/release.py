@@ -7,21 +7,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from comity.node.cli.output.listing import page_of, show_listed
-from comity.node.cli.output.terminal import (
-    NEGATIVE,
-    DaysOption,
-    Lister,
-    OutOption,
-    Signer,
-    argument,
-    command,
-    minute,
-    new_app,
-    option,
-    short,
-    show,
-)
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.listing import page_of, show_listed
+from comity.node.cli.terminal.options import DaysOption, Lister, OutOption, Signer, argument, option
+from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.words import minute, short
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:

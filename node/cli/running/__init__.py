@@ -1,1 +1,1 @@
-"""Commands that run or adopt work: `exec`, `adopt`, `launch`, `preview` and `dev`."""
+"""Run or adopt work: `comity exec`, `launch`, `adopt`, `preview` and `dev`."""

@@ -9,20 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from comity.node.cli.output.terminal import (
-    DEFERRED,
-    NEGATIVE,
-    Here,
-    RunCredentialOption,
-    argument,
-    command,
-    counted,
-    new_app,
-    number,
-    option,
-    show,
-    table,
-)
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE
+from comity.node.cli.terminal.options import Here, RunCredentialOption, argument, number, option
+from comity.node.cli.terminal.output import show, table
+from comity.node.cli.terminal.words import counted
 from comity.node.messages.escaping import visible, visible_word
 from comity.protocol.errors import ConfigError
 

@@ -10,18 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 import typer
 
-from comity.node.cli.output.terminal import (
-    NEGATIVE,
-    JsonOption,
-    command,
-    console,
-    new_app,
-    number,
-    option,
-    print_json,
-    show,
-)
 from comity.node.cli.running.dev_words import say_end, say_ready, say_real_stores
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.options import JsonOption, number, option
+from comity.node.cli.terminal.output import console, print_json, show
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -212,12 +205,7 @@ class _Session:
         from comity.node.coalition.coalition_file import read_coalition
         from comity.node.dev.dagster_processes import answer_of, load, serve
         from comity.node.dev.folder import COALITION, REALM
-        from comity.node.dev.founding import (
-            FIRST_ASSET,
-            found,
-            make_first_asset,
-            require_resumable,
-        )
+        from comity.node.dev.founding import FIRST_ASSET, found, make_first_asset, require_resumable
         from comity.node.home.owner_files import write_file
         from comity.node.messages.escaping import json_line
 

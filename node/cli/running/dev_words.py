@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from comity.node.cli.output.terminal import counted, short, table
+from comity.node.cli.terminal.output import table
+from comity.node.cli.terminal.words import counted, short
 from comity.node.messages.escaping import word
 
 if TYPE_CHECKING:

@@ -12,23 +12,19 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
 import typer
 
-from comity.node.cli.output.terminal import (
-    DEFERRED,
-    NEGATIVE,
-    STATUSES,
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE, STATUSES
+from comity.node.cli.terminal.options import (
     Here,
     RunCredentialOption,
     TicketOption,
     argument,
-    command,
     hand_of,
-    new_app,
     number,
     option,
-    print_json,
-    short,
-    warn,
 )
+from comity.node.cli.terminal.output import print_json, warn
+from comity.node.cli.terminal.words import short
 from comity.node.messages.escaping import visible
 from comity.protocol.errors import ConfigError
 
@@ -198,7 +194,7 @@ def _say(text: str) -> None:
 
 def _say_report(report: ExecReport) -> None:
     """Print the result to the error output, because the standard output belongs to the command."""
-    from comity.node.cli.decisions.working import term
+    from comity.node.cli.terminal.words import term
 
     intent = f" (intent {short(report['intent'])})" if report["intent"] else ""
     if report["status"] is None:
@@ -224,7 +220,7 @@ def _say_report(report: ExecReport) -> None:
 
 
 def _say_outputs(report: ExecReport, intent: str) -> None:
-    from comity.node.cli.decisions.working import term
+    from comity.node.cli.terminal.words import term
 
     for name, made in report["outputs"].items():
         became = made["became"].replace("_", " ")

@@ -10,22 +10,19 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 
 import typer
 
-from comity.node.cli.output.terminal import (
-    DEFERRED,
-    NEGATIVE,
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE
+from comity.node.cli.terminal.options import (
     Here,
     PassphraseOption,
     PersonCredentialOption,
     PersonKeyOption,
     StrictOption,
     argument,
-    command,
-    new_app,
     number,
     option,
-    show,
-    warn,
 )
+from comity.node.cli.terminal.output import show, warn
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -14,21 +14,11 @@ from comity.node.cli.authority.credential import (
     PurposesOption,
     credential_warnings,
 )
-from comity.node.cli.output.terminal import (
-    NEGATIVE,
-    Signer,
-    argument,
-    command,
-    counted,
-    flag,
-    new_app,
-    number,
-    option,
-    short,
-    show,
-    warn,
-    when,
-)
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.options import Signer, argument, flag, number, option
+from comity.node.cli.terminal.output import show, warn
+from comity.node.cli.terminal.words import counted, short, when
 
 if TYPE_CHECKING:
     from rich.console import Console

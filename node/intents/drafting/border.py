@@ -24,7 +24,7 @@ from comity.attestation.machines.aftermath import against
 from comity.attestation.machines.releasing import lets_cross
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
-from comity.node.client.sql_sources import ALL_COLUMNS
+from comity.node.client.sql.columns import ALL_COLUMNS
 from comity.node.core.core import Core
 from comity.node.facts.assets import governance_in
 from comity.node.facts.outdated_versions import require_up_to_date

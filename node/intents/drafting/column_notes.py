@@ -13,7 +13,7 @@ from comity.attestation.judgement.following import EVERY, labels_of, listing, un
 from comity.attestation.judgement.lineage import Input
 from comity.node.client.forms import ColumnNoteForm, OutputForm
 from comity.node.client.problems import Refused
-from comity.node.client.sql_sources import ALL_COLUMNS
+from comity.node.client.sql.columns import ALL_COLUMNS
 from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
 from comity.node.facts.undeclared_columns import with_undeclared

@@ -17,7 +17,8 @@ import typer
 from comity.attestation.bundles.roots import format_roots
 from comity.gossip.no_peers import NoPeers
 from comity.node.cli.app import app
-from comity.node.cli.operating.node import _why_no_vote, transport_for
+from comity.node.cli.operating.node import transport_for
+from comity.node.cli.operating.node_status import _why_no_vote
 from comity.node.home.keystore import companion
 from comity.node.run import libp2p_transport, read_home_contents
 from comity.node.signing.credentials import Wish, issued
@@ -65,6 +66,12 @@ PROMISED = """
 def test_every_promised_command_is_there() -> None:
     promised = {" ".join(each.split()) for each in PROMISED.split("|")}
     assert promised <= {" ".join(words) for words, _ in COMMANDS}
+
+
+def test_a_command_is_in_a_module_of_its_name() -> None:
+    for words, command in COMMANDS:
+        module, name = command.callback.__module__.rpartition(".")[2], words[0].replace("-", "_")
+        assert module == name or module.startswith(f"{name}_"), words
 
 
 @pytest.mark.parametrize(("words", "command"), COMMANDS, ids=[" ".join(words) for words, _ in COMMANDS])

@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 from comity.attestation.authority.signing import SigningKey, add_signature
-from comity.node.cli.output.columns import table_lines
-from comity.node.cli.output.terminal import console, own_name, table
+from comity.node.cli.terminal.columns import table_lines
+from comity.node.cli.terminal.output import console, table
+from comity.node.cli.terminal.words import own_name
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
 from comity.node.home.keystore import companion, load_key
 from comity.protocol.errors import ConfigError

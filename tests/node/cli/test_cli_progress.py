@@ -15,8 +15,8 @@ import pytest
 import trio
 from rich.console import Console
 
-from comity.node.cli.output import progress as cli_progress
-from comity.node.cli.output.progress import work
+from comity.node.cli.terminal import progress as cli_progress
+from comity.node.cli.terminal.progress import work
 from houses import environment, found, inhabited
 from world import NORTH, SOUTH
 

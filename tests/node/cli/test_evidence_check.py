@@ -150,7 +150,7 @@ def test_wrong_input_is_explained(saved, tmp_path):
 
 def test_it_needs_no_home_and_no_packages_of_a_node(saved, tmp_path):
     program = (
-        "import sys; from comity.node.cli.output.terminal import EXTRAS; sys.modules.update(dict.fromkeys(EXTRAS));"
+        "import sys; from comity.node.cli.terminal.commands import EXTRAS; sys.modules.update(dict.fromkeys(EXTRAS));"
         " from comity.node.cli import main; main()"
     )
     words = [sys.executable, "-P", "-c", program, "evidence", "check", *saved(encode(QUOTED))]

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import pytest
 
-from comity.node.cli.operating import node as cli_node
+from comity.node.cli.operating import node_status
 from comity.node.client import NodeClient, NodeNotRunningError
 from comity.node.client.node_errors import NodeStartingError
 from command_line import comity
@@ -105,10 +105,10 @@ class Starting:
 
 
 def test_who_waits_for_a_node_waits_for_its_start_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cli_node, "POLL_S", 0.0)
-    assert cli_node.awaited_status(cast(NodeClient, Starting()), "quorum", 60.0)["votes"] is True
+    monkeypatch.setattr(node_status, "POLL_S", 0.0)
+    assert node_status.awaited_status(cast(NodeClient, Starting()), "quorum", 60.0)["votes"] is True
     with pytest.raises(NodeNotRunningError):
-        cli_node.awaited_status(cast(NodeClient, Starting()), "quorum", 0.0)
+        node_status.awaited_status(cast(NodeClient, Starting()), "quorum", 0.0)
 
 
 class NeverStarted:
@@ -122,5 +122,5 @@ class NeverStarted:
 
 def test_who_has_waited_in_vain_is_not_told_to_type_the_same_again() -> None:
     with pytest.raises(NodeStartingError, match="not reached within 0 s: the node is starting") as raised:
-        cli_node.awaited_status(cast(NodeClient, NeverStarted()), "quorum", 0.0)
+        node_status.awaited_status(cast(NodeClient, NeverStarted()), "quorum", 0.0)
     assert "--until" not in raised.value.hint

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from comity.node.cli.output.terminal import when
+from comity.node.cli.terminal.words import when
 from comity.node.client import NotPermittedError, StartForm
 from comity.protocol.envelope import decode_record
 from command_line import Said, comity

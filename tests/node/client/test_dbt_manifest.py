@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from dagster_dbt.asset_utils import default_asset_key_fn, get_upstream_unique_ids
 
-from comity.node.client.dbt_manifest import dbt_tables
+from comity.node.client.sql.dbt_manifest import dbt_tables
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import assets_as_written
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.cli.output.meant import as_typed
+from comity.node.cli.terminal.invocation import as_typed
 from comity.node.client.local_node import LocalNode, latest_local_node
 from comity.node.coalition.cards import read_card, write_card
 from comity.node.local.project_rules import bring_into_force

@@ -19,8 +19,8 @@ from typing import Any
 
 import pytest
 
-from comity.node.cli.output.terminal import console
 from comity.node.cli.running.dev_words import say_real_stores
+from comity.node.cli.terminal.output import console
 from comity.node.home.home import SOCKET_BYTES_MAX
 from comity_process import PIPE, ComityProcess
 from command_line import comity

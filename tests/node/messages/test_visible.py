@@ -11,7 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.node.cli import write_any_character
-from comity.node.cli.output.terminal import console, fail, print_json, table, warn
+from comity.node.cli.terminal.errors import fail
+from comity.node.cli.terminal.output import console, print_json, table, warn
 from comity.node.client.forms import TermForm
 from comity.node.dev.processes import ProcessEndedError
 from comity.node.messages.escaping import is_visible, json_line, named, visible, visible_word

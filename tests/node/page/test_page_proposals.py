@@ -12,7 +12,7 @@ from playwright.sync_api import Page
 
 from api_calls import equip, make, step, submit, submit_record
 from browser import Browsers
-from comity.node.cli.membership.proposals import hand_in
+from comity.node.cli.membership.coalition_proposals import hand_in
 from comity.node.client import InputForm
 from comity.node.client.governance_forms import DeclineForm
 from comity.node.coalition import proposing

@@ -12,8 +12,9 @@ import trio
 from rich.console import Console
 
 from api_calls import WAYS_FOR_CARE, equip, found_wrong, make, released, solo, step, submit
-from comity.node.cli.decisions.why import _has_failed, came_of, say_term
-from comity.node.cli.output.terminal import when
+from comity.node.cli.decisions.decision_words import say_term
+from comity.node.cli.decisions.why import _has_failed, came_of
+from comity.node.cli.terminal.words import when
 from comity.node.client import (
     CheckForm,
     ContextForm,

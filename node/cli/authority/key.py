@@ -1,0 +1,286 @@
+"""`comity key`: make keys, renew those of a node, and replace lost or stolen ones."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.options import (
+    JsonOption,
+    NodeDaysOption,
+    PassphraseOption,
+    Signer,
+    argument,
+    flag,
+    option,
+)
+from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.words import counted, short, when
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.maintenance.renewal import Renewed
+    from comity.node.signing.hand import Hand
+
+app = new_app("key", "Make keys for people and agents, and replace lost or stolen ones.")
+NODE: Final = "node"
+ORGANIZATION: Final = "organization"
+NewOption = Annotated[
+    Path | None,
+    option(
+        "FILE",
+        "The new public key of the same person or agent (`comity key new`). It gets the same credentials.",
+        "--new",
+    ),
+]
+WhoseArgument = Annotated[
+    str,
+    argument(
+        "WHOSE",
+        "The key: `node` for this home's node; otherwise the holder as `comity credential list` shows it, "
+        "or the file of the public key.",
+    ),
+]
+
+
+@command(app, "new", "comity key new dpo.pem", "comity key new agent.pem --encrypt")
+def key_new(
+    file: Annotated[Path, argument("FILE", "The file for the private key. It must not exist yet.")],
+    encrypt: Annotated[bool, flag("--encrypt", "Encrypt the key with a passphrase.")] = False,
+    passphrase_file: PassphraseOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Make a key for a person or an agent: a private file, and beside it a public file.
+
+    The organization issues a credential for the public file. The private file stays with the person or the agent;
+    nobody else needs it, and no node does.
+    """
+    from comity.node.home.keystore import companion, create_key
+    from comity.node.signing.hand import passphrase_from
+
+    secret = passphrase_from(passphrase_file)(file) if encrypt else None
+    key = create_key(file, passphrase=secret)
+    value = {
+        "private": str(file),
+        "public": str(companion(file)),
+        "key_id": key.key_id.hex(),
+        "encrypted": encrypt,
+    }
+
+    def say(out: Console) -> None:
+        out.print(f"Private key: {file}. Keep it, and give it to nobody.")
+        out.print(f"Public key:  {companion(file)}. Ask the organization to issue a credential for it:")
+        out.print(
+            f"  comity credential issue --subject operator/7f3a --kind person --public {companion(file)} ..."
+        )
+
+    show(value, as_json, say)
+
+
+@command(app, "renew", "comity key renew --organization-key FILE")
+def renew_keys(
+    at: Signer,
+    again: Annotated[
+        list[str] | None,
+        option(
+            "ID",
+            "A record that a dropped key of the organization signed, to sign again with the present key. "
+            "May be repeated. `all` signs every such record; use it only if nobody else had the dropped "
+            "key.",
+            "--again",
+        ),
+    ] = None,
+    days: NodeDaysOption = 365,
+) -> None:
+    """Give this home's node a new key, and sign again what became void when an epoch dropped a key.
+
+    The node uses its old key until you restart it. Run this command from time to time, and after an epoch that
+    dropped a key of the organization. The records that the dropped key signed are listed. They are signed again only
+    if you name them with --again, because a thief may have signed some of them. With --again, the node keeps its key
+    if that is certified.
+    """
+    _renew(at, days=days, again=again or ())
+
+
+@command(
+    app,
+    "lost",
+    "comity key lost officer/7f3a --new officer.pub.json",
+    "comity key lost node --organization-key FILE",
+)
+def lost(at: Signer, whose: WhoseArgument, new: NewOption = None, days: NodeDaysOption = 365) -> None:
+    """Replace a lost key that nobody else has: revoke what certifies it, and give a new key the same authority.
+
+    `node` gives the node a new key; the node does not have to run. Records that the old key signed stay valid.
+    """
+    if whose == NODE:
+        _renew(at, days=days)
+        return
+    _replace(at, whose, new, reason="key_lost", since=0)
+
+
+@command(
+    app,
+    "stolen",
+    "comity key stolen agent/a1 --since 2026-01-31",
+    "comity key stolen node --organization-key FILE",
+)
+def stolen(
+    at: Signer,
+    whose: WhoseArgument,
+    new: NewOption = None,
+    since: Annotated[
+        str,
+        option(
+            "TIME",
+            "The time since when others may have had the key, in UTC: 2026-01-31, or 2026-01-31T18:00:00.",
+        ),
+    ] = "",
+    days: NodeDaysOption = 365,
+) -> None:
+    """Replace a stolen key: revoke at once what certifies it, and mark what was made under it.
+
+    With --new, a new key gets the same authority. For `node` the node has to run: it tells the others its new keys,
+    and the old ones are revoked when you restart it.
+    """
+    doubted = _doubted(since)
+    if whose == NODE:
+        _renew(at, days=days, since=doubted)
+        return
+    _replace(at, whose, new, reason="key_stolen", since=doubted)
+
+
+def _doubted(since: str) -> int:
+    """Return the time from which signatures of a key are in doubt, in seconds since 1970.
+
+    Raises:
+        ConfigError: it is not a time, or in the future. Signatures of the thief before that time would count.
+    """
+    from comity.node.cli.terminal.listing import seconds_of
+    from comity.node.signing.hand import now
+
+    doubted = seconds_of("--since", since)
+    if doubted > now():
+        raise ConfigError(f"--since {when(doubted)} is in the future: it is {when(now())} (UTC)")
+    return doubted
+
+
+def _renew(at: Signer, *, days: int, since: int | None = None, again: Sequence[str] = ()) -> None:
+    from comity.node.maintenance.renewal import Taken, renew
+
+    hand = at.hand()
+    taken = Taken(since) if since is not None else None
+    renewed = renew(hand, at.organization_key, days=days, again=again, taken=taken)
+
+    def say(out: Console) -> None:
+        has = "has a new key" if renewed.new_key else "keeps its key"
+        out.print(f"The node of {hand.home.path} {has}.")
+        say_renewed(out, hand, renewed)
+        if not renewed.new_key:
+            return
+        if renewed.running:
+            out.print("Restart the node now (systemctl restart comity-node): until then it uses the old key.")
+        else:
+            out.print(f"The node uses it from its next start: comity node start --home {hand.home.word}")
+
+    show(renewed_value(renewed), at.as_json, say)
+
+
+def renewed_value(renewed: Renewed) -> dict[str, Any]:
+    return {
+        "new_key": renewed.new_key,
+        "certificate": renewed.certificate.id.hex(),
+        "again": [{"kind": r.header.kind, "record": r.id.hex()} for r in renewed.again],
+        "void": [
+            {"kind": r.header.kind, "name": r.header.name, "at": r.header.at, "record": r.id.hex()}
+            for r in renewed.void
+        ],
+        "revocations": [record.id.hex() for record in renewed.revocations],
+        "running": renewed.running,
+        "delegated_anew": list(renewed.delegated_anew),
+        "automation": renewed.automation,
+        "unknown_to_others": renewed.unknown,
+    }
+
+
+def say_renewed(out: Console, hand: Hand, renewed: Renewed) -> None:
+    for record in renewed.again:
+        what = record.header.kind.replace("_", " ")
+        out.print(f"  signed again: the {what} {record.header.name} {short(record.id.hex())}")
+    for record in renewed.void:
+        what = record.header.kind.replace("_", " ")
+        out.print(
+            f"  void, because the key of its signer was dropped: the {what} {record.header.name} "
+            f"{short(record.id.hex())} of {when(record.header.at)}"
+        )
+    if renewed.void:
+        out.print(
+            f"  Sign your own ones again: comity key renew --home {hand.home.word} --organization-key FILE --again "
+            "ID"
+        )
+    if renewed.revocations:
+        out.print(
+            "  revoked as soon as the node starts, because they certify the old key:"
+            f" {counted(len(renewed.revocations), 'record')}"
+        )
+    for subject in renewed.delegated_anew:
+        out.print(f"  {subject} had a credential under one of these: its delegator has to issue it again")
+    if renewed.unknown:
+        out.print(
+            "  the key of the node's connections is new, too, and nobody knows it yet: one other member has to join "
+            "with"
+        )
+        out.print(f"  {hand.home.coalition} (comity coalition join FILE)")
+    if renewed.automation:
+        out.print(
+            f'  {hand.home.config} names the old credential: write automation = "{renewed.automation}" there, and '
+            "restart the node"
+        )
+
+
+def _replace(at: Signer, whose: str, new: Path | None, *, reason: str, since: int) -> None:
+    from comity.node.maintenance.lost_keys import replace_key
+    from comity.node.signing.counterparts import hands_of
+    from comity.node.signing.hand import credential_body
+
+    if whose == ORGANIZATION:
+        raise ConfigError(
+            "the key of an organization changes only with an epoch, which other members sign, too: see comity "
+            "coalition rekey --help"
+        )
+    hand = at.hand()
+    # Check this before anything is signed: without a node, no member would learn of the records.
+    hands_of(hand)[0].operator().status()
+    found = replace_key(hand, whose, new, at.organization_key, reason=reason, since=since)
+    for record in (*(back for _, back in found.revoked), *found.issued):
+        hand.deliver(record, None)
+    value = {
+        "revoked": [{"credential": r.id.hex(), "revocation": back.id.hex()} for r, back in found.revoked],
+        "issued": [record.id.hex() for record in found.issued],
+        "to_delegate": list(found.to_delegate),
+    }
+
+    def say(out: Console) -> None:
+        for record, back in found.revoked:
+            subject = credential_body(record).subject
+            out.print(f"Revoked: {short(record.id.hex())} of {subject}, by {short(back.id.hex())}")
+        for record in found.issued:
+            body = credential_body(record)
+            out.print(
+                f"Issued to the new key: {record.id.hex()} for {body.subject}, until {when(body.not_after)}"
+            )
+        for subject in found.to_delegate:
+            out.print(
+                f"{subject} had delegated to the old key, and has to delegate again: comity credential issue --under"
+            )
+        if not found.issued and new is None:
+            out.print(
+                "Nobody has this authority now. To give it to a new key: comity credential issue --public FILE"
+            )
+        out.print("To see whether the revocation is effective: comity credential revocations")
+
+    show(value, at.as_json, say)

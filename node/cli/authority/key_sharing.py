@@ -1,0 +1,118 @@
+"""`comity key share` and `comity key take`: one key for the pseudonyms of several owners."""
+
+from __future__ import annotations
+
+import secrets
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.options import Here, argument, flag, option, require_free
+from comity.node.cli.terminal.output import show, warn
+from comity.node.messages.escaping import word
+
+if TYPE_CHECKING:
+    from comity.node.signing.hand import Hand
+
+app = new_app()
+
+
+@command(app, "share", "comity key share survival_study --out study.key")
+def share(
+    at: Here,
+    purpose: Annotated[str, argument("PURPOSE", "The purpose whose pseudonyms are to join.")],
+    out: Annotated[Path, option("FILE", "The file for the other owners. Only you can read it.", "--out")],
+    new: Annotated[bool, flag("--new", "Replace the key. New pseudonyms then join no old ones.")] = False,
+) -> None:
+    """Write the key that you share with other owners for one purpose in one coalition. The first time, it is made.
+
+    Rules use it with `pseudonym(columns=..., key=shared)`. Everybody who has it can test which person is behind a
+    pseudonym. So give it to the other owners by a private channel, and never to those who get the tables.
+    """
+    from comity.node.client.value_forms import key_id
+    from comity.node.home.data_keys import SECRET_BYTES, as_handed, shared_key
+    from comity.node.home.owner_files import write_file
+    from comity.node.signing.known_names import wanted_purpose_warnings
+
+    hand = at.hand()
+    hand.require_made()
+    require_free(out, force=False)
+    coalitions = _coalitions(hand, at.coalition, purpose, is_new=new)
+    key = (None if new else shared_key(hand.home, purpose, coalitions)) or secrets.token_bytes(SECRET_BYTES)
+    write_file(out, as_handed(purpose, key), replace=False)
+    warn([*_keep(hand, purpose, coalitions, key), *wanted_purpose_warnings(hand, purpose)], strict=False)
+    lines = (
+        f"Wrote {out}: key {key_id(key).hex()} for the purpose {purpose}. Make a new backup of the node.",
+        f"Each other owner runs this, and deletes the file: comity key take {word(out.name)}",
+    )
+    value = {"purpose": purpose, "key": key_id(key).hex(), "file": str(out)}
+    show(value, at.as_json, lambda console: console.print(*lines, sep="\n"))
+
+
+@command(app, "take", "comity key take study.key")
+def take(
+    at: Here,
+    file: Annotated[Path, argument("FILE", "The file that `comity key share` of another owner wrote.")],
+    new: Annotated[bool, flag("--new", "Replace the key that you have for its purpose.")] = False,
+) -> None:
+    """Take the key that another owner shares, so that your pseudonyms join theirs."""
+    from comity.node.client.value_forms import key_id
+    from comity.node.home.data_keys import read_handed, shared_key
+    from comity.protocol.errors import ConfigError
+
+    hand = at.hand()
+    hand.require_made()
+    purpose, key = read_handed(file)
+    coalitions = _coalitions(hand, at.coalition, purpose, is_new=new)
+    if not new and shared_key(hand.home, purpose, coalitions) not in (None, key):
+        raise ConfigError(
+            f"this home has another key for {purpose}. With --new, its old pseudonyms join no new ones"
+        )
+    warn(_keep(hand, purpose, coalitions, key), strict=False)
+    said = f"Took key {key_id(key).hex()} for the purpose {purpose}. Delete {file}, and make a new backup of the node."
+    show({"purpose": purpose, "key": key_id(key).hex()}, at.as_json, lambda console: console.print(said))
+
+
+def _coalitions(hand: Hand, named: str, purpose: str, *, is_new: bool) -> list[bytes]:
+    """The coalition that a key is for, and those whose place it has taken. Unless one is named, it has partners.
+
+    It is empty if the home has no coalition, or if the key of an earlier release serves all.
+
+    Raises:
+        Refused: several could be meant, or the home has none of that name.
+    """
+    from comity.node.client.coalition_choice import chosen
+    from comity.node.coalition.founding import epoch_of
+    from comity.node.coalition.memberships import memberships
+    from comity.node.home.data_keys import has_only_unbound
+
+    found = [each for each in memberships(hand.home) if each.file.epochs]
+    if not found or (not named and not is_new and has_only_unbound(hand.home, purpose)):
+        return []
+    present = (each for each in found if each.belonging.part == "member")
+    partners = [each for each in present if len(epoch_of(each.file.epochs[-1]).members) > 1]
+    one = chosen([each.belonging for each in (found if named else partners or found)], named)
+    file, ids = next((each.file for each in found if each.belonging == one), None), list[bytes]()
+    while file is not None and file.coalition is not None:
+        ids.append(file.coalition)
+        before = epoch_of(file.epochs[0]).founded_from
+        file = next((each.file for each in found if any(one.id == before for one in each.file.epochs)), None)
+    return ids
+
+
+def _keep(hand: Hand, purpose: str, coalitions: list[bytes], key: bytes) -> list[str]:
+    """Keep a key for the first of some coalitions, unless it serves there already. Returns warnings."""
+    from comity.node.home.data_keys import shared_key, shared_place
+    from comity.node.home.owner_files import write_file
+
+    home, unbound = hand.home, shared_place(hand.home, purpose)
+    if shared_key(home, purpose, coalitions) != key:
+        write_file(shared_place(home, purpose, next(iter(coalitions), None)), key)
+        if coalitions and not home.has_several:
+            unbound.unlink(missing_ok=True)
+    if not unbound.exists() or (home.coalitions() and not home.has_several):
+        return []
+    said = (
+        f"{unbound} is bound to no coalition, so it serves each one that has no key of its own for {purpose}"
+    )
+    return [f"{said}. `--new --coalition NAME` gives a coalition its own. Delete the file when all have one"]

@@ -1,0 +1,121 @@
+"""A decision in words, with its votes and causes, as `comity decision show` and `comity why` print it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from comity.node.cli.decisions.intent_words import MODES, because, columns_of
+from comity.node.cli.terminal.words import slot_of, when
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.client.answers import CastVote, DecisionDetails, Term
+    from comity.node.messages.catalogue import CausePage, Family
+
+
+def say_decision(out: Console, said: DecisionDetails) -> None:
+    """Print a permit or refusal that was asked for by its id."""
+    out.print(f"{said['kind'].capitalize()} {said['decision']}: {said['outcome']}")
+    out.print(f"  of intent {said['intent']} by {said['requester']}")
+    if said["expires"]:
+        out.print(f"  to be started before {when(said['expires'])}")
+    say_decided(out, said, {**said, "assets": said["slots"], "open": False})
+
+
+def say_decided(
+    out: Console, decided: DecisionDetails, asked: Any, quorum: int = 0, *, has_failed: bool = False
+) -> None:
+    """Print a decision with its votes, and each cause once, with the members whose votes name it."""
+    voters = ", ".join(
+        f"{vote['member']} {_lowest(vote)}"
+        for vote in sorted(decided["votes"], key=lambda vote: vote["member"])
+    )
+    lost = len(decided["votes_missing"])
+    total = len(decided["votes"]) + lost
+    count = "one vote" if total == 1 else f"{total} votes"
+    needed = f" where {quorum} decide" if quorum else ""
+    elsewhere = f"{lost} not held here" if lost else ""
+    named_votes = ", ".join(filter(None, (voters, elsewhere)))
+    out.print(f"  decided: {decided['outcome']}, {when(decided['t'])}, by {count}{needed}: {named_votes}")
+    if decided["outputs"]:
+        out.print("  the permit says:")
+    for output in decided["outputs"]:
+        slot = slot_of(output["asset"], output["partition"])
+        out.print(f"    {output['mode']} {slot}: {columns_of(output, asked)}")
+    said: dict[str, tuple[str, Term, set[str]]] = {}
+    judged = [(group, vote["member"]) for vote in decided["votes"] for group in vote["classes"]]
+    # The causes of a refusal come before those of a mere restriction.
+    for group, member in sorted(judged, key=lambda each: MODES.index(each[0]["mode"])):
+        for cause in group["causes"]:
+            key = repr((cause["code"], cause["rule"], sorted(cause["parameters"].items())))
+            said.setdefault(key, (because(group, cause), cause, set()))[2].add(member)
+    for begins, term, members in said.values():
+        whose = "" if len(members) == len(decided["votes"]) else f" (said by {', '.join(sorted(members))})"
+        say_term(out, begins, term, whose, ("cause",), asked)
+    for obligation in _obligations(decided):
+        # An obligation usually asks nothing of anybody. After a failure that would be wrong advice.
+        say_term(
+            out, "under the obligation:", obligation, "", ("obligation",), asked, is_advised=not has_failed
+        )
+
+
+def _obligations(decided: DecisionDetails) -> list[Term]:
+    found: dict[str, Term] = {}
+    for output in decided["outputs"]:
+        for each in output["obligations"]:
+            found.setdefault(repr((each["code"], sorted(each["parameters"].items()))), each)
+    return list(found.values())
+
+
+def _lowest(vote: CastVote) -> str:
+    return min((str(group["mode"]) for group in vote["classes"]), key=MODES.index)
+
+
+def say_term(
+    out: Console,
+    begins: str,
+    term: Any,
+    whose: str,
+    families: tuple[Family, ...],
+    asked: Any,
+    *,
+    is_advised: bool = True,
+) -> None:
+    """Print a cause or a need of an intent with its code, its meaning, and, if advised, who can fix it, and how."""
+    from comity.node.client.forms import TermForm
+    from comity.node.messages.catalogue import page_for
+    from comity.node.messages.remedies import completed
+    from comity.node.messages.sentences import deed_for, spelled, with_columns
+    from comity.node.messages.terms import ROWS_BY_MISSING
+
+    form = TermForm(term["code"], term.get("parameters", {}), term.get("rule", ""), term.get("message", ""))
+    words = spelled(form)
+    code = f" [{form.code}]" if form.message else ""
+    columns = with_columns(form).removeprefix(words)
+    out.print(f"  {begins} {words}{code}{columns}{whose}")
+    # The author of a policy may give a rule any reason, even one of Comity's own codes.
+    page = page_for(form.code, *families) if not form.rule or form.code == ROWS_BY_MISSING else None
+    if page is not None and _lifts_nothing(page, asked):
+        return
+    if page is None:
+        out.print("      a rule of the policy; its text: comity coalition show --full")
+        return
+    out.print(f"      {page.meaning}")
+    if not is_advised:
+        return
+    # If the context was measured, `govern(defs)` is no advice. The next lines say which part nobody recognises.
+    how = "" if page.code == "tier" and asked.get("evidence") else f" {page.how}"
+    out.print(f"      Who can fix it: {page.who}.{how}")
+    deed = deed_for(form, asked["intent"]) if "need" in families else ""
+    deeds = (deed,) if deed.startswith("comity ") else page.commands
+    if page.code == "tier":
+        # The evidence says which command helps.
+        return
+    for line in completed(deeds, form.parameters, asked):
+        out.print(f"        {line}")
+
+
+def _lifts_nothing(page: CausePage, asked: Any) -> bool:
+    """Return whether it is too late for a fix such as an approval, because the intent is decided or over."""
+    return not asked.get("open", True) and (page.family == "need" or page.effect == "explains")

@@ -1,0 +1,37 @@
+"""`comity waiting`: list what waits for people."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from comity.node.cli.decisions.intent_words import say_waiting
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.listing import page_of, show_list
+from comity.node.cli.terminal.options import Lister
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+app = new_app()
+
+
+@command(app, "waiting", "comity waiting", "comity waiting --json", in_each=True)
+def waiting(at: Lister) -> None:
+    """List what waits, for what, and what you can do about it.
+
+    The list has this node's own intents. It also has partners' intents that this organization's own vote deferred for
+    an approval which its people may give, and steps whose results partners get as soon as somebody agrees. After the
+    list come the proposals of another epoch that this organization has not signed.
+    """
+    from comity.node.cli.membership.coalition_proposals import say_proposals
+
+    hand = at.hand()
+    page = page_of(at, "waiting")
+
+    def say(out: Console) -> None:
+        proposed = [each for each in hand.reader().proposals() if each["yours"]]
+        if page.rows or not proposed:
+            say_waiting(out, page.rows, hand.config().member)
+        say_proposals(out, hand, proposed)
+
+    show_list(page, at, say)

@@ -1,0 +1,112 @@
+"""`comity why --subject`: the decisions about one person. The subject stays in this process."""
+
+from __future__ import annotations
+
+import difflib
+from typing import TYPE_CHECKING, Final
+
+import typer
+
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.options import Here
+from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.words import counted, short, slot_of, when
+from comity.node.messages.escaping import named
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.client.subject_forms import DecisionInput, SubjectDecision, SubjectReport
+
+INPUTS_SHOWN_MAX: Final = 10
+
+_STATES: Final = {
+    "replaced": "was replaced",
+    "rolled_back": "was found wrong and rolled back",
+    "quarantined": "was found wrong and quarantined",
+}
+_PROBLEMS: Final = {
+    "missing": "its index is missing or cannot be read",
+    "changed": "its index was changed",
+    "key_missing": "the home lacks the secret that its index was made with",
+}
+
+
+def about_subject(at: Here, subject: str, what: str) -> None:
+    """List the versions that hold a decision about a subject. `what` is an asset, a partition of one, or empty.
+
+    Raises:
+        ConfigError: the subject is empty, or no version of `what` has an index.
+        typer.Exit: an index could not be searched, so the list may be incomplete.
+    """
+    from comity.node.client.subject_client import indexed_versions
+    from comity.node.client.subject_index import subject_text
+    from comity.node.home.subject_indexes import search
+
+    if not (text := subject_text(subject)):
+        raise ConfigError("--subject is empty: give the value that the column of subjects has for the person")
+    hand, (asset, at_sign, partition) = at.hand(), what.partition("@")
+    report: SubjectReport = {"searched": 0, "decisions": [], "unchecked": []}
+    for version in indexed_versions(hand.reader(), asset):
+        if at_sign and version["partition"] != partition:
+            continue
+        found = search(hand.home, bytes.fromhex(version["index"]), text)
+        if isinstance(found, str):
+            report["unchecked"].append({**version, "problem": found})
+            continue
+        column, has_subject = found
+        report["searched"] += 1
+        if has_subject:
+            report["decisions"].append({**version, "column": column})
+    if what and not report["searched"] and not report["unchecked"]:
+        there = {slot_of(each["asset"], each["partition"]) for each in indexed_versions(hand.reader())}
+        near = ", ".join(difflib.get_close_matches(what, there, 5, 0)) or "none"
+        raise ConfigError(
+            f"no version of {what!r:.120} has an index of subjects; the nearest with one: {near}"
+        )
+    show(report, at.as_json, lambda out: _say(out, report))
+    if report["unchecked"]:
+        raise typer.Exit(NEGATIVE)
+
+
+def _say(out: Console, report: SubjectReport) -> None:
+    if not report["searched"] and not report["unchecked"]:
+        out.print(
+            "No version of your assets has an index of subjects. An asset gets one if its metadata"
+            " comity/subject names a column."
+        )
+        return
+    for each in report["decisions"]:
+        _say_decision(out, each)
+    for left in report["unchecked"]:
+        out.print(f"Not searched: {_version(left)} of {when(left['at'])}: {_PROBLEMS[left['problem']]}.")
+    searched = counted(report["searched"], "version")
+    out.print(f"Searched {searched}, and found a decision about this subject in {len(report['decisions'])}.")
+    if report["unchecked"]:
+        out.print("The answer is incomplete. Restore subjects/ and keys/data.secret of the node's home.")
+
+
+def _say_decision(out: Console, made: SubjectDecision) -> None:
+    realm = "" if made["realm"] == "production" else f", in {made['realm']}"
+    out.print(f"{when(made['at'])}  {_version(made)}{realm}")
+    out.print(f"  purpose   {made['purpose']}")
+    out.print(f"  asked by  {made['requester'] or 'not known: the intent was pruned'}")
+    out.print(f"  code      {short(made['code']) or 'not known: the intent was pruned'}")
+    for each in made["inputs"][:INPUTS_SHOWN_MAX]:
+        out.print(f"  from      {_version(each)}")
+    if (more := len(made["inputs"]) - INPUTS_SHOWN_MAX) > 0:
+        out.print(f"  from      {more} more, which --json lists")
+    out.print(f"  permit    {short(made['permit'])}")
+    rows = f"the rows with this subject in the column {named(made['column'])}"
+    if made["state"] == "current":
+        out.print(f"  decision  in the current table: {rows}")
+    else:
+        out.print(f"  decision  this version {_STATES[made['state']]}. If your store has kept it: {rows}")
+
+
+def _version(made: DecisionInput) -> str:
+    if not made["asset"]:
+        return f"a version that this node has no record of ({short(made['actuation'])})"
+    slot = slot_of(made["asset"], made["partition"])
+    return f"{slot}, generation {made['generation']} ({short(made['actuation'])})"

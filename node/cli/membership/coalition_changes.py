@@ -1,0 +1,409 @@
+"""`comity coalition admit`, `upgrade`, `rekey`, `dismiss`, `leave` and `succeed`: draft a change of a coalition."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+from comity.node.cli.membership.coalition_words import replaced_draft, say_drafted
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import naming
+from comity.node.cli.terminal.options import (
+    DraftFileOption,
+    ForceOption,
+    Here,
+    Signer,
+    argument,
+    flag,
+    option,
+    require_free,
+)
+from comity.node.cli.terminal.output import console, show
+from comity.node.messages.escaping import word
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.attestation.authority.authoring import Author
+    from comity.node.coalition.coalition_file import CoalitionFile
+    from comity.node.signing.hand import Hand
+
+app = new_app()
+
+
+def _draft(
+    hand: Hand,
+    organization_key: Path | None,
+    out: Path,
+    draft: Callable[[CoalitionFile, Author], CoalitionFile],
+    *,
+    force: bool,
+    signs: bool = True,
+    tell: bool = True,
+) -> dict[str, Any]:
+    """Draft the next epoch, sign it, and write it to a file. Return the values that the command prints.
+
+    Args:
+        signs: whether this organization still has to sign what `draft` returns.
+        tell: whether the consequences are printed before the draft is signed.
+    """
+    from comity.node.cli.membership.consequences import consequences
+    from comity.node.coalition.cards import read_card
+    from comity.node.coalition.coalition_file import write_coalition
+    from comity.node.coalition.founding import sign_draft
+    from comity.node.coalition.governance_names import epoch_warnings
+    from comity.node.coalition.signed_successors import keep_to_successor
+    from comity.node.coalition.view import changes_of, standing_of
+    from comity.node.signing.hand import now
+
+    held = hand.coalition()
+    author = hand.organization(organization_key, held.coalition)
+    file = draft(held, author)
+    changes, said = changes_of(file), consequences(hand, file)
+    if tell:
+        for sentence in said:
+            console().print(sentence)
+    warnings: list[Any] = [*epoch_warnings(file)] if signs else []
+    if keep_to_successor(hand.home, author.member, file.draft, drafted_now=True, file=out):
+        warnings.append(replaced_draft(out, len(file.epochs)))
+    if signs:
+        file = sign_draft(file, author, read_card(hand.home.card), now())
+    standing = standing_of(file)
+    write_coalition(out, file, replace=force)
+    return standing | {
+        "file": str(out),
+        "changes": changes,
+        "consequences": said,
+        "warnings": warnings,
+    }
+
+
+@command(
+    app,
+    "admit",
+    "comity coalition admit newcomer/card.toml --home HOME --out next.toml",
+    "comity coalition sign next.toml --home EVERY-MEMBERS-HOME",
+    "comity coalition join next.toml --home EVERY-MEMBERS-HOME",
+)
+def admit(
+    at: Signer,
+    card: Annotated[list[Path], argument("CARD", "The public card of a new member. May be repeated.")],
+    out: DraftFileOption = Path("next.toml"),
+    force: ForceOption = False,
+) -> None:
+    """Draft the next epoch, with more members.
+
+    All members sign the draft, the old ones and the new ones. In a coalition with ballots, a quorum of the old ones is
+    enough. Then every member joins with the file. Running nodes take the new epoch without a restart.
+
+    A new member can get all records, also earlier ones. Do not admit partners to your coalition of one.
+    """
+    from comity.node.cli.membership.consequences import ALL_RECORDS
+    from comity.node.cli.terminal.output import warn
+    from comity.node.coalition.cards import card_warnings, read_card, require_distinct
+    from comity.node.coalition.successors import draft_successor
+    from comity.node.signing.hand import now
+
+    require_free(out, force=force)
+    hand = at.hand()
+    cards = [read_card(path) for path in card]
+    require_distinct(cards)
+    doubts = card_warnings(cards, hand.coalition().members)
+    if len(hand.coalition().members) == 1:
+        warn([ALL_RECORDS], strict=False)
+    value = _draft(
+        hand,
+        at.organization_key,
+        out,
+        lambda held, author: draft_successor(held, author, now(), cards=cards),
+        force=force,
+        tell=not at.as_json,
+    )
+    value["warnings"] = [*doubts, *value["warnings"]]
+    show(value, at.as_json, lambda out_: say_drafted(out_, hand, value))
+
+
+@command(
+    app,
+    "upgrade",
+    "comity coalition upgrade --out next.toml",
+    "comity coalition sign next.toml --home EVERY-MEMBERS-HOME",
+    "comity coalition join next.toml --home EVERY-MEMBERS-HOME",
+)
+def upgrade(
+    at: Signer,
+    ballots: Annotated[
+        bool,
+        flag(
+            "--ballots",
+            "From then on, a quorum changes the coalition, instead of all members. It needs four members.",
+        ),
+    ] = False,
+    publisher: Annotated[
+        list[str] | None,
+        option(
+            "MEMBER", "From then on, this member publishes reference values, and no other. May be repeated."
+        ),
+    ] = None,
+    out: DraftFileOption = Path("next.toml"),
+    force: ForceOption = False,
+) -> None:
+    """Draft the next epoch, under the newest rules of judging that this release knows.
+
+    First install this release on the nodes of all members: an older node cannot vote under the new epoch. Until then
+    all nodes judge by the old rules, and no vote is lost. The new rules allow larger steps.
+
+    With --ballots, this is the last epoch that needs all signatures. After it, a quorum of the members signs a change,
+    and their nodes choose it within seconds. So one silent or unwilling member does not stop the coalition.
+
+    With --publisher, a step has tier 0 until a publisher recognises its code and packages. Tiers 2 and 3 need one.
+    """
+    from comity.attestation.bundles.engine import engine_id
+    from comity.node.coalition.founding import epoch_of
+    from comity.node.coalition.governance_names import require_members
+    from comity.node.coalition.successors import Changes, draft_successor
+    from comity.node.signing.hand import now
+
+    require_free(out, force=force)
+    hand = at.hand()
+
+    def draft(held: CoalitionFile, author: Author) -> CoalitionFile:
+        newest = held.epochs and epoch_of(held.epochs[-1]).engines == (engine_id(),)
+        changes: Changes = {"upgrade": not (newest and (ballots or publisher)), "ballots": ballots}
+        if publisher:
+            require_members("--publisher", publisher, [each.id for each in epoch_of(held.epochs[-1]).members])
+            changes["publishers"] = publisher
+        return draft_successor(held, author, now(), **changes)
+
+    value = _draft(hand, at.organization_key, out, draft, force=force, tell=not at.as_json)
+    show(value, at.as_json, lambda out_: say_drafted(out_, hand, value))
+
+
+@command(
+    app,
+    "rekey",
+    "comity key new /media/stick/organization-2.pem",
+    "comity coalition rekey --add /media/stick/organization-2.pub.json --out next.toml",
+    "comity coalition rekey --add organization-2.pem --drop HOME/keys/organization.pub.json --out next.toml",
+)
+def rekey(
+    at: Signer,
+    add: Annotated[
+        list[Path] | None,
+        option(
+            "FILE",
+            "The public file of a key to add. If you drop the key that signs, give the private file of a new "
+            "key. May be repeated.",
+        ),
+    ] = None,
+    drop: Annotated[
+        list[Path] | None,
+        option("FILE", "The public file of a key to drop. May be repeated."),
+    ] = None,
+    out: DraftFileOption = Path("next.toml"),
+    force: ForceOption = False,
+) -> None:
+    """Draft the next epoch, with other keys for this organization: a spare key, or a new one.
+
+    In a coalition with ballots, the draft also names this home's node for them. After a node was made anew from a
+    backup, run the command without --add and --drop.
+
+    All members sign the draft, or a quorum if there are ballots. Any key of an organization can sign for it, so the
+    loss of one key does no harm if you keep a spare key elsewhere. Records that a dropped key signed no longer count;
+    `comity key renew` signs them again.
+    """
+    from comity.node.coalition.cards import read_card
+    from comity.node.coalition.organization_keys import draft_keys, read_keys
+    from comity.node.signing.hand import now
+
+    require_free(out, force=force)
+    hand = at.hand()
+    added, signer = read_keys(add or (), hand.passphrase)
+    dropped, _ = read_keys(drop or (), hand.passphrase)
+    value = _draft(
+        hand,
+        at.organization_key,
+        out,
+        lambda held, author: draft_keys(
+            held,
+            author,
+            now(),
+            add=added,
+            drop=dropped,
+            signer=signer,
+            voter=read_card(hand.home.card).node_key,
+        ),
+        force=force,
+        signs=False,
+        tell=not at.as_json,
+    )
+
+    def say(out_: Console) -> None:
+        say_drafted(out_, hand, value)
+        if dropped:
+            out_.print(
+                "When the epoch is in force, sign again what the old key had signed, and restart the node:"
+            )
+            out_.print(f"  comity key renew --home {hand.home.word} --organization-key FILE")
+
+    show(value, at.as_json, say)
+
+
+@command(
+    app,
+    "dismiss",
+    "comity coalition dismiss clinic-south.example --out next.toml",
+    "comity coalition propose next.toml --reason partner_silent",
+)
+def dismiss(
+    at: Signer,
+    member: Annotated[str, argument("MEMBER", "The member that leaves, by its domain.")],
+    out: DraftFileOption = Path("next.toml"),
+    force: ForceOption = False,
+) -> None:
+    """Draft the next epoch, without one of the members.
+
+    In a coalition with ballots, the others can decide this alone: the member's silence counts as a no. Without ballots
+    the member has to sign, too. If it does not, found a successor coalition: `comity coalition succeed`.
+    """
+    _leave(at, member, out, force=force)
+
+
+@command(
+    app,
+    "leave",
+    "comity coalition leave --out next.toml",
+    "comity coalition propose next.toml",
+    "comity coalition leave --coalition study --at-once",
+)
+def leave(
+    at: Signer,
+    out: DraftFileOption = Path("next.toml"),
+    force: ForceOption = False,
+    at_once: Annotated[
+        bool,
+        flag("--at-once", "Take no part from now on, without an epoch. The home needs another coalition."),
+    ] = False,
+) -> None:
+    """Leave a coalition: draft the next epoch, without this organization.
+
+    The others sign it as any change. Until it is in force, your node goes on as before. With --at-once it stops to
+    vote there, and the others count it as silent until they dismiss it. Your node keeps the records either way.
+    """
+    if at_once:
+        _leave_at_once(at)
+        return
+    _leave(at, at.hand().config().member, out, force=force)
+
+
+def _leave_at_once(at: Here) -> None:
+    """Note in the home that the organization takes no part in a coalition any more. A running node reads the note.
+
+    Raises:
+        ConfigError: the home has no other coalition.
+    """
+    from comity.node.coalition.memberships import memberships
+    from comity.node.home.owner_files import write_file
+
+    hand = at.hand()
+    file = hand.coalition()
+    if not any(each.home != hand.home and each.belonging.part == "member" for each in memberships(hand.home)):
+        raise ConfigError(
+            f"{file.name} is the only coalition of this home: to take no part in it, stop the node"
+        )
+    write_file(hand.home.left, b"")
+
+    def say(out: Console) -> None:
+        out.print(
+            f"This home has left {file.name}. Its node keeps the records, and takes part in no decision there."
+        )
+        out.print(
+            "Steps that read data of its other members are refused, because these cannot be asked any more."
+        )
+        out.print(f"To come back: comity coalition join {word(hand.home.coalition)}")
+
+    show({"name": file.name, "coalition": hand.coalition_id().hex(), "left": True}, at.as_json, say)
+
+
+def _leave(at: Signer, member: str, out: Path, *, force: bool) -> None:
+    from comity.node.coalition.founding import epoch_of
+    from comity.node.coalition.successors import draft_successor
+    from comity.node.signing.hand import now
+
+    require_free(out, force=force)
+    hand = at.hand()
+    value = _draft(
+        hand,
+        at.organization_key,
+        out,
+        lambda held, author: draft_successor(held, author, now(), without=member),
+        force=force,
+        tell=not at.as_json,
+    )
+    by_ballot = bool(epoch_of(hand.coalition().epochs[-1]).ballot_keys)
+
+    def say(out_: Console) -> None:
+        say_drafted(out_, hand, value)
+        if not by_ballot and member != hand.config().member:
+            out_.print(
+                f"This coalition has no ballots, so {member} has to sign its own dismissal. If it does not,"
+            )
+            out_.print("the others can go on in a successor coalition:")
+            out_.print(
+                f"  comity coalition succeed {word(hand.home.coalition)} --card CARD --card CARD --home NEW-HOME"
+            )
+
+    show(value, at.as_json, say)
+
+
+@command(
+    app,
+    "succeed",
+    "comity coalition succeed OLD-HOME/coalition.toml --card north/card.toml --card south/card.toml --home north",
+    "comity coalition sign coalition.toml --home OTHER-HOME",
+)
+def succeed(
+    at: Signer,
+    old: Annotated[Path, argument("FILE", "The coalition file of the old coalition.")],
+    card: Annotated[
+        list[Path],
+        option("FILE", "The public card of a member's new home. Give one for each member.", "--card"),
+    ],
+    out: DraftFileOption = Path("coalition.toml"),
+    force: ForceOption = False,
+) -> None:
+    """Found the successor of a coalition that cannot change itself any more, because too many members are gone.
+
+    It has the same name, taxonomy and policies, and its first epoch names the last one of the old coalition. Each
+    member makes a new home for it, and signs as for any new coalition. The old homes stay: their bundles verify with
+    the old roots, and `comity adopt` brings the present data into the lineage of the new coalition.
+    """
+    from comity.node.coalition.cards import card_warnings, read_card, require_distinct
+    from comity.node.coalition.coalition_file import read_coalition, write_coalition
+    from comity.node.coalition.founding import NamedPolicy, draft_genesis, sign_draft
+    from comity.node.coalition.view import policies_of, standing_of, taxonomy_of
+    from comity.node.signing.hand import now
+
+    require_free(out, force=force)
+    hand, cards = at.hand(), [read_card(path) for path in card]
+    require_distinct(cards)
+    before = read_coalition(old)
+    with naming(old):
+        standing_of(before)
+        classes = taxonomy_of(before, before.epochs[-1]) if before.epochs else None
+    if classes is None:
+        raise ConfigError(f"{old}: this coalition was never founded, or the file lacks its taxonomy")
+    newest = before.epochs[-1]
+    policies = [NamedPolicy(name, body) for name, body in policies_of(before, newest).items()]
+    author = hand.organization(at.organization_key, None)
+    file = draft_genesis(before.name, cards, classes, policies, author, now(), founded_from=newest.id)
+    file = sign_draft(file, author, read_card(hand.home.card), now())
+    value = standing_of(file) | {
+        "file": str(out),
+        "founded_from": newest.id.hex(),
+        "warnings": card_warnings(cards),
+    }
+    write_coalition(out, file, replace=force)
+    show(value, at.as_json, lambda out_: say_drafted(out_, hand, value))

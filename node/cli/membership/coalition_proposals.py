@@ -1,0 +1,307 @@
+"""`comity coalition propose`, `proposals`, `withdraw`: let the nodes pass on the draft of the next epoch."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import naming
+from comity.node.cli.terminal.options import Here, argument, number, option
+from comity.node.cli.terminal.output import show, table, warn
+from comity.node.cli.terminal.words import counted, when
+from comity.node.messages.escaping import word
+from comity.protocol.errors import ConfigError
+from comity.protocol.limits import SIGNING_S_MAX
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.client.governance_answers import EpochProposal
+    from comity.node.coalition.coalition_file import CoalitionFile
+    from comity.node.signing.hand import Hand
+
+app = new_app()
+
+DAY_S: Final = 86_400
+DAYS: Final = 14
+ReasonOption = Annotated[
+    str,
+    option(
+        "CODE",
+        "The reason, as a code in small letters, such as policy_changed or partner_silent.",
+        "--reason",
+    ),
+]
+ProposalArgument = Annotated[
+    str, argument("PROPOSAL", "The id of the draft, at least its first 6 digits, or its file.")
+]
+
+
+@command(
+    app,
+    "propose",
+    "comity coalition propose next.toml",
+    "comity coalition propose next.toml --days 7 --reason partner_silent",
+)
+def propose(
+    at: Here,
+    file: Annotated[Path, argument("FILE", "The coalition file with the draft.")],
+    days: Annotated[
+        int | None,
+        number(
+            1,
+            30,
+            f"Days until the proposal ends. Default: {DAYS}. A proposal that is open can get more time, not less.",
+            "--days",
+        ),
+    ] = None,
+    reason: ReasonOption = "",
+) -> None:
+    """Propose the next epoch: the nodes pass the draft on, and every member is asked to sign it.
+
+    Each member finds it with `comity coalition proposals`, in `comity waiting` and on the page. In a coalition with
+    ballots, the nodes choose the epoch as soon as a quorum has signed it. Otherwise all members have to sign.
+    """
+    from comity.node.coalition.coalition_file import read_coalition
+    from comity.node.coalition.founding import require_author, verified
+    from comity.node.signing.hand import now
+
+    given = read_coalition(file)
+    hand = at.hand().within(given.coalition)
+    with naming(file):
+        verified(given)
+        require_author(given)
+        if given.draft is None:
+            raise ConfigError(_without_draft(hand, given, file))
+    require_open(hand, given, "propose")
+    author = given.draft.header.member
+    is_own = author == hand.config().member
+    if not is_own and (days or reason):
+        warn([f"{author} has drafted this epoch, so --days and --reason have no effect here"], strict=False)
+    before = _proposed_until(hand, given.draft.id)
+    # The node refuses a time after the longest one, and its clock may be behind.
+    lasts = min((days or DAYS) * DAY_S, SIGNING_S_MAX - 60)
+    until = now() + lasts if is_own and (days or not before) else 0
+    value: Any = hand_in(hand, given, until=until, reason=reason if is_own else "")
+
+    def say(out: Console) -> None:
+        _say(out, hand, value)
+        if before and value["until"] > before:
+            out.print(f"It was proposed before, and was open until {when(before)}.")
+        elif before:
+            out.print("It was proposed before, and stays open as long as it was.")
+            if is_own and days:
+                out.print(f"To end it earlier: comity coalition withdraw {value['draft'][:16]}")
+
+    show(value, at.as_json, say)
+
+
+def _without_draft(hand: Hand, given: CoalitionFile, file: Path) -> str:
+    """Say what to do with a file in which nothing is left to sign."""
+    newest = len(given.epochs) - 1
+    held = hand.coalition() if hand.home.coalition.exists() else None
+    if given.epochs and (held is None or newest >= len(held.epochs)):
+        said = (
+            f"nobody has to sign epoch {newest} any more, so there is nothing to propose. Bring it into force"
+        )
+        return f"{said}: comity coalition join {word(file)} --home {hand.home.word}"
+    return "the file has no draft. Make one, for example with `comity policy publish` or `comity coalition admit`"
+
+
+def _proposed_until(hand: Hand, draft: bytes) -> int:
+    """The time until which a draft is proposed already; 0 if it is not, or not any more."""
+    for each in hand.reader().proposals():
+        if each["draft"] == draft.hex() and each["state"] != "ended":
+            # A draft that nobody has proposed is open for the longest time.
+            return each["until"] if each["until"] < each["drafted"] + SIGNING_S_MAX else 0
+    return 0
+
+
+def require_open(hand: Hand, file: CoalitionFile, deed: str) -> None:
+    """Check that the draft in a file could still be the next epoch of this home's coalition.
+
+    Args:
+        deed: the verb for people, such as `sign`.
+
+    Raises:
+        ConfigError: another epoch, or this one, is in force already; or its author has withdrawn the proposal.
+    """
+    from comity.node.client import NodeError
+    from comity.node.coalition.founding import is_by_ballot
+
+    held = hand.coalition() if hand.home.coalition.exists() else None
+    if held is None or file.draft is None or held.coalition != file.coalition:
+        return
+    number, again = file.draft.header.number, "To propose the change again, draft it again"
+    if number < len(held.epochs):
+        is_it = held.epochs[number].id == file.draft.id
+        said = "this draft is" if is_it else "another draft is"
+        raise ConfigError(
+            f"there is nothing to {deed}: {said} epoch {number}, and epoch {len(held.epochs) - 1} is in force"
+            + ("" if is_it else f". {again}")
+        )
+    known: list[EpochProposal] = []
+    with suppress(NodeError, ConfigError):
+        known = hand.reader().proposals()
+    for each in known:
+        if each["draft"] != file.draft.id.hex() or each["state"] != "withdrawn":
+            continue
+        if deed == "sign" and not is_by_ballot(file.draft):
+            # Those who have signed it can sign no other draft, so the others must be able to finish it.
+            warn([f"{each['member']} has withdrawn this draft. It still counts if all sign it"], strict=False)
+        else:
+            raise ConfigError(f"there is nothing to {deed}: the proposal was withdrawn. {again}")
+
+
+def require_kept(hand: Hand, file: Path) -> None:
+    """Check that the home still has the file of a proposal, if it is one.
+
+    Raises:
+        ConfigError: the node has removed the file, because the proposal is over.
+    """
+    from comity.node.home.home import Home
+
+    folders = {each.proposals.resolve() for each in (Home(hand.home.path), *hand.home.coalitions())}
+    if file.resolve().parent in folders and not file.exists():
+        raise ConfigError(
+            f"{file}: this proposal is not open any more: it was chosen or withdrawn, another one was chosen, or it has"
+            " ended. Open ones: comity coalition proposals"
+        )
+
+
+def hand_in(hand: Hand, file: CoalitionFile, *, until: int = 0, reason: str = "") -> EpochProposal:
+    """Give the newest epoch of a file to the running node, with its signatures and the records that it names."""
+    import base64
+
+    from comity.node.client.governance_forms import ProposalForm
+    from comity.node.coalition.signed_successors import note_sent
+    from comity.node.coalition.view import newest_epoch
+
+    newest = newest_epoch(file)
+    if newest is None:
+        raise ConfigError("the file has no epoch")
+    held = {record.id for record in hand.coalition().records}
+    lacked = (record for record in file.records if record.id not in held and record.header.kind != "epoch")
+    draft, *records = (base64.b64encode(r.encoded()).decode() for r in (newest, *lacked))
+    client = hand.operator()
+    # Nothing leaves while no node answers.
+    client.status()
+    note_sent(hand.home, newest)
+    return client.propose(ProposalForm(draft, records, until, reason))
+
+
+@command(
+    app,
+    "proposals",
+    "comity coalition proposals",
+    "comity coalition proposals --json",
+    in_each=True,
+)
+def proposals(at: Here) -> None:
+    """List the proposals of the next epoch: who has signed, who has declined, and until when they are open.
+
+    The node keeps a coalition file for each of them in the folder `proposals` of its home. Look at it with `comity
+    coalition show FILE`, and sign it with `comity coalition sign FILE`.
+    """
+    hand = at.hand()
+    found = hand.reader().proposals()
+
+    def say(out: Console) -> None:
+        if not found:
+            out.print("No proposals of another epoch.")
+            out.print(
+                "Proposals that were not chosen end with each new epoch. Draft them again if you need them."
+            )
+        say_proposals(out, hand, found)
+        if sum(each["state"] in ("signing", "ballot") for each in found) > 1:
+            out.print("Only one of them becomes the next epoch, and the others end.")
+
+    show([*found], at.as_json, say)
+
+
+@command(
+    app,
+    "withdraw",
+    "comity coalition withdraw 3f9c21 --reason not_needed",
+)
+def withdraw(at: Here, proposal: ProposalArgument, reason: ReasonOption = "") -> None:
+    """Withdraw a proposal of this organization, or decline one of another member.
+
+    A withdrawn proposal is not chosen any more, unless the nodes have begun to choose it. A declined one still is, if
+    enough others sign it.
+    """
+    from comity.node.client.governance_forms import DeclineForm
+
+    hand = at.hand()
+    draft = _whole(proposal, [each["draft"] for each in hand.reader().proposals()])
+    value: Any = hand.operator().withdraw_proposal(DeclineForm(draft, reason))
+    show(value, at.as_json, lambda out: _say(out, hand, value))
+
+
+def _whole(text: str, drafts: Sequence[str]) -> str:
+    """The id of the one proposal that begins with these digits. The file of a proposal has them as its name."""
+    from comity.node.signing.hand import PREFIX_MIN
+
+    text = Path(text).stem if text.endswith(".toml") else text
+    found = [draft for draft in drafts if len(text) >= PREFIX_MIN and draft.startswith(text.lower())]
+    if len(found) != 1:
+        open_ones = ", ".join(draft[:16] for draft in drafts) or "none"
+        raise ConfigError(
+            f"{text}: {len(found) or 'no'} proposals have an id that begins so; open are: {open_ones}"
+        )
+    return found[0]
+
+
+_STATES: Final = {
+    "signing": "is being signed",
+    "ballot": "has enough signatures, and the nodes choose it",
+    "withdrawn": "was withdrawn",
+    "ended": "has ended without enough signatures",
+}
+
+
+def say_proposals(out: Console, hand: Hand, found: Sequence[EpochProposal]) -> None:
+    for each in found:
+        _say(out, hand, each)
+
+
+def _say(out: Console, hand: Hand, said: Any) -> None:
+    """Print one proposal, with the next command."""
+    from comity.node.maintenance.kept_proposals import proposal_file
+    from comity.node.messages.escaping import word
+
+    why = f" ({said['reason']})" if said["reason"] else ""
+    out.print(f"Epoch {said['epoch']}, proposed by {said['member']}{why}, {_STATES[said['state']]}.")
+    for change in said["changes"]:
+        out.print(f"  {change['message']}")
+    declined = {member: f"declined{f': {code}' if code else ''}" for member, code in said["declined"].items()}
+    rows = [
+        (member, f"signed, and {declined.pop(member)}" if member in declined else "signed")
+        for member in said["signed"]
+    ]
+    rows += declined.items()
+    rows += [(member, "not yet") for member in said["missing"] if member not in declined]
+    table(out, ("MEMBER", "ANSWER"), rows, "Nobody has signed.")
+    if said["state"] == "signing":
+        out.print(f"It needs the signatures of {counted(said['needed'], 'member')}.")
+        newcomers = {each["member"] for each in said["changes"] if each["what"] == "joins"}
+        if beside := newcomers.intersection(said["signed"]):
+            out.print(f"Signatures of newcomers do not count towards these: {', '.join(sorted(beside))}.")
+        if unsigned := newcomers.difference(said["signed"]):
+            out.print(f"Newcomers have to sign it, too. Not yet: {', '.join(sorted(unsigned))}.")
+            out.print("Send them the file of the draft, and propose the file that they have signed.")
+        if len({*said["signed"], *said["missing"]} - newcomers - set(declined)) < said["needed"]:
+            out.print("It cannot get them, unless a member that declined signs after all.")
+    # A node that still runs an earlier release does not say this.
+    if said.get("awaited"):
+        out.print(f"Too few nodes have taken part. Not yet: {', '.join(said['awaited'])}.")
+        out.print("There, `comity node doctor` says why.")
+    out.print(f"Draft {said['draft'][:16]}, of {when(said['drafted'])}. Open until {when(said['until'])}.")
+    if said["yours"]:
+        file = word(proposal_file(hand.home, bytes.fromhex(said["draft"])))
+        out.print(f"To look at it:  comity coalition show {file}")
+        out.print(f"To sign it:     comity coalition sign {file} --home {hand.home.word}")
+        out.print(f"To decline it:  comity coalition withdraw {said['draft'][:16]} --home {hand.home.word}")

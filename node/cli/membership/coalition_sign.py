@@ -1,0 +1,254 @@
+"""The three uses of `comity coalition sign`: sign a file, renew the node's certificates, take back a signature."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import typer
+
+from comity.node.cli.membership.coalition_proposals import require_kept, require_open
+from comity.node.cli.membership.coalition_words import (
+    RULE_WARNINGS_MAX,
+    say_changes,
+    say_governance,
+    say_slow_draft,
+    say_standing,
+    say_warnings,
+)
+from comity.node.cli.terminal.errors import NEGATIVE, naming
+from comity.node.cli.terminal.invocation import running
+from comity.node.cli.terminal.options import Signer
+from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.words import when
+from comity.protocol.errors import ComityError, ConfigError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.attestation.authority.authoring import Author
+    from comity.node.coalition.coalition_file import CoalitionFile
+    from comity.node.signing.hand import Hand
+
+
+def sign_file(at: Signer, file: Path, days: int, out: Path | None, *, yes: bool) -> None:
+    from comity.node.cli.membership.consequences import consequences
+    from comity.node.coalition.cards import read_card
+    from comity.node.coalition.coalition_file import read_coalition, write_coalition
+    from comity.node.coalition.founding import require_author, sign_draft, verified
+    from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
+    from comity.node.coalition.memberships import require_new_name
+    from comity.node.coalition.signed_successors import keep_to_successor
+    from comity.node.coalition.view import changes_of, standing_of
+    from comity.node.maintenance.kept_proposals import proposal_file
+    from comity.node.signing.hand import now
+
+    hand = at.hand()
+    require_kept(hand, file)
+    given = read_coalition(file)
+    hand = hand.within(given.coalition)
+    running().home = hand.home
+    with naming(file):
+        verified(given)
+        require_author(given)
+        require_new_name(hand.home, given)
+        require_open(hand, given, "sign")
+        changes = changes_of(given)
+        _require_visible(given)
+    effects = consequences(hand, given)
+    if not at.as_json:
+        show(changes, at.as_json, lambda console: _say_draft(console, given, changes, hand, effects))
+    asks = given.draft is not None and not yes and not at.as_json and sys.stdin.isatty()
+    if asks and not typer.confirm("Sign this?"):
+        raise typer.Exit(NEGATIVE)
+    author = hand.organization(at.organization_key, given.coalition)
+    with naming(file):
+        keep_to_successor(hand.home, author.member, given.draft, file=out or file)
+        signed = sign_draft(given, author, read_card(hand.home.card), now(), days=days)
+        # A file that would not verify is never written: the members would be left without one.
+        value = standing_of(signed) | {
+            "file": str(out or file),
+            "changes": changes,
+            "consequences": effects,
+            "changed": signed != given,
+            "warnings": epoch_warnings(given) + rule_warnings(given),
+        }
+    write_coalition(out or file, signed)
+    is_proposed = given.draft is not None and proposal_file(hand.home, given.draft.id).exists()
+    value["node_told"] = (value["ballot"] or is_proposed) and _hand_in(hand, signed)
+
+    show(value, at.as_json, lambda console: _say_signed(console, value, given, hand))
+
+
+def _say_signed(console: Console, value: Any, given: CoalitionFile, hand: Hand) -> None:
+    """Print the state of a signed file, and what the signature changed in the given file."""
+    say_standing(console, value)
+    if value["node_told"]:
+        console.print("The running node has the signature, and passes it on.")
+    if given.draft is not None:
+        if not value["changed"]:
+            signed = f"{hand.config().member} has signed epoch {given.draft.header.number} already"
+            console.print(f"Nothing changed: {signed}.")
+    elif value["changed"]:
+        console.print(
+            "The file has a new certificate for this home's node, which uses it from its next start."
+        )
+        console.print(f"Next: comity coalition join {value['file']} --home {hand.home.word}")
+        if hand.home.has_several:
+            console.print(
+                f"To renew it in the other coalitions, too: comity coalition sign --home {hand.home.word}"
+            )
+        console.print("Then restart the node.")
+    else:
+        done = f"epoch {value['epoch']} is signed by all, and the certificate of this home's node is in it"
+        console.print(f"Nothing changed: {done}.")
+
+
+def _hand_in(hand: Hand, file: CoalitionFile) -> bool:
+    """Give the signature to the running node. Return whether it has it."""
+    from comity.node.cli.membership.coalition_proposals import hand_in
+    from comity.node.client import NodeError
+    from comity.node.coalition.view import newest_epoch
+
+    if not hand.home.coalition.exists():
+        return False
+    newest = newest_epoch(file)
+    try:
+        hand_in(hand, file)
+    except NodeError:
+        # The node reads the folder `proposals`, too. With the last signature, the epoch may be in force already.
+        with suppress(NodeError):
+            return newest is not None and hand.reader().coalition()["epoch_id"] == newest.id.hex()
+        return False
+    return True
+
+
+def _require_visible(file: CoalitionFile) -> None:
+    """Check that the rules of a draft are in the file, so that nobody signs rules that cannot be seen.
+
+    Raises:
+        ConfigError: they are not.
+    """
+    from comity.node.coalition.view import bodies_missing
+
+    missing = bodies_missing(file, file.draft) if file.draft is not None else []
+    if missing:
+        raise ConfigError(
+            f"the file lacks {', '.join(missing)}, so you cannot see what you would sign: get the file again from "
+            "the member that drafted it"
+        )
+
+
+def _say_draft(
+    console: Console, file: CoalitionFile, changes: list[dict[str, Any]], hand: Hand, effects: list[str]
+) -> None:
+    """Print what is about to be signed: all rules for a new member, otherwise what changes in them."""
+    from comity.node.coalition.founding import epoch_of
+    from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
+    from comity.node.coalition.view import governance_of
+
+    if file.draft is None:
+        return
+    belongs = file.epochs and hand.config().member in {
+        member.id for member in epoch_of(file.epochs[-1]).members
+    }
+    if not belongs:
+        say_governance(console, governance_of(file, file.draft))
+    if file.epochs:
+        say_changes(console, changes, len(file.epochs) - 1)
+    for sentence in effects:
+        console.print(sentence)
+    say_warnings(console, epoch_warnings(file))
+    say_warnings(console, rule_warnings(file), RULE_WARNINGS_MAX)
+    say_slow_draft(console, file.draft)
+    console.print("")
+
+
+def renew_certificates(at: Signer, days: int) -> None:
+    """Certify the node again in each coalition in which its certificate ends within 30 days."""
+    from dataclasses import replace
+
+    from comity.node.client.coalition_choice import present
+    from comity.node.coalition.memberships import belongings
+
+    hand = at.hand()
+    if at.coalition or not hand.home.has_several:
+        hand.coalition()
+    found = belongings(hand.home)
+    meant = [found[hand.home]] if at.coalition else present(list(found.values()))
+    author = hand.organization(at.organization_key, None)
+    rows: list[dict[str, Any]] = []
+    for home, each in found.items():
+        if each in meant:
+            row = {
+                "name": each.name,
+                "coalition": each.coalition,
+                "renewed": False,
+                "until": 0,
+                "problem": "",
+            }
+            try:
+                rows.append(row | _renew(replace(hand, home=home, asks=each.coalition), author, days))
+            except ComityError as exc:
+                rows.append(row | {"problem": str(exc)})
+
+    def say(out: Console) -> None:
+        for row in rows:
+            done = "has a new certificate" if row["renewed"] else "keeps its certificate"
+            said = f"nothing was renewed: {row['problem']}" if row["problem"] else ""
+            out.print(
+                f"{row['name']}: {said or f'the node {done}, which holds until ' + when(row['until'])}."
+            )
+        if any(row["renewed"] for row in rows):
+            out.print("Restart the node. Until then it uses the old certificates.")
+
+    show({"certificates": rows}, at.as_json, say)
+    if any(row["problem"] for row in rows):
+        raise typer.Exit(NEGATIVE)
+
+
+def _renew(hand: Hand, author: Author, days: int) -> dict[str, Any]:
+    from comity.node.coalition.cards import read_card
+    from comity.node.coalition.coalition_file import write_coalition
+    from comity.node.coalition.founding import certificate_for, sign_draft, verified
+    from comity.node.maintenance.joining import join_coalition
+    from comity.node.signing.hand import now
+    from comity.protocol.records import decode_body
+
+    held, card = hand.coalition(), read_card(hand.home.card)
+    verified(held)
+    if held.draft is not None:
+        raise ConfigError(f"{hand.home.coalition} has a draft. Name the file, to see what you would sign")
+    signed = sign_draft(held, author, card, now(), days=days)
+    if signed.records != held.records:
+        verified(signed)
+        write_coalition(hand.home.coalition, signed)
+        join_coalition(hand, hand.home.coalition, None)
+    certificate = certificate_for(signed.records, card.node, card.node_key)
+    body: Any = decode_body(certificate) if certificate is not None else None
+    return {"renewed": signed.records != held.records, "until": body.not_after if body else 0}
+
+
+def undo_signature(at: Signer, named: Path, *, yes: bool) -> None:
+    """Delete a signed file that was never sent, and forget its signature. `named` is the file, or the draft's id."""
+    from comity.node.coalition.signed_successors import take_back, unsent
+    from comity.node.signing.hand import is_prefix
+
+    hand = at.hand()
+    member = hand.config().member
+    is_id = is_prefix(str(named)[:63]) and not named.exists()
+    draft, files = unsent(hand.home, member, str(named) if is_id else named)
+    claim = (
+        "no copy with your signature has left this machine, and no other copy exists. If one does, and all members sign"
+        " both drafts, the coalition splits in two"
+    )
+    if not yes and (at.as_json or not sys.stdin.isatty()):
+        raise ConfigError(f"nothing was changed. Repeat the command with --yes only if {claim}")
+    if not yes and not typer.confirm(f"Go on only if {claim}. Take the signature back?"):
+        raise typer.Exit(NEGATIVE)
+    take_back(hand.home, draft, files)
+    deleted = f", and deleted {', '.join(map(str, files))}" if files else ""
+    said = f"Took back the signature under the draft {draft[:16]}{deleted}. You can sign another draft now."
+    show({"draft": draft, "deleted": list(map(str, files))}, at.as_json, lambda out: out.print(said))

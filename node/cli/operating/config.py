@@ -1,0 +1,44 @@
+"""`comity config`: check the files that a node needs to start."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.options import Here
+from comity.node.cli.terminal.output import show
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+app = new_app("config", "Check the settings of a node.")
+
+
+@command(app, "check", "comity config check", "comity config check --home HOME")
+def check(at: Here) -> None:
+    """Check the files that a node needs to start: settings, keys, tokens, card and coalition file.
+
+    Nothing is started. An error names file, line and key, and the nearest valid name.
+    """
+    from comity.node.maintenance.config_check import check_home
+
+    hand = at.hand()
+    checked = check_home(hand.home)
+    value = {
+        "home": str(hand.home.path),
+        "node": checked.config.node,
+        "listen": checked.config.listen,
+        "coalition": checked.coalition is not None,
+        "warnings": list(checked.warnings),
+    }
+
+    def say(out: Console) -> None:
+        for each in checked.warnings:
+            out.print(f"warning: {each}")
+        out.print(
+            f"{hand.home.config} and the files beside it are sound: {checked.config.node}, {checked.config.listen}"
+        )
+        if checked.coalition is None:
+            out.print("It belongs to no coalition yet: comity coalition join FILE")
+
+    show(value, at.as_json, say)

@@ -1,0 +1,212 @@
+"""`comity node backup` and `comity node restore`."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from comity.node.cli.authority.key import renewed_value, say_renewed
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.options import (
+    ForceOption,
+    Here,
+    HomeOption,
+    JsonOption,
+    NodeDaysOption,
+    OrganizationKeyOption,
+    PassphraseOption,
+    argument,
+    flag,
+    hand_of,
+)
+from comity.node.cli.terminal.output import console, show
+from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.words import short, when
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.maintenance.restores import AfterRestore
+    from comity.node.signing.hand import Hand
+
+app = new_app()
+
+MIB: Final = 1_048_576
+
+
+@command(
+    app,
+    "backup",
+    "comity node backup comity-2026-01-31.backup",
+    "comity node backup --force /backups/comity.backup",
+)
+def backup(
+    at: Here, file: Annotated[Path, argument("FILE", "The backup file to write.")], force: ForceOption = False
+) -> None:
+    """Write a backup of a node into one file: settings, coalition and store. The node may keep running.
+
+    The backup has no key that signs: keep a copy of the organization's key elsewhere. Anybody who has the backup can
+    read the node's data and connect in its place, so protect it as you protect the node. `comity node restore` makes
+    a node from it.
+    """
+    from comity.node.maintenance.backup import write_backup
+
+    hand = at.hand()
+    hand.require_made()
+    with work("making a backup", as_json=at.as_json) as shown:
+        made = write_backup(hand.home, file, force=force, told=shown.told)
+    size = file.stat().st_size
+    value = {
+        "file": str(file),
+        "bytes": size,
+        "node": made.node,
+        "made": made.made,
+        "files": sorted(made.files),
+    }
+
+    def say(out: Console) -> None:
+        out.print(f"Wrote {file}: {made.node} as of {when(made.made)}, {size / MIB:.1f} MiB.")
+        out.print(
+            "The backup has no key that signs. To restore a node from it, you also need the organization's key:"
+        )
+        out.print(f"  comity node restore {file} HOME --organization-key FILE")
+
+    show(value, at.as_json, say)
+
+
+@command(
+    app,
+    "restore",
+    "comity node restore comity.backup HOME --organization-key /media/stick/organization.pem",
+    "comity node restore --confirm --home HOME",
+)
+def restore(
+    file: Annotated[Path | None, argument("FILE", "The backup file.")] = None,
+    place: Annotated[
+        Path | None, argument("HOME", "The home folder to make. Default: COMITY_HOME, or else ~/.comity.")
+    ] = None,
+    days: NodeDaysOption = 365,
+    organization_key: OrganizationKeyOption = None,
+    passphrase_file: PassphraseOption = None,
+    confirm: Annotated[
+        bool,
+        flag(
+            "--confirm", "List the lists and credentials that wait after a restore, and let them count again."
+        ),
+    ] = False,
+    home: HomeOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Make a node's home from a backup. The node gets a new key, which the organization's key certifies.
+
+    The old node must not run any more. The new key keeps the new node from contradicting what the old one signed
+    after the backup. The new node gets its missing records back from other members by itself.
+
+    The backup lacks later withdrawals and revocations. So lists, and credentials of people and agents, wait until you
+    renew them, or confirm them with --confirm.
+    """
+    if confirm and file is not None:
+        raise ConfigError(
+            "--confirm takes no backup file: restore first, and look at what waits. Then run"
+            " `comity node restore --confirm --home HOME`"
+        )
+    if place is not None and home is not None:
+        raise ConfigError("the home is named twice: give HOME or --home")
+    hand = hand_of(place or home, passphrase_file)
+    if confirm:
+        _confirm(hand, as_json=as_json)
+    elif file is None:
+        raise ConfigError("name the backup file: comity node restore FILE HOME --organization-key FILE")
+    else:
+        _restore(hand, file, organization_key, days=days, as_json=as_json)
+
+
+def _restore(hand: Hand, file: Path, organization_key: Path | None, *, days: int, as_json: bool) -> None:
+    from comity.node.coalition.founding import epoch_of
+    from comity.node.coalition.memberships import memberships
+    from comity.node.home.restores import confirming
+    from comity.node.home.tokens import make_tokens
+    from comity.node.maintenance.backup import restoring, unpack_backup
+    from comity.node.maintenance.renewal import renew
+    from comity.node.maintenance.restores import after_restore, note_restore
+    from comity.node.signing.hand import Hand
+
+    if organization_key is None:
+        raise ConfigError(
+            "the organization's key certifies the new node, and no backup has it: name it with --organization-key FILE"
+        )
+    with work("restoring", as_json=as_json) as shown, restoring(hand.home) as made:
+        said = unpack_backup(file, made, shown.told)
+        make_tokens(made)
+        renewed = renew(Hand(made, hand.passphrase), organization_key, days=days)
+        note_restore(made, said.made)
+        found = after_restore(made)
+    value = {"home": str(hand.home.path), "node": said.node, "made": said.made} | renewed_value(renewed)
+    value |= asdict(found)
+    has_ballots = all(epoch_of(each.file.epochs[-1]).ballot_keys for each in memberships(hand.home))
+
+    def say(out: Console) -> None:
+        out.print(f"Made {hand.home.path}: {said.node} as of {when(said.made)}, with a new key.")
+        say_renewed(out, hand, renewed)
+        _say_after_restore(out, hand, found)
+        out.print("Make sure that the old node cannot start again.")
+        if not has_ballots:
+            out.print(
+                "If the organization signed a draft of an epoch since the backup, do not sign another successor of the "
+                "same epoch."
+            )
+        out.print("Then:")
+        out.print(f"  comity node doctor --home {hand.home.word}")
+        out.print(f"  comity node start --home {hand.home.word}")
+        out.print("Make the undone changes again. Then let the other lists and credentials count:")
+        out.print(f"  {confirming(hand.home)}")
+
+    show(value, as_json, say)
+
+
+def _confirm(hand: Hand, *, as_json: bool) -> None:
+    from comity.node.maintenance.restores import after_restore, confirm
+
+    hand.require_made()
+    found = after_restore(hand.home)
+    if not as_json:
+        _say_after_restore(console(), hand, found)
+        asks = bool(found.lists or found.credentials) and sys.stdin.isatty()
+        if asks and not typer.confirm("Is each list up to date, and may each credential count again?"):
+            raise typer.Exit(NEGATIVE)
+    is_new = confirm(hand.home)
+    said = (
+        "Confirmed: the lists and credentials that waited count again."
+        if is_new
+        else "Nothing waits for a confirmation in this home."
+    )
+    value = {"home": str(hand.home.path), "confirmed": is_new} | asdict(found)
+    show(value, as_json, lambda out: out.print(said))
+
+
+def _say_after_restore(out: Console, hand: Hand, found: AfterRestore) -> None:
+    from comity.node.maintenance.restores import revoking
+    from comity.protocol.spelling import assets_as_written
+
+    for sentence in found.undone:
+        out.print(sentence)
+    if found.lists:
+        out.print("These lists may be out of date. Each waits until it is made again or confirmed:")
+    for asset in found.lists:
+        out.print(f"  {assets_as_written(asset)}")
+    if found.credentials:
+        out.print(
+            "These credentials may have been revoked or suspended. Each waits until it is renewed or confirmed:"
+        )
+    for each in found.credentials:
+        out.print(f"  {short(each.credential)} of {each.subject} in {each.coalition}")
+    if found.taken_back:
+        out.print("These credentials stay revoked or suspended at this node. Put that on record again:")
+    for each in found.taken_back:
+        out.print(f"  {each.subject}, {each.state}: {revoking(hand.home, each)}")

@@ -1,0 +1,58 @@
+"""`comity node doctor`: find problems of a home and its node, and the commands that fix them."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Final
+
+import typer
+
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.invocation import Verbatim, local_home
+from comity.node.cli.terminal.options import Here
+from comity.node.cli.terminal.output import show
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.maintenance.doctor_findings import DoctorFinding
+
+app = new_app()
+
+_MARKS: Final = {"ok": "ok       ", "warning": "warning  ", "wrong": "WRONG    ", "not tried": "not tried"}
+
+
+@command(app, "doctor", "comity node doctor", "comity node doctor --home HOME --json")
+def doctor(at: Here) -> None:
+    """Find problems of a node's home and its node, and print the command that fixes each. Nothing is changed.
+
+    The command works whether the node runs or not. Checks that need a running node are otherwise not tried. Status 1
+    if something is wrong; a warning alone gives 0.
+    """
+    from dataclasses import asdict
+
+    from comity.node.clock import SystemClock
+    from comity.node.home.home import find_home
+    from comity.node.maintenance.doctor import examine
+
+    place = find_home(local_home(at.home) or at.home, os.environ)
+    found = examine(place, SystemClock(), os.environ)
+    wrong = any(finding.verdict == "wrong" for finding in found)
+    value = {"home": str(place.path), "sound": not wrong, "checks": [asdict(finding) for finding in found]}
+    show(value, at.as_json, lambda out: _say(out, found))
+    if wrong:
+        raise typer.Exit(NEGATIVE)
+
+
+def _say(out: Console, found: list[DoctorFinding]) -> None:
+    for finding in found:
+        about = f" {finding.about}:" if finding.about else ""
+        out.print(f"{_MARKS[finding.verdict]}  {finding.check}:{about} {finding.sentence}")
+        if finding.command and finding.verdict != "ok":
+            out.print(Verbatim(f"             {finding.command}"))
+    counted = {
+        verdict: sum(finding.verdict == verdict for finding in found)
+        for verdict in ("wrong", "warning", "not tried")
+    }
+    out.print(", ".join(f"{count} {verdict}" for verdict, count in counted.items()) + ".")

@@ -1,0 +1,107 @@
+"""`comity node prune`: remove the records of old decisions that nothing rests on."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.options import Here, flag, number
+from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.words import counted, when
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+app = new_app()
+
+DAYS_MIN: Final = 30
+"""An undecided intent is asked for during a week, and a permit is used within an hour."""
+MIB: Final = 1_048_576
+ASSETS_SHOWN: Final = 5
+
+
+@command(
+    app, "prune", "comity node prune --older-than 365", "comity node prune --older-than 365 --yes --json"
+)
+def prune(
+    at: Here,
+    older_than: Annotated[
+        int,
+        number(DAYS_MIN, 36_500, "Only decisions that are older than this.", "--older-than", metavar="DAYS"),
+    ],
+    yes: Annotated[bool, flag("--yes", "Remove the records without asking.")] = False,
+) -> None:
+    """Remove the records of old decisions from the store of a stopped node.
+
+    The command first says what it removes, and asks on a terminal. Without a terminal it removes nothing unless you add
+    --yes. While the node runs, the command only says what could go. Standing versions, their ancestors and every proof
+    of them stay, and so do all records that count against others. Assets that read their own past keep all of it.
+    """
+    from comity.node.home.config import read_config
+    from comity.node.maintenance.pruning import carry_out, open_store, plan
+    from comity.node.signing.hand import DAY_S, now
+    from comity.protocol.errors import ConfigError
+
+    home = at.hand().home
+    path = home.store_at(read_config(home.config).store)
+    before = now() - older_than * DAY_S
+    with open_store(path) as store:
+        if yes and not store.is_free:
+            raise ConfigError(
+                "the node runs, so nothing was removed: stop it first, and start it again afterwards"
+            )
+        with work("reading the store", as_json=at.as_json) as shown:
+            planned = plan(store, before, shown.told)
+        value: dict[str, Any] = {
+            "before": before,
+            "records": planned.records,
+            "decisions": planned.decisions,
+            "bytes": planned.bytes,
+            "decisions_stay": planned.stay,
+            "versions_stay": dict(planned.versions.most_common()),
+            "removed": False,
+        }
+        if not at.as_json:
+            show(value, at.as_json, lambda out: _say(out, value))
+        if not yes and (at.as_json or not planned.records or not store.is_free or not sys.stdin.isatty()):
+            left = f"Nothing was removed. To remove them, {'add --yes' if store.is_free else 'stop the node first'}."
+            end = left if planned.records else "There is nothing to remove."
+            show(value, at.as_json, lambda out: out.print(end))
+            return
+        if not yes and not typer.confirm("Remove them?"):
+            raise typer.Exit(NEGATIVE)
+        with work("removing records", as_json=at.as_json):
+            compacted = carry_out(store, planned)
+    value |= {"removed": True, "store_bytes": path.stat().st_size, "compacted": compacted}
+
+    def say(out: Console) -> None:
+        done = "Removed." if planned.records else "There was nothing to remove."
+        out.print(f"{done} The store has {value['store_bytes'] / MIB:.1f} MiB now.")
+        if not compacted:
+            out.print(
+                "The disk has too little room to make the file smaller. New records fill the free space in it."
+            )
+
+    show(value, at.as_json, say)
+
+
+def _say(out: Console, value: dict[str, Any]) -> None:
+    out.print(
+        f"{counted(value['decisions'], 'decision')} from before {when(value['before'])} can go:"
+        f" {counted(value['records'], 'record')} with {value['bytes'] / MIB:.1f} MiB."
+    )
+    out.print(f"{counted(value['decisions_stay'], 'decision')} from before that time must stay.")
+    versions = list(value["versions_stay"].items())
+    if versions:
+        out.print(
+            "Old versions that stay, because they are the newest two of an asset, or others were made from them:"
+        )
+    for asset, count in versions[:ASSETS_SHOWN]:
+        out.print(f"  {asset}: {counted(count, 'version')}")
+    if len(versions) > ASSETS_SHOWN:
+        out.print(f"  and {counted(len(versions) - ASSETS_SHOWN, 'other asset')}")

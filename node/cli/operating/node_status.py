@@ -1,0 +1,253 @@
+"""`comity node status`: which members a node reaches, and whether a decision is possible."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Annotated, Final, Literal
+
+import typer
+
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE, fail
+from comity.node.cli.terminal.options import Here, number
+from comity.node.cli.terminal.output import show, table
+from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.words import counted, short, term, when
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from rich.console import Console
+
+    from comity.node.client import NodeClient
+    from comity.node.client.answers import Misbehaviour, NodeStatus
+
+app = new_app()
+
+POLL_S: Final = 0.2
+WITHIN_S_MAX: Final = 3_600.0
+
+
+@command(
+    app, "status", "comity node status", "comity node status --until all --within 30 --json", in_each=True
+)
+def status(
+    at: Here,
+    until: Annotated[
+        Literal["quorum", "all"] | None,
+        typer.Option(
+            help="Wait until the node runs and votes, and a quorum or all members are in reach. Status 1 if that "
+            "takes too long."
+        ),
+    ] = None,
+    within: Annotated[
+        float, number(0.0, WITHIN_S_MAX, "Wait at most this long, with --until.", metavar="SECONDS")
+    ] = 30.0,
+) -> None:
+    """Show the state of the node: which members it reaches, whether a decision is possible, and what is open."""
+    from comity.node.client import NodeError
+    from comity.node.core.reach import OUT
+
+    try:
+        with work("waiting", as_json=at.as_json) as shown:
+            said = awaited_status(at.hand().reader(), until, within if until is not None else 0.0, shown.told)
+    except NodeError as exc:
+        if exc.code == OUT and until is not None:
+            # This coalition decides nothing, however well the others do.
+            fail(exc, as_json=at.as_json)
+        raise
+    is_late = until is not None and not _reached(said, until)
+
+    def say(out: Console) -> None:
+        _say_status(out, said)
+        for each in said.get("coalitions_out", ()):
+            out.print(f"The coalition {each['name']} is out: {each['problem']}.")
+        if until is not None and is_late:
+            _say_late(out, said, until)
+
+    show(said, at.as_json, say)
+    if is_late:
+        raise typer.Exit(NEGATIVE)
+
+
+def awaited_status(
+    client: NodeClient, until: str | None, within_s: float, told: Callable[[str], None] = lambda _: None
+) -> NodeStatus:
+    """Return the node's status as soon as it is as wanted, or when the time is over.
+
+    Args:
+        told: is called with the reason for the wait.
+    """
+    from comity.node.client import NodeNotRunningError
+    from comity.node.client.node_errors import NodeStartingError
+
+    deadline = time.monotonic() + within_s
+    while True:
+        late = time.monotonic() >= deadline
+        try:
+            said = client.status()
+        except NodeNotRunningError as exc:
+            # The user may have started the node a moment ago.
+            if late and until is not None and isinstance(exc, NodeStartingError):
+                raise NodeStartingError(
+                    f"not reached within {within_s:g} s: {exc.message}",
+                    hint="a node starts slowly on a busy machine. Wait longer, with --within",
+                ) from None
+            if late:
+                raise
+            told("waiting for the node to start")
+        else:
+            if late or until is None or _reached(said, until) or not _is_member(said):
+                return said
+            told(_waits_for(said, until))
+        time.sleep(POLL_S)
+
+
+def _is_member(said: NodeStatus) -> bool:
+    return any(each["self"] for each in said["members"])
+
+
+def _reached(said: NodeStatus, until: str) -> bool:
+    if not (said["governance_complete"] and said["votes"] and _is_member(said)):
+        return False
+    if said.get("undecidable"):
+        return False
+    return bool(said["quorum_reachable"] if until == "quorum" else said["reachable"] == len(said["members"]))
+
+
+def _waits_for(said: NodeStatus, until: str) -> str:
+    """Return the reason for the wait, in one line."""
+    if not said["governance_complete"]:
+        return "waiting for taxonomy and policies"
+    if said.get("undecidable") and said["reachable"] >= said["quorum"]:
+        return "waiting: members cannot meet, so no decision is possible"
+    wanted = said["quorum"] if until == "quorum" else len(said["members"])
+    if said["reachable"] < wanted:
+        return f"waiting: {counted(said['reachable'], 'member')} in reach, {wanted} are needed"
+    if until == "quorum" and not said["quorum_reachable"]:
+        return f"waiting: {_votes_missing(said)}"
+    return "waiting: the node reads the records of other members, and does not vote yet"
+
+
+def _can_decide(said: NodeStatus) -> str:
+    if said["quorum_reachable"]:
+        return "a decision can come about"
+    if said.get("undecidable") and said["reachable"] >= said["quorum"]:
+        return "no decision is possible"
+    return "no quorum is in reach" if said["reachable"] < said["quorum"] else _votes_missing(said)
+
+
+def _votes_missing(said: NodeStatus) -> str:
+    """Return which members are in reach, but cast votes that do not count. So the others are no quorum."""
+    silent = [each["member"] for each in said["members"] if each["connected"] and not each["counted"]]
+    return f"the votes of {', '.join(silent)} do not count, so nothing can be decided"
+
+
+def _say_late(out: Console, said: NodeStatus, until: str) -> None:
+    """Say why the node is not as wanted yet, and what to do next."""
+    if not _is_member(said):
+        return
+    out.print(f"Not reached in time: {_waits_for(said, until).removeprefix('waiting: ')}.")
+    away = [each["member"] for each in said["members"] if not each["connected"]]
+    is_in_reach = said["reachable"] >= said["quorum"]
+    if is_in_reach and (said.get("undecidable") or (until == "quorum" and not said["quorum_reachable"])):
+        out.print("The reason, and what to do: comity node status")
+    elif away:
+        out.print(f"Ask {', '.join(away)} whether their nodes run: comity node status")
+        out.print("If they do, look for the cause here and there: comity node doctor")
+    else:
+        out.print(
+            f"All members are in reach, so wait longer: comity node status --until {until} --within 300"
+        )
+
+
+def _why_no_vote(others: int) -> str:
+    """Say why a member's node does not vote yet. `others` are the members whose records it needs."""
+    if not others:
+        return "The node has just started, and votes in a few seconds."
+    return (
+        f"The node does not vote yet: first it reads the records of {counted(others, 'other member')}. It never votes"
+        " on requests from before it began."
+    )
+
+
+def _say_obstacles(out: Console, said: NodeStatus) -> None:
+    if said.get("undecidable"):
+        out.print(f"No decision is possible: {said['undecidable']}.")
+    if not said["votes"]:
+        out.print(_why_no_vote(said["quorum"] - 1))
+    if not said["governance_complete"]:
+        out.print("Taxonomy or policies of the epoch have not arrived yet: nothing can be judged.")
+    if not said["engine_accepted"]:
+        out.print(
+            "This version judges by an engine that the coalition does not accept: its votes do not count."
+        )
+
+
+def _say_status(out: Console, said: NodeStatus) -> None:
+    out.print(f"{said['node']} runs since {when(said['started'])}")
+    if not _is_member(said):
+        out.print(
+            f"{said['member']} is no member of {said['coalition_name']} in epoch {said['epoch']}. Its node shows and "
+            "exports what it has, and takes part in no decision."
+        )
+        out.print(
+            "To come back, send your card to a member, which runs: comity coalition admit CARD --out FILE"
+        )
+        return
+    out.print(f"Coalition {said['coalition_name']}, epoch {said['epoch']}: {said['tolerance']}.")
+    out.print(
+        f"{said['reachable']} of {len(said['members'])} members in reach, a quorum is {said['quorum']}: "
+        f"{_can_decide(said)}."
+    )
+    _say_obstacles(out, said)
+    table(
+        out,
+        ("MEMBER", "IN REACH", "SINCE", "VERSION"),
+        (
+            (
+                each["member"],
+                "this node" if each["self"] else "yes" if each["connected"] else "no",
+                when(each["since"]) if each["since"] else "never since this node began",
+                # A node that was not restarted since the upgrade may not say it.
+                ", ".join(each.get("versions", ())) or "unknown",
+            )
+            for each in said["members"]
+        ),
+        "",
+    )
+    away = [each["member"] for each in said["members"] if not each["connected"] and not each["problem"]]
+    if away:
+        out.print(
+            f"If the address of {' or '.join(away)} has changed, join with the coalition.toml in the home of its node:"
+        )
+        out.print("  comity coalition join FILE")
+    for each in said["members"]:
+        if each["problem"]:
+            out.print(f"{each['member']}: {each['problem']}.")
+            if each["cure"]:
+                out.print(f"  {each['cure']}")
+        if each["misbehaviour"]["count"]:
+            _say_misbehaviour(out, each["member"], each["misbehaviour"], counted=each["counted"])
+    for name, proofs in said["misbehaviour_of_others"].items():
+        _say_misbehaviour(out, name, proofs, counted=True)
+    listed = ", ".join(f"{count} {standing}" for standing, count in said["intents"].items())
+    out.print(f"Own intents: {listed or 'none'}.")
+    for waits in said["waiting"]:
+        needs = " and ".join(term(need) for need in waits["needs"])
+        out.print(
+            f"  {short(waits['intent'])} {waits['standing']}: {' '.join(waits['assets'])}"
+            + (f"; needs {needs}" if needs else "")
+        )
+    if said["waiting"]:
+        out.print("`comity waiting` says why, and what to do.")
+
+
+def _say_misbehaviour(out: Console, member: str, said: Misbehaviour, *, counted: bool) -> None:
+    proofs = said["proofs"]
+    rules = ", ".join(sorted({each["rule"] for each in proofs}))
+    held = "1 proof is held" if said["count"] == 1 else f"{said['count']} proofs are held"
+    without = "" if counted else "; its votes make up no quorum before the next epoch"
+    out.print(f"{member} is shown to have contradicted itself ({rules}): {held}{without}.")
+    first = short(proofs[0]["id"])
+    out.print(f"To let anybody verify this: comity lineage export {first} --out proof.bundle")

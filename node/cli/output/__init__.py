@@ -1,1 +1,0 @@
-"""The parts that all commands share: options, the chosen home and coalition, tables, lists, progress and errors."""

@@ -1,0 +1,121 @@
+"""`comity usage`: count what was made, and compare a partner's count with one's own."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from comity.node.cli.provenance.audit import SAID_MAX, Names, Since, Until, period_of
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.options import Here, option
+from comity.node.cli.terminal.output import show, table
+from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.words import counted, short
+from comity.node.messages.escaping import word
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+
+app = new_app()
+
+
+@command(
+    app,
+    "usage",
+    "comity usage --since 2026-11-01 --until 2026-11-30 --out november",
+    "comity usage --compare november",
+    statuses="Exit status: 0 done; 1 a line is disputed, or the statement is not genuine; 2 an option is wrong.",
+)
+def usage(
+    at: Here,
+    since: Since = "",
+    until: Until = "",
+    out: Annotated[
+        Path | None, option("FOLDER", "Also write a signed statement into this new folder.", "--out")
+    ] = None,
+    compare: Annotated[
+        Path | None, option("FOLDER", "A statement to compare with this node's records.")
+    ] = None,
+    names: Names = False,
+) -> None:
+    """Count governed materializations by member, credential and asset, or compare a partner's count with your own.
+
+    A node holds all versions of its own organization, and those of partners that it has needed.
+    """
+    from comity.node.audit.folder import new_folder
+    from comity.node.audit.sources import sources
+    from comity.node.audit.usage import Usage, lines_of, write_lines
+
+    if compare is not None:
+        if since or until or out is not None:
+            raise ConfigError(
+                "a statement names its own period: give --compare without --since, --until and --out"
+            )
+        _compare(at, compare)
+        return
+    with sources(at.hand(), names=names) as given, work("reading the store", as_json=at.as_json):
+        begin, end = period_of(since, until, given.past.now)
+        lines = lines_of(given.store, given.past, begin, end)
+        if out is not None:
+            with new_folder(out) as folder:
+                write_lines(folder, lines)
+                given.sign(folder, Usage(claim="usage", **given.heading(), since=begin, before=end))
+
+    def say(console: Console) -> None:
+        cells = (
+            (e.member, e.holder, short(e.credential), e.asset, e.materializations, e.rows, e.size)
+            for e in lines
+        )
+        heads = ("MEMBER", "HOLDER", "CREDENTIAL", "ASSET", "MADE", "ROWS", "BYTES")
+        table(console, heads, cells, "Nothing was made in this time.")
+        if out is not None:
+            console.print(f"Signed {out}. The payer compares it: comity usage --compare {word(out)}")
+
+    value = {"since": begin, "before": end, "lines": [line.figures() for line in lines]}
+    show(value | {"folder": str(out or "")}, at.as_json, say)
+
+
+def _compare(at: Here, folder: Path) -> None:
+    import msgspec
+
+    from comity.attestation.bundles.roots import Roots
+    from comity.node.audit.folder import STATEMENT, decoded, verified_statement
+    from comity.node.audit.sources import sources
+    from comity.node.audit.usage import Usage, disputes, read_lines
+
+    with sources(at.hand(), names=False) as given, work("comparing", as_json=at.as_json):
+        # The statement may be older than the newest epoch.
+        first = given.store.coalition
+        statement, _ = verified_statement(folder, Roots(first, 0, first, "", 0))
+        if statement.claim != "usage":
+            raise ConfigError(f"{folder} is a report of `comity audit`: check it with `comity verify`")
+        lines = read_lines(folder, statement)
+        said = decoded((folder / STATEMENT).read_bytes(), Usage, STATEMENT)
+        found, requested = disputes(given.store, given.past, said, lines)
+    total = sum(line.materializations for line in lines)
+
+    def say(out: Console) -> None:
+        out.print(
+            f"{said.member} states {counted(total, 'materialization')} in {counted(len(lines), 'line')}."
+        )
+        if requested:
+            out.print(
+                f"For {requested} of them this node holds only the request, and cannot compare rows or bytes."
+            )
+        for each in found:
+            out.print(f"Disputed: {each.asset}, under credential {short(each.credential)}")
+            for record, why in list(each.records.items())[:SAID_MAX]:
+                out.print(f"  {record}: {why}")
+            if len(each.records) > SAID_MAX:
+                out.print(f"  --json names {len(each.records) - SAID_MAX} more.")
+        out.print(f"Disputed lines: {len(found)}.")
+
+    value = {"member": said.member, "materializations": total, "only_requested": requested}
+    show(value | {"disputed": msgspec.to_builtins(found)}, at.as_json, say)
+    if found:
+        raise typer.Exit(NEGATIVE)

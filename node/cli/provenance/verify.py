@@ -1,0 +1,253 @@
+"""`comity verify`: check a bundle, or a folder of `comity audit` or `comity usage`, without a node."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from comity.node.cli.provenance.audit import SAID_MAX, coverage_value, rows_in_words, say_coverage
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.options import JsonOption, argument, option
+from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.progress import work
+from comity.node.cli.terminal.words import counted, short, when
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.attestation.bundles.offline import Report
+    from comity.attestation.bundles.roots import Roots
+
+app = new_app()
+
+
+@command(
+    app,
+    "verify",
+    "comity verify survival.bundle --roots roots.toml",
+    "comity verify survival.bundle --roots roots.toml --fingerprint FINGERPRINT --json",
+    "comity verify november --fingerprint FINGERPRINT",
+)
+def verify(
+    bundle: Annotated[Path, argument("BUNDLE", "The bundle file, or a folder of `comity audit` or `usage`.")],
+    roots: Annotated[
+        Path | None,
+        option("FILE", "The roots file of the coalition. Get it through another channel than the bundle."),
+    ] = None,
+    fingerprint: Annotated[
+        str | None,
+        option(
+            "HEX",
+            "The fingerprint of the roots that you know, to compare: all 64 digits, or at least the first "
+            "32.",
+        ),
+    ] = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Verify a bundle or a report with the roots alone. You need no node and no network, and need not trust us.
+
+    [bold]signed[/bold]: every signature, chain, certificate and content rule is right. [bold]re-judged[/bold]: in
+    addition every vote was judged again, and the result was equal to the byte. Status 1 if anything is wrong; the
+    error names the record and the reason.
+
+    The bundle may end before the epoch that the roots pin. Then you need the roots of an earlier epoch, which every
+    member has: `comity coalition roots --epoch N`.
+    """
+    from comity.attestation.bundles.roots import parse_roots, require_fingerprint
+    from comity.node.client.problems import Refused
+    from comity.node.home.owner_files import read_file
+    from comity.protocol.errors import VerificationError
+    from comity.protocol.limits import BUNDLE_BYTES_MAX
+
+    path = roots or bundle / "roots.toml"
+    if roots is None and not path.exists():
+        raise typer.BadParameter(
+            f"{bundle} is no folder of a report: name the roots of a bundle with --roots FILE"
+        )
+    # The limit is that of a bundle, so that the parser of roots can say that a longer file has none.
+    pinned = parse_roots(read_file(path, BUNDLE_BYTES_MAX)[0], str(path))
+    if fingerprint is not None:
+        require_fingerprint(fingerprint, pinned, str(path))
+    try:
+        if bundle.is_dir():
+            is_pinned = fingerprint is not None or bundle.resolve() not in path.resolve().parents
+            _verify_folder(bundle, pinned, is_pinned=is_pinned, as_json=as_json)
+        else:
+            _verify_file(bundle, pinned, as_json=as_json)
+    except VerificationError as exc:
+        if exc.reason != "pin_not_reached":
+            raise
+        raise Refused(exc.reason, str(exc), hint=_EARLIER_ROOTS) from exc
+
+
+def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
+    from comity.attestation.bundles.engine import ENGINES
+    from comity.attestation.bundles.offline import verify_bundle
+    from comity.attestation.bundles.roots import fingerprint
+    from comity.node.home.owner_files import read_file
+    from comity.protocol.errors import DecodeError
+    from comity.protocol.limits import BUNDLE_BYTES_MAX
+
+    found = fingerprint(pinned).hex()
+    data, _ = read_file(bundle, BUNDLE_BYTES_MAX)
+    try:
+        with work("reading the bundle", as_json=as_json) as shown:
+            report = verify_bundle(data, pinned, ENGINES, shown.told)
+    except DecodeError as exc:
+        raise DecodeError(f"{bundle}: {_no_bundle(data, str(exc))}") from exc
+    value = {
+        "verified": True,
+        "level": report.level,
+        "cosigned": report.cosigned,
+        "fingerprint": found,
+        "coalition": report.coalition.hex(),
+        "coalition_name": pinned.name,
+        "epoch": report.epoch_number,
+        "records": report.records,
+        "kinds": report.kinds,
+        "votes_rejudged": report.votes_rejudged,
+        "why_not_rejudged": report.why_not_rejudged,
+        "targets": list(report.targets),
+        "notes": list(report.notes),
+        "crossed_into": list(report.crossed_into),
+        "members_changed": [asdict(each) for each in report.members_changed],
+    }
+    show(value, as_json, lambda out: _say_report(out, report, pinned, found))
+
+
+_EARLIER_ROOTS = (
+    "ask a member for the roots of an epoch that the bundle reaches (comity coalition roots --epoch N). Get them "
+    "through the same channel as these roots, never with the bundle. Or have the bundle exported again"
+)
+_RECORD_OF_BUNDLE = re.compile(r"(?:record|epoch) \d+(?=: )")
+
+
+def _no_bundle(data: bytes, problem: str) -> str:
+    """Return why bytes are not a bundle, without the words of the library that reads them."""
+    if not data:
+        return "not a bundle: the file is empty"
+    record = _RECORD_OF_BUNDLE.match(problem)
+    if record is not None:
+        return f"a damaged bundle, or one of another version: its {record.group()} cannot be read"
+    if problem.startswith("not a "):
+        return "not a bundle: the file has the right format, but other parts"
+    if not problem.startswith("malformed MessagePack"):
+        return f"a damaged bundle, or one of another version: {problem.partition(': ')[0]}"
+    try:
+        text = data.decode()
+    except UnicodeDecodeError:
+        return "not a bundle, or one that was cut short or damaged"
+    return "not a bundle: this is a text file" if text.isprintable() or "\n" in text else "not a bundle"
+
+
+def _say_report(out: Console, report: Report, pinned: Roots, found: str) -> None:
+    out.print(f"Roots: {pinned.name}, pinned at epoch {pinned.epoch_number}")
+    out.print(f"  fingerprint {found}")
+    out.print("  Compare it with the fingerprint that the coalition itself gives you.")
+    out.print(f"Level: {report.level}" + (f" ({report.why_not_rejudged})" if report.why_not_rejudged else ""))
+    if not report.cosigned:
+        out.print("Not cosigned: the bundle does not show that its authors signed no other records.")
+    out.print(
+        f"Verified: {counted(report.records, 'record')}, up to epoch {report.epoch_number}"
+        f", {counted(report.votes_rejudged, 'vote')} judged again"
+    )
+    for each in report.members_changed:
+        changes = {"joined": each.joined, "left": each.left, "changed keys": each.new_keys}
+        said = "; ".join(f"{', '.join(members)} {what}" for what, members in changes.items() if members)
+        out.print(f"Since the roots, epoch {each.epoch} ({when(each.drafted)}): {said}")
+    for kind, count in report.kinds.items():
+        out.print(f"  {count} {kind}")
+    for target in report.targets:
+        what = " ".join(target.get(name, "") for name in ("outcome", "kind", "asset", "partition"))
+        under = f", decided under epoch {target['epoch']}" if "epoch" in target else ""
+        out.print(f"Target: {' '.join(what.split())} by {target['member']} ({short(target['id'])}){under}")
+        if "tier" in target:
+            signed = ", and the attested context has signed it" * (
+                target["tier"] > "1" and target["outcome"] == "promoted"
+            )
+            out.print(f"  It was made at trust tier {target['tier']}{signed}.")
+        if target.get("accused"):
+            out.print(f"  It shows that {target['accused']} contradicted itself: {target['rule']}.")
+    for asset in report.crossed_into:
+        out.print(
+            f"{asset} is also made from data outside of this coalition. Only its writer vouches for those."
+        )
+    for note in report.notes:
+        out.print(f"Note: {note}.")
+        out.print(
+            "  Members may have signed that epoch days after its draft. If they did not, ask whose keys these were."
+        )
+
+
+def _verify_folder(folder: Path, roots: Roots, *, is_pinned: bool, as_json: bool) -> None:
+    """Check a folder of `comity audit` or `comity usage`, and print the result.
+
+    Args:
+        is_pinned: whether the reader knows the roots from elsewhere.
+    """
+    from comity.attestation.bundles.roots import fingerprint
+    from comity.node.audit.folder import verified_statement
+    from comity.node.audit.report import check
+    from comity.node.audit.usage import read_lines
+
+    with work("checking the files", as_json=as_json) as shown:
+        statement, unlisted = verified_statement(folder, roots)
+        checked = check(folder, roots, shown.told) if statement.claim == "audit" else None
+        lines = read_lines(folder, statement) if checked is None else []
+    value: dict[str, Any] = {"verified": True, "claim": statement.claim, "member": statement.member}
+    value |= {"made": statement.made, "fingerprint": fingerprint(roots).hex(), "roots_pinned": is_pinned}
+    value |= {"coalition": roots.coalition.hex(), "coalition_name": roots.name, "unlisted": unlisted}
+    if checked is not None:
+        rows = sum(checked.audit.totals.values())
+        value |= {"level": checked.level, "rows": rows, "rows_unproved": rows - checked.proved}
+        value |= {"totals": checked.audit.totals, "records": checked.records, "notes": list(checked.notes)}
+        value |= {"votes_rejudged": checked.votes_rejudged, "reworded": sorted(checked.reworded)}
+        value |= {"form": checked.audit.v, "left_out": checked.left_out}
+        value |= coverage_value(checked.audit.coverage)
+
+    def say(out: Console) -> None:
+        out.print(f"Roots: {roots.name}, pinned at epoch {roots.epoch_number}")
+        out.print(f"  fingerprint {value['fingerprint']}")
+        if not is_pinned:
+            out.print(
+                "  These roots came with the folder. Compare the fingerprint with one that a member gives you."
+            )
+        out.print(f"Signed by {statement.member} at {when(statement.made)}. No signed file was changed.")
+        if checked is None:
+            out.print(
+                f"It states usage in {counted(len(lines), 'line')}. A member can check them: comity usage --compare"
+            )
+        else:
+            out.print(
+                f"Rows that follow from the records: {checked.proved} of {rows_in_words(checked.audit.totals)}."
+            )
+            if checked.bundles:
+                judged = counted(checked.votes_rejudged, "vote")
+                out.print(
+                    f"Level: {checked.level}, with {counted(checked.records, 'record')} and {judged} judged again."
+                )
+            out.print(f"By the word of {statement.member}:")
+            say_coverage(out, checked.audit.coverage)
+            for name in sorted(checked.reworded):
+                out.print(
+                    f"Note: the sentences in {name} are not those that this version writes. Rely on the fields."
+                )
+            for note in checked.notes:
+                out.print(f"Note: {note}.")
+            for row in checked.left_out[:SAID_MAX]:
+                out.print(
+                    f"The report leaves out or misstates this row, which follows from its bundles: {row}"
+                )
+            if len(checked.left_out) > SAID_MAX:
+                out.print("--json names more such rows.")
+        for name in unlisted[:SAID_MAX]:
+            out.print(f"Note: {name} is no part of what was signed.")
+
+    show(value, as_json, say)
+    if checked is not None and checked.audit.coverage.missing_count:
+        raise typer.Exit(NEGATIVE)

@@ -1,0 +1,85 @@
+"""`comity withheld`: the rows that policy left out of this organization's own tables."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Final
+
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.options import Here, argument
+from comity.node.cli.terminal.output import show, table, warn
+from comity.node.cli.terminal.words import counted, minute
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.client.version_answers import WithheldRows
+
+VALUES_SHOWN_MAX: Final = 10
+
+app = new_app()
+
+
+@command(app, "withheld", "comity withheld", "comity withheld monthly --json", in_each=True)
+def withheld(
+    at: Here,
+    asset: Annotated[str, argument("ASSET[@PARTITION]", "Only this asset, or this partition of it.")] = "",
+) -> None:
+    """List the rows that obligations of the policy left out of your own tables, with their values.
+
+    Only the node that wrote a table knows them, and no partner can ask for them. The node keeps the values for 30
+    days, or for [bold]withheld_days[/bold] in its settings. Then it keeps only the number of rows. The rows of dbt
+    models are counted without their values. A command of [bold]comity exec[/bold] leaves rows out by itself, so they
+    are not listed.
+    """
+    from comity.node.signing.known_names import known_names
+    from comity.protocol.identifiers import member_of
+    from comity.protocol.spelling import whole_pattern
+
+    hand = at.hand()
+    client, member = hand.operator(), hand.config().member
+    name, at_sign, partition = asset.partition("@")
+    whole = whole_pattern(name, member=member) if name else ""
+    page = client.withheld(name)
+    rows = page["withheld"]
+    while page["next"]:
+        page = client.withheld(name, page["next"])
+        rows += page["withheld"]
+    if at_sign:
+        rows = [each for each in rows if each["partition"] == partition]
+    is_partners = bool(whole) and member_of(whole) != member
+    nothing = f"No obligation has left out any rows of {asset or f'the tables of {member}'}."
+    if is_partners:
+        nothing = f"Only the organization that writes {name} knows which rows were left out of it."
+    if whole and not rows and (known := known_names(hand)) is not None:
+        warn(known.asset_warnings((whole,)), strict=False)
+
+    def say(out: Console) -> None:
+        table(
+            out,
+            ("ASSET", "AT", "OBLIGATION", "COLUMN", "ROWS", "VALUES"),
+            (
+                (
+                    each["asset"] + (f"@{each['partition']}" if each["partition"] else ""),
+                    minute(each["at"]),
+                    each["obligation"],
+                    each["column"],
+                    each["rows"],
+                    _values(each),
+                )
+                for each in rows
+            ),
+            nothing,
+        )
+        if not rows and not is_partners:
+            out.print("Rows that a command of `comity exec` leaves out by itself are not known here.")
+        if rows:
+            days = counted(page["days"], "day")
+            out.print(f"Values are kept for {days}, then only the number of rows. --json has all values.")
+
+    show({"days": page["days"], "withheld": rows}, at.as_json, say)
+
+
+def _values(each: WithheldRows) -> str:
+    more = len(each["values"]) - VALUES_SHOWN_MAX
+    listed = ", ".join(each["values"][:VALUES_SHOWN_MAX])
+    return f"{listed}, and {more} more" if more > 0 else listed or "-"

@@ -1,0 +1,98 @@
+"""Past decisions under a draft of policies, as `comity policy test` groups and prints them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING, Any
+
+from comity.node.cli.terminal.output import table
+from comity.node.cli.terminal.words import counted, own_name, short
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from rich.console import Console
+
+    from comity.node.client.forms import TermForm
+    from comity.node.client.governance_forms import OtherDecision, UnjudgedDecision
+
+
+def grouped(
+    judged: int, others: Iterable[OtherDecision], unjudged: Iterable[UnjudgedDecision]
+) -> dict[str, Any]:
+    """The result of a trial. Decisions on one asset that differ in the same way are one entry, the newest first."""
+    differing: defaultdict[str, list[OtherDecision]] = defaultdict(list)
+    for each in others:
+        same = replace(each, decision="", at=0, member="")
+        differing[repr(same)].append(each)
+    without: defaultdict[str, list[UnjudgedDecision]] = defaultdict(list)
+    for decision in unjudged:
+        without[f"{decision.code} {decision.message}"].append(decision)
+    return {
+        "judged": judged,
+        "others": len({each.decision for group in differing.values() for each in group}),
+        "differences": [
+            {
+                name: value
+                for name, value in asdict(group[0]).items()
+                if name not in ("decision", "at", "member")
+            }
+            | {"newest": group[0].at, "decisions": [each.decision for each in group]}
+            for group in differing.values()
+        ],
+        "unjudged": [
+            {
+                "code": group[0].code,
+                "message": group[0].message,
+                "decisions": [each.decision for each in group],
+            }
+            for group in without.values()
+        ],
+    }
+
+
+def say_tried(out: Console, said: dict[str, Any], own: str) -> None:
+    """Print the result of a trial at the member `own`."""
+    from comity.node.client.forms import TermForm
+
+    def terms(listed: Sequence[dict[str, Any]]) -> list[TermForm]:
+        return [TermForm(**each) for each in listed]
+
+    if said["differences"]:
+        table(
+            out,
+            ("ASSET", "DECIDED", "WOULD BE", "COLUMNS", "DECISIONS", "NEWEST", "BECAUSE"),
+            (
+                (
+                    own_name(each["asset"], own),
+                    each["decided"],
+                    each["foreseen"],
+                    _columns(each),
+                    len(each["decisions"]),
+                    short(each["decisions"][0]),
+                    "the draft does not cover it"
+                    if each["foreseen"] == "ungoverned"
+                    else _why(terms(each["causes"]), terms(each["causes_gone"])),
+                )
+                for each in said["differences"]
+            ),
+            "",
+        )
+    for each in said["unjudged"]:
+        count = counted(len(each["decisions"]), "decision")
+        out.print(f"{count} cannot be judged again: {each['message'] or each['code']} [{each['code']}]")
+    verb = "would have been another" if said["others"] == 1 else "would have been others"
+    out.print(f"{counted(said['judged'], 'past decision')} judged again: {said['others']} {verb}.")
+
+
+def _columns(difference: dict[str, Any]) -> str:
+    """The columns that make the difference: `without age, with sex`."""
+    lost, gained = ", ".join(difference["columns_lost"]), ", ".join(difference["columns_gained"])
+    return ", ".join(filter(None, (lost and f"without {lost}", gained and f"with {gained}"))) or "-"
+
+
+def _why(causes: Sequence[TermForm], gone: Sequence[TermForm]) -> str:
+    from comity.node.messages.sentences import with_columns
+
+    return "; ".join([*map(with_columns, causes), *(f"no longer: {with_columns(each)}" for each in gone)])

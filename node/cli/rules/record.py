@@ -1,0 +1,89 @@
+"""`comity record`: submit and show signed records. Other commands publish theirs with `deliver`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.options import Here, argument, option
+from comity.node.cli.terminal.output import print_json, show
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from rich.console import Console
+
+    from comity.node.signing.hand import Hand
+    from comity.protocol.envelope import SignedRecord
+
+app = new_app("record", "Submit and show signed records.")
+
+
+def deliver(
+    hand: Hand,
+    signed: SignedRecord,
+    out: Path | None,
+    sentence: str,
+    *,
+    as_json: bool,
+    warnings: Sequence[str] = (),
+) -> None:
+    done = hand.deliver(signed, out, publish=out is None) | {"warnings": list(warnings)}
+
+    def say(console: Console) -> None:
+        console.print(f"{sentence} Record {signed.id.hex()}")
+        console.print(f"  written to {out}" if out is not None else "  published: every member learns of it")
+
+    show(done, as_json, say)
+
+
+@command(app, "submit", "comity record submit approval.bin")
+def submit(
+    at: Here, file: Annotated[Path, argument("FILE", "The file of a signed record, as --out writes it.")]
+) -> None:
+    """Submit a signed record to the local node, which sends it to the members concerned."""
+    hand = at.hand()
+    done = hand.deliver(hand.record(str(file)), None)
+    show(
+        done,
+        at.as_json,
+        lambda console: console.print(f"The node has taken {done['kind']} {done['record']}."),
+    )
+
+
+@command(app, "show", "comity record show RECORD", "comity record show credential.bin")
+def show_record(
+    at: Here,
+    named: Annotated[
+        str,
+        argument(
+            "RECORD", "The record: its file, or its id at the local node or at least the first 6 digits."
+        ),
+    ],
+    out: Annotated[
+        Path | None, option("FILE", "Write the bytes of the record to this file, too.", "--out")
+    ] = None,
+) -> None:
+    """Show any record: header, body and signatures, as they were signed.
+
+    A record from a file is not verified.
+    """
+    from comity.node.signing.hand import write_record
+    from comity.node.signing.publications import described
+
+    signed = at.hand().record(named)
+    if out is not None:
+        write_record(out, signed)
+    value = described(signed)
+
+    def say(console: Console) -> None:
+        from comity.node.messages.escaping import json_line
+
+        for line in json_line(value, indent=2).split("\n"):
+            console.print(line)
+
+    if at.as_json:
+        print_json(value)
+    else:
+        show(value, at.as_json, say)

@@ -1,0 +1,39 @@
+"""`comity taxonomy`: check the file that names the classes of authority."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.options import JsonOption, argument
+from comity.node.cli.terminal.output import show, table
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+app = new_app("taxonomy", "Check the taxonomy, which publishes the classes of authority.")
+
+
+@command(app, "check", "comity taxonomy check site/taxonomy.toml")
+def check(
+    file: Annotated[Path, argument("FILE", "The taxonomy file (TOML).")], as_json: JsonOption = False
+) -> None:
+    """Check a taxonomy file, and list the classes that it publishes. An error names file, line and key."""
+    from comity.node.coalition.governance_files import read_taxonomy
+
+    classes = read_taxonomy(file).classes
+    value = [
+        {"name": c.name, "weight": c.weight, "issuers": list(c.issuers), "within": c.within or ""}
+        for c in classes
+    ]
+
+    def say(out: Console) -> None:
+        table(
+            out,
+            ("CLASS", "WEIGHT (ppm)", "WITHIN", "ISSUED BY"),
+            ((c.name, c.weight, c.within or "-", ", ".join(c.issuers) or "all members") for c in classes),
+            "",
+        )
+
+    show(value, as_json, say)

@@ -1,0 +1,203 @@
+"""Makes commands and groups with Typer: their help, their shared options, and the report of their errors."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any, Final, ParamSpec, cast
+
+import typer
+from typer.core import TyperGroup
+
+from comity.node.cli.terminal import invocation
+from comity.node.cli.terminal.errors import NEGATIVE, OK, STATUSES, USAGE, fail
+from comity.node.cli.terminal.options import Here, Lister, Signer
+from comity.node.cli.terminal.output import print_json
+from comity.node.messages.escaping import visible
+from comity.protocol.errors import ComityError, ConfigError
+
+P = ParamSpec("P")
+EXTRAS: Final = frozenset(
+    {"hypercorn", "libp2p", "multiaddr", "prometheus_client", "starlette", "structlog", "trio"}
+)
+"""Packages of the extra `node` that Comity alone does not install."""
+
+
+def new_app(name: str = "", text: str = "") -> typer.Typer:
+    """A group of commands. If it has no name, its commands join the group that it is added to."""
+    return typer.Typer(
+        name=name,
+        help=text,
+        no_args_is_help=True,
+        rich_markup_mode="rich",
+        add_completion=False,
+        pretty_exceptions_enable=False,
+    )
+
+
+def command(
+    group: typer.Typer, name: str, *examples: str, statuses: str = STATUSES, in_each: bool = False
+) -> Callable[[Callable[P, None]], Callable[P, None]]:
+    """Add a command to a group. Errors of the command become a message and an exit status.
+
+    Args:
+        examples: command lines, for its help.
+        statuses: what its exit status says, for its help.
+        in_each: whether the command answers people for each coalition, if several could be meant.
+    """
+    listed = "\n\n".join(f"[cyan]{line}[/cyan]" for line in examples)
+
+    def add(function: Callable[P, None]) -> Callable[P, None]:
+        run = _reported(_in_each(function) if in_each else function)
+        group.command(name, epilog=f"[bold]Examples[/bold]\n\n{listed}\n\n{statuses}")(run)
+        return run
+
+    return add
+
+
+_SHARED: Final = {
+    each.__name__: (each, dict(inspect.signature(each, eval_str=True).parameters))
+    for each in (Here, Signer, Lister)
+}
+"""The classes that the parameter `at` of a command may have, with their options."""
+_USAGE_ERROR: Any = typer.BadParameter.__mro__[1]
+"""The exception for a wrong option. Its module depends on the release of Typer."""
+
+
+class Commands(TyperGroup):
+    """All commands. With `--json` a wrong option is reported as JSON, like any other error."""
+
+    def invoke(self, ctx: Any) -> Any:
+        """Run a command. If an option has a wrong value, say in our own words which values are possible."""
+        try:
+            return super().invoke(ctx)
+        except typer.BadParameter as exc:
+            if type(exc) is typer.BadParameter:
+                exc.message = _number_wanted(exc.param) or exc.message.removeprefix("Value error, ")
+            raise
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Find the command. If only groups have a command of that name, the error names them."""
+        try:
+            return super().resolve_command(ctx, args)
+        except _USAGE_ERROR as exc:
+            groups = self.commands.items()
+            found = [
+                f"comity {group} {args[0]}"
+                for group, each in groups
+                if args[0] in getattr(each, "commands", ())
+            ]
+            if found:
+                exc.message = f"No such command {args[0]!r}. Did you mean {', '.join(found)}?"
+            raise
+
+    def main(
+        self,
+        args: Sequence[str] | None = None,
+        prog_name: str | None = None,
+        complete_var: str | None = None,
+        standalone_mode: bool = True,  # noqa: FBT001  Typer's own signature
+        windows_expand_args: bool = True,  # noqa: FBT001
+        **extra: Any,
+    ) -> Any:
+        words = list(sys.argv[1:] if args is None else args)
+        invocation.begin(words)
+        _flags_take_no_value(self)
+        run = functools.partial(super().main, words, prog_name, complete_var)
+        if "--json" not in words or not standalone_mode:
+            return run(standalone_mode, windows_expand_args, **extra)
+        status: Any = OK
+        try:
+            status = run(False, windows_expand_args, **extra)
+        except _USAGE_ERROR as exc:
+            message = visible(exc.format_message())
+            print_json(
+                {"error": {"code": "option_wrong", "message": message, "hint": "--help lists the options"}}
+            )
+            sys.stderr.write(f"comity: {message}\n  --help lists the options\n")
+            sys.exit(USAGE)
+        except typer.Abort:
+            sys.exit(NEGATIVE)
+        sys.exit(status if isinstance(status, int) else OK)
+
+
+def _number_wanted(parameter: Any) -> str:
+    """Say which numbers an option takes; empty if it takes no numbers."""
+    # Earlier releases of Typer keep the limits in the parameter's type.
+    limits = parameter if hasattr(parameter, "max") else getattr(parameter, "type", None)
+    least, most = getattr(limits, "min", None), getattr(limits, "max", None)
+    if least is None:
+        return ""
+    kind = "a whole number" if isinstance(least, int) else "a number"
+    return f"write {kind} from {least}" + (f" to {most}" if most is not None else " on")
+
+
+def _flags_take_no_value(command: Any) -> None:
+    """Have help show a flag without the type that its parser gives it."""
+    for parameter in command.get_params(typer.Context(command)):
+        if getattr(parameter, "is_flag", False) and parameter.metavar is None:
+            parameter.metavar = ""
+    for each in getattr(command, "commands", {}).values():
+        _flags_take_no_value(each)
+
+
+def _in_each(command: Callable[P, None]) -> Callable[P, None]:
+    """Wrap a command that only looks. Programs get one JSON value, so they have to name a coalition."""
+    function: Callable[..., None] = command
+
+    @functools.wraps(function)
+    def run(at: Here, **given: Any) -> None:
+        if at.as_json or at.coalition or given.get("file") or at.hand().home.undecided is None:
+            function(at=at, **given)
+            return
+        from comity.node.cli.terminal.each_coalition import run_in_each
+
+        run_in_each(at.hand().home, lambda one: function(at=replace(at, coalition=one), **given))
+
+    return cast("Callable[P, None]", run)
+
+
+def _reported(command: Callable[P, None]) -> Callable[P, None]:
+    """Wrap a command: its errors become a message and an exit status, and its parameter `at` becomes options."""
+    function: Callable[..., None] = command
+    none = (None, dict[str, inspect.Parameter]())
+    shared, options = _SHARED.get(str(function.__annotations__.get("at")), none)
+
+    @functools.wraps(function)
+    def run(**given: Any) -> None:
+        as_json = bool(given.get("as_json"))
+        if shared is not None:
+            given["at"] = shared(**{name: given.pop(name) for name in options})
+        try:
+            function(**given)
+        except ComityError as exc:
+            fail(exc, as_json=as_json)
+        except ModuleNotFoundError as exc:
+            package = (exc.name or "").partition(".")[0]
+            if package not in EXTRAS:
+                raise
+            needed = f"this command needs the packages of a node, and {package} is missing"
+            mended = "Install them from where Comity was installed: pip install '/path/to/comity[node]'"
+            fail(ConfigError(f"{needed}. {mended}"), as_json=as_json)
+        except BrokenPipeError:
+            # The program that reads the output has closed it, as `head` does.
+            sys.stderr.close()
+            raise typer.Exit(OK) from None
+        except OSError as exc:
+            # Any command may meet a folder of another user or a full disk, wherever it reads or writes.
+            said = exc.strerror or str(exc)
+            fail(ConfigError(f"{exc.filename}: {said}" if exc.filename else said), as_json=as_json)
+
+    taken: Any = run
+    if shared is not None:
+        own = inspect.signature(function, eval_str=True).parameters.values()
+        parameters = [*(each for each in own if each.name != "at"), *options.values()]
+        taken.__signature__ = inspect.Signature(parameters)
+        taken.__annotations__ = {each.name: each.annotation for each in parameters}
+    # Help breaks lines at the width of the terminal, not as the source does.
+    paragraphs = inspect.cleandoc(command.__doc__ or "").split("\n\n")
+    taken.__doc__ = "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)
+    return cast("Callable[P, None]", taken)

@@ -1,0 +1,49 @@
+"""Runs a command that only looks once for each coalition of a home, so that people get the answer of each."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import typer
+
+from comity.node.cli.terminal.errors import OK, described
+from comity.node.cli.terminal.output import console
+from comity.node.client import NotFoundError
+from comity.node.client.coalition_choice import label, present
+from comity.node.coalition.memberships import belongings, problems
+from comity.node.core.reach import OUT
+from comity.node.home.home import Home
+from comity.protocol.errors import ComityError, ConfigError, StoreError
+
+
+def run_in_each(home: Home, command: Callable[[str], None]) -> None:
+    """Run a command with the id of each coalition that the organization takes part in. The worst status counts.
+
+    Raises:
+        ComityError: no coalition knows what the command asks for, or only one that is out could.
+    """
+    found = belongings(home)
+    every = list(found.values())
+    chosen, out = present(every), console()
+    status, unanswered = OK, list[ComityError]()
+    for place, each in found.items():
+        if each not in chosen:
+            continue
+        out.print(f"== {label(each, every)} ==")
+        try:
+            command(each.coalition or each.name)
+        except NotFoundError as exc:
+            unanswered.append(exc)
+            out.print("Nothing is known of it in this coalition.")
+        except ComityError as exc:
+            code, message, _ = described(exc)
+            if code != OUT and not (isinstance(exc, ConfigError | StoreError) and place in problems(home)):
+                raise
+            unanswered.insert(0, exc)
+            out.print(f"No answer: {message}.")
+        except typer.Exit as exc:
+            status = max(status, exc.exit_code)
+    if len(unanswered) == len(chosen):
+        raise unanswered[0]
+    if status != OK:
+        raise typer.Exit(status)

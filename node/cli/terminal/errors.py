@@ -1,0 +1,85 @@
+"""The exit statuses of commands, and how an error becomes a message and a status."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final, NoReturn
+
+import typer
+
+from comity.node.cli.terminal import invocation
+from comity.node.cli.terminal.output import print_json
+from comity.node.messages.escaping import visible
+from comity.protocol.errors import ComityError, ConfigError, DecodeError, StoreError, VerificationError
+
+OK: Final = 0
+NEGATIVE: Final = 1
+"""It was refused, or the answer is no."""
+USAGE: Final = 2
+"""An option, a file or a setting is wrong."""
+UNREACHABLE: Final = 3
+"""The node does not answer."""
+DEFERRED: Final = 75
+"""Not decided yet: `sysexits.h` calls 75 a temporary failure."""
+STATUSES: Final = (
+    "[bold]Exit status:[/bold] 0 done; 1 refused, or the answer is no; 2 an option, a file or a setting is wrong;"
+    " 3 the node does not answer."
+)
+
+
+@contextmanager
+def naming(file: Path) -> Generator[None, None, None]:
+    """Begin the message of a `ConfigError` with the name of the file."""
+    try:
+        yield
+    except ConfigError as exc:
+        raise exc if str(exc).startswith(str(file)) else ConfigError(f"{file}: {exc}") from exc
+
+
+def fail(exc: ComityError, *, as_json: bool) -> NoReturn:
+    """Print an error to the error output, and for programs also to the output, and end."""
+    code, message, hint = described(exc)
+    message, hint = invocation.as_typed(message), invocation.as_typed(hint)
+    if as_json:
+        print_json({"error": {"code": code, "message": message, "hint": hint}})
+    lines = message.split("\n") if exc.of_lines else [message]
+    said = "\n".join(map(visible, lines))
+    sys.stderr.write(f"comity: {said}\n" + (f"  {visible(hint)}\n" if hint else ""))
+    raise typer.Exit(status_of(exc))
+
+
+def described(exc: ComityError) -> tuple[str, str, str]:
+    """Return code, message and hint of an error."""
+    from comity.node.client import NodeError
+    from comity.node.client.problems import Refused
+
+    if isinstance(exc, NodeError | Refused):
+        return exc.code, exc.message, exc.hint
+    if isinstance(exc, VerificationError):
+        return exc.reason, str(exc), ""
+    codes: dict[type[ComityError], str] = {
+        ConfigError: "config_wrong",
+        DecodeError: "unreadable",
+        StoreError: "store_failed",
+    }
+    return next((code for kind, code in codes.items() if isinstance(exc, kind)), "failed"), str(exc), ""
+
+
+def status_of(exc: ComityError) -> int:
+    """Return the exit status for an error."""
+    from comity.node.client import FormInvalidError, NodeUnreachableError, RoleForbiddenError, TokenWrongError
+    from comity.node.client.coalition_choice import UNDECIDED, UNKNOWN
+    from comity.node.client.dagster_webserver import OrchestratorUnreachableError
+
+    if isinstance(exc, NodeUnreachableError | OrchestratorUnreachableError):
+        return UNREACHABLE
+    if isinstance(exc, ConfigError | StoreError | TokenWrongError | RoleForbiddenError):
+        return USAGE
+    if isinstance(exc, FormInvalidError) and exc.code == FormInvalidError.default_code:
+        return USAGE
+    if described(exc)[0] in (UNDECIDED, UNKNOWN):
+        return USAGE
+    return NEGATIVE

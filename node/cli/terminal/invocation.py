@@ -1,0 +1,115 @@
+"""The running command, with its home and its coalition. The commands that it prints are completed for them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from comity.node.messages.commands import ACTING, LOOKING, NEED_COALITION, completed
+from comity.protocol.errors import ComityError
+
+if TYPE_CHECKING:
+    from comity.node.home.home import Home
+
+_TELL_THEMSELVES: Final = frozenset(
+    {"coalition join", "config check", "node doctor", "node start", "node status"}
+)
+"""Commands that say by themselves which coalition is out."""
+
+
+@dataclass(slots=True)
+class Running:
+    """One command.
+
+    Attributes:
+        names: its first word, and its first two words.
+        home: the home that it works with, once it has looked for one.
+        warned: the coalitions that it has named as out.
+    """
+
+    names: frozenset[str] = frozenset()
+    home: Home | None = None
+    is_local: bool = False
+    warned: set[str] = field(default_factory=set[str])
+
+    @property
+    def only_reads(self) -> bool:
+        return not self.names.isdisjoint(LOOKING)
+
+
+class Verbatim(str):
+    """A line with texts of users, in which nothing is completed."""
+
+    __slots__ = ()
+
+
+_RUNNING: Final[ContextVar[Running | None]] = ContextVar("running", default=None)
+
+
+def begin(words: Sequence[str]) -> None:
+    _RUNNING.set(Running(frozenset({" ".join(words[:1]), " ".join(words[:2])})))
+
+
+def running() -> Running:
+    return _RUNNING.get() or Running()
+
+
+def as_typed(text: str) -> str:
+    """Complete the commands in a text. Comments in rules stay as they are."""
+    if isinstance(text, Verbatim) or "comity " not in text or text.lstrip().startswith(("//", "#")):
+        return text
+    now = running()
+    if now.is_local and (home := now.home) is not None:
+        return completed(text, ACTING, "--home", lambda: str(home.path))
+    return completed(text, NEED_COALITION, "--coalition", lambda: _label(now.home))
+
+
+def _label(home: Home | None) -> str:
+    """The word that chooses the coalition; a placeholder if none is meant; empty if no word is needed."""
+    from comity.node.client.coalition_choice import label, present
+    from comity.node.home.home import find_home
+
+    with suppress(ComityError, OSError, RuntimeError):
+        place = home or find_home(None, os.environ)
+        if place.has_several:
+            from comity.node.coalition.memberships import belongings
+
+            found = belongings(place)
+            every = list(found.values())
+            one = found.get(place) if home is not None and place.undecided is None else None
+            chosen = present(every)
+            if one is None:
+                return "NAME" if len(chosen) > 1 else ""
+            return "" if chosen == [one] else label(one, every)
+    return ""
+
+
+def local_home(given: Path | None) -> Path | None:
+    """The home of the local node of the current folder, if the command only reads and there is no other home."""
+    from comity.node.home.home import HOME_VARIABLE, find_home
+
+    is_named = given is not None or HOME_VARIABLE in os.environ
+    if is_named or not running().only_reads or find_home(None, os.environ).config.exists():
+        return None
+    from comity.node.client.local_node import latest_local_node
+
+    node = latest_local_node(Path.cwd())
+    return node.home if node is not None else None
+
+
+def warnings_of(home: Home) -> list[str]:
+    """Say once for each coalition that is out that the command leaves it out."""
+    now = running()
+    if not home.has_several or not now.names.isdisjoint(_TELL_THEMSELVES):
+        return []
+    from comity.node.coalition.memberships import problems
+
+    new = {name: problem for name, problem in problems(home).values() if name not in now.warned}
+    now.warned.update(new)
+    effect = "answers lack its records" if now.only_reads else "nothing is done in it"
+    return [f"the coalition {name} is out, so {effect}: {problem}" for name, problem in new.items()]

@@ -1,0 +1,167 @@
+"""The lists of a node on the command line: the chosen entries, and the line about those that are left out."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+from comity.node.cli.terminal.output import console, show, table, warn
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from comity.node.cli.terminal.options import Lister
+    from comity.node.client.node_client import ListName
+    from comity.node.client.selections import Listed, Selection
+
+_PLACE: Final = re.compile(r"[0-9]{9,}(-[0-9a-f]+)?(,.*)?")
+REQUESTS_MAX: Final = 50
+"""Requests for one page, if few entries match: 100,000 records that are looked through, in some seconds."""
+
+
+def selection_of(at: Lister) -> Selection:
+    """The entries that a command was asked for.
+
+    Raises:
+        ConfigError: a time is malformed.
+    """
+    from comity.node.client.selections import Selection
+
+    return Selection(
+        since=seconds_of("--since", at.since),
+        before=at.before if _PLACE.fullmatch(at.before) else str(seconds_of("--before", at.before) or ""),
+        asset=at.asset,
+        data_class=at.data_class,
+        outcome=at.outcome,
+        person=at.person,
+        member=at.member,
+        limit=at.limit,
+    )
+
+
+def assets_wanted(at: Lister) -> str:
+    """The pattern of whole asset ids that a list was asked for; empty for all assets."""
+    if not at.asset:
+        return ""
+    from comity.protocol.spelling import whole_pattern
+
+    hand = at.hand()
+    return whole_pattern(at.asset, member=hand.config().member, domains=hand.domains(), of_everybody=True)
+
+
+def page_of(at: Lister, name: ListName) -> Listed:
+    """The entries of a list that a command was asked for, at most one page.
+
+    Raises:
+        ConfigError: as `selection_of`.
+        NodeError: as `NodeClient.listed`.
+    """
+    chosen = selection_of(at)
+    reader = at.hand().reader()
+    page = reader.listed(name, chosen)
+    for _ in range(REQUESTS_MAX):
+        # The node looks through a part of its records at a time, so that votes do not wait.
+        if page.rows or not page.next:
+            break
+        page = reader.listed(name, replace(chosen, before=page.next))
+    if not page.rows:
+        warn(_unknown_words(at, name, chosen), strict=False)
+    return page
+
+
+def _unknown_words(at: Lister, name: ListName, chosen: Selection) -> list[str]:
+    """Warnings about options that match no entry because nothing here has that name."""
+    if chosen == replace(chosen, asset="", data_class="", person="", member=""):
+        return []
+    from comity.attestation.policy.releases import class_within
+    from comity.node.signing.known_names import known_names, unknown_person
+
+    hand, found = at.hand(), list[str]()
+    known = known_names(hand)
+    if known is None:
+        return found
+    if chosen.member and chosen.member not in known.domains:
+        found += known.asset_warnings((f"{chosen.member}/**",))
+    if chosen.asset:
+        found += known.asset_warnings((assets_wanted(at),))
+    if name == "credentials":
+        found += known.class_warnings(filter(None, (chosen.data_class,)))
+    elif chosen.data_class and not any(class_within(each, chosen.data_class) for each in known.data_classes):
+        found += known.data_class_warnings((chosen.data_class,))
+    return found + unknown_person(hand, chosen.person)
+
+
+def seconds_of(name: str, text: str) -> int:
+    """Return the time that an option names, in seconds since 1970; 0 if the text is empty.
+
+    Raises:
+        ConfigError: the text is not a time.
+    """
+    try:
+        found = datetime.fromisoformat(text) if text else None
+    except ValueError as exc:
+        raise ConfigError(
+            f"{name} {text!r:.80} is not a time: write 2026-01-31, or 2026-01-31T18:00:00"
+        ) from exc
+    if found is None:
+        return 0
+    return max(0, int((found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp()))
+
+
+def show_list(page: Listed, at: Lister, people: Callable[[Console], None]) -> None:
+    """Print a list, and say which entries are not in it."""
+    show(page.rows, at.as_json, people)
+    say_left_out(page, at)
+
+
+def say_left_out(page: Listed, at: Lister) -> None:
+    """Say in one line how many entries were left out. With `--json` the error output says it.
+
+    If the options match no entry, the line repeats them, so that nobody takes the list for empty.
+    """
+    from comity.node.client.selections import LEFT_OUT_MAX
+
+    if page.next:
+        said = {
+            0: "Older entries are",
+            1: "1 older entry is",
+            LEFT_OUT_MAX + 1: f"More than {LEFT_OUT_MAX:,} older entries are",
+        }.get(page.left_out, f"{page.left_out:,} older entries are")
+        sys.stdout.flush()
+        (sys.stderr if at.as_json else sys.stdout).write(
+            f"{said} left out. For the next page: --before {page.next}. To choose: --since, --asset,"
+            " --class, --outcome, --person, --member.\n"
+        )
+    elif not page.rows and not at.as_json and (chosen := _options_of(at)):
+        console().print(f"The list has only entries that match {' '.join(chosen)}.")
+
+
+def _options_of(at: Lister) -> list[str]:
+    """The options that choose entries, as somebody would type them."""
+    given = {
+        "--since": at.since,
+        "--before": at.before,
+        "--asset": at.asset,
+        "--class": at.data_class,
+        "--outcome": at.outcome,
+        "--person": at.person,
+        "--member": at.member,
+    }
+    return [f"{name} {shlex.quote(value)}" for name, value in given.items() if value]
+
+
+def show_listed(
+    page: Listed,
+    at: Lister,
+    columns: Sequence[str],
+    cells: Callable[[Any], Sequence[object]],
+    empty: str,
+) -> None:
+    """Print a list: as JSON, or as a table with a row for each entry."""
+    show_list(page, at, lambda out: table(out, columns, map(cells, page.rows), empty))

@@ -1,0 +1,52 @@
+"""Counts, ids, times, assets and causes, as all commands write them for people."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from comity.node.messages.escaping import named, visible
+
+if TYPE_CHECKING:
+    from comity.node.client.answers import Term
+
+
+def counted(number: int, noun: str) -> str:
+    """A number of things in words: `1 row`, `2 rows`."""
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def slot_of(asset: str, partition: str) -> str:
+    """Return an asset with its partition, as commands take them: `orders@2026-12-01`."""
+    return f"{asset}@{named(partition)}" if partition else asset
+
+
+def short(record_id: str) -> str:
+    """Return the beginning of an id, which is enough to tell records apart."""
+    return record_id[:16]
+
+
+def when(seconds: int) -> str:
+    """Return a time for people, in UTC."""
+    from comity.protocol.toml_values import date_of
+
+    return date_of(seconds) if seconds else "-"
+
+
+def minute(seconds: int) -> str:
+    """Return a time for a cell of a table, in UTC, without its seconds. `--since` and `--before` take it."""
+    return f"{when(seconds)[:16]}Z" if seconds else "-"
+
+
+def own_name(asset: str, own: str) -> str:
+    """Return an asset as commands take it: without the domain if the member `own` writes it, and if that is clear."""
+    name = asset.removeprefix(f"{own}/")
+    first = visible(name).partition("/")[0]
+    return asset if "." in first or "*" in first else name
+
+
+def term(said: Term) -> str:
+    """Return a cause, a need or an obligation of an answer as text for people."""
+    from comity.node.client.forms import TermForm
+    from comity.node.messages.sentences import spelled
+
+    return spelled(TermForm(said["code"], said["parameters"], said["rule"], said["message"]))
