@@ -52,10 +52,12 @@ from comity.steps.node_access.permitted_work import (
     record_kept,
 )
 from comity.steps.node_access.preview_choice import preview_of
-from comity.steps.project_stores.kept_content import UNREAD, DataPlace, declared_content, paired, shaped
+from comity.steps.permits.checking import Result, require_within
+from comity.steps.permits.names import any_case
+from comity.steps.project_stores.kept_content import UNREAD, DataPlace, declared_content, shaped
 from comity.steps.storage.loaded_content import UNBOUND
 from comity.steps.storage.port import Measured
-from comity.steps.tables.formats import UnhashableError
+from comity.steps.tables.formats import UnhashableError, UnwritableError
 
 WHY_CHARS: Final = 300
 """Characters of a reason that the project's own code gives."""
@@ -311,10 +313,19 @@ def _record(
     refused: dict[str, list[str]] = {}
     for each in versions:
         output, content = allowed.get((each.asset, each.partition)), each.content
-        if output is not None and content.columns:
-            names = paired(content.columns, output.columns)
-            content = replace(content, columns=[names.get(name, name) for name in content.columns])
-        why = _excluded(each.asset, output, content, answer)
+        why = _excluded(each.asset, output, answer)
+        if output is not None and not why:
+            try:
+                content = replace(
+                    content,
+                    columns=require_within(
+                        Result(content.columns, folded=any_case, what="the table"), output
+                    ),
+                )
+            except UnwritableError as exc:
+                why = f"{exc}: make the asset again"
+        if not why and each.content is UNBOUND and not answer.records_unbound:
+            why = "nobody can tell what its data are: name their place in its metadata (comity/data)"
         if output is None or why:
             refused.setdefault(each.asset, []).append(why)
         else:
@@ -327,7 +338,7 @@ def _record(
         record_kept(
             [begun[output.asset, output.partition] for output, _ in some], [content for _, content in some]
         )
-        bound = all(content is not UNBOUND for _, content in some)
+        bound = all(content.bound_by != "nothing" for _, content in some)
         entry = AdoptedAsset(asset=asset, partitions=len(some), content="bound" if bound else "not bound")
         report["adopted"].append(entry)
     report["left_out"] += [
@@ -335,24 +346,11 @@ def _record(
     ]
 
 
-def _excluded(asset: str, output: PermittedOutput | None, content: Measured, answer: StepAnswer) -> str:
-    """Why a version may not enter lineage as it is; empty if it may."""
+def _excluded(asset: str, output: PermittedOutput | None, answer: StepAnswer) -> str:
+    """Why the permit allows nothing of an asset; empty if it allows something."""
     if output is None or output.mode not in ("execute", "restrict"):
         if answer.outcome == "ungoverned":
             return "no policy covers it"
         own = next((each for each in answer.left_out if each.asset.partition("/")[2] == asset), answer)
         return listed(own.causes or own.needs)
-    allowed = set(output.allowed(content.columns))
-    withheld = [name for name in content.columns if name not in allowed]
-    if withheld:
-        return f"the permit withholds {', '.join(withheld)}: make the asset again, and they are left out"
-    if output.obligations:
-        return f"the permit obliges to {listed(output.obligations)}: make the asset again"
-    if output.mode == "restrict" and not content.columns:
-        part = "a part" if output.all_columns else f"the columns {', '.join(output.columns) or '(none)'}"
-        return (
-            f"only {part} may be used, and nobody can tell which columns the data have: make the asset again"
-        )
-    if content is UNBOUND and not answer.records_unbound:
-        return "nobody can tell what its data are: name their place in its metadata (comity/data)"
     return ""

@@ -24,7 +24,7 @@ from comity.dagster_bridge.dagster_facts.step_facts import name_in
 from comity.node.client import LeftOut, PermittedOutput, StepAnswer, TermForm, WithheldForm
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.values import CONDITIONS, Change
-from comity.steps.dbt.plan import Built, ModelPlan, Plan, Results, write_plan
+from comity.steps.dbt.plan import Built, Plan, Results, write_plan
 from comity.steps.storage.loaded_content import UNBOUND
 from comity.steps.storage.port import Measured
 
@@ -52,12 +52,8 @@ class DbtModels:
 
     def plan(self, outputs: Iterable[PermittedOutput]) -> None:
         """Set what dbt may build. All partitions of a model are built by one statement, under the same permit."""
-        models: dict[str, ModelPlan] = {}
-        for output in outputs:
-            name = output.asset.partition("/")[2]
-            models[self.ids[name]] = ModelPlan(
-                output.asset, output.columns, output.obligations, output.withheld_keys, output.classed
-            )
+        # Keys and lists are given only to a command that runs.
+        models = {self.ids[each.asset.partition("/")[2]]: replace(each, values=None) for each in outputs}
         left_out = sorted(set(self.ids.values()) - models.keys())
         self._plan = replace(self._plan, models=models, left_out=left_out)
 

@@ -22,7 +22,7 @@ from comity.dagster_bridge.dagster_facts.project_managers import (
 )
 from comity.dagster_bridge.gate.kept_content import kept_by
 from comity.node.client import PermittedOutput
-from comity.steps.permits.obligations import NOT_ENFORCEABLE
+from comity.steps.permits.obligations import NOT_ENFORCEABLE, limits
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import UNREAD, KeptTable, shaped
 from comity.steps.project_stores.narrowed_value import narrowed
@@ -67,10 +67,9 @@ def stored_content(
             raise _unseen(manager, f"fails to load it ({type(exc).__name__})") from exc
         raise
     found = shaped(found, value if loaded is UNREAD else loaded, given.restricted)
-    is_limited = held.restricts or bool(held.permitted.columns)
     is_new = paths is not None and (replaces_whole(manager) or not given.had_data)
     if held.needs_place(type(value)) or (
-        not is_limited and (is_new or loaded is not UNREAD or not is_table(value))
+        not limits(held.permitted) and (is_new or loaded is not UNREAD or not is_table(value))
     ):
         return found
     if loaded is not UNREAD or paths is None or replaces_whole(manager):

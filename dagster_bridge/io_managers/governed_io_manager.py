@@ -8,7 +8,7 @@ it. It parses exactly the content that was hashed.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias, TypeVar, cast
@@ -52,7 +52,7 @@ from comity.node.client.connections import HOME_VARIABLE
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import NodePlace, node_place
-from comity.steps.permits.obligations import changes_values, obliged_columns
+from comity.steps.permits.obligations import changes_values, withheld_groups
 from comity.steps.storage.declared import Declared
 from comity.steps.storage.file_system import make_private
 from comity.steps.storage.files import FileError, FileMissingError
@@ -139,7 +139,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         from comity.steps.tables.data_frames import Wanted
 
         if issubclass(kind, self._written_kind):
-            return changes_values(permitted) or _unseen_groups(permitted) is None
+            return changes_values(permitted) or not withheld_groups(permitted)
         wanted = Wanted.of(kind, None)
         is_table = wanted.kind is not None or hasattr(kind, "__arrow_c_stream__")
         return is_table or (wanted.by_partition and bool(permitted.partition))
@@ -373,9 +373,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             value = sample if written else marked(sample, kind_of(value))
         if isinstance(value, self._written_kind):
             prepared = storage.adopt(value, permitted)
-            restricted: Restricted | None = getattr(prepared, "restricted", None)
-            if restricted is None and prepared.beyond is None:
-                prepared = replace(prepared, beyond=_unseen_groups(permitted))
+            restricted: Restricted | None = prepared.restricted
         else:
             restricted = within(value, permitted)
             table = restricted.table
@@ -490,18 +488,6 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         folder = self._folder() / _INTERMEDIATE
         make_private(folder)
         return values_in(folder)
-
-
-def _unseen_groups(permitted: PermittedOutput) -> UnwritableError | None:
-    """The error for a written table that may not have the column by which its permit leaves out rows; else None."""
-    obliged = obliged_columns(permitted)
-    for column in sorted(obliged.difference(permitted.allowed(obliged))):
-        message = (
-            f"the permit leaves out rows by the column {column!r}, which it withholds, so nobody can see that these"
-            " rows are gone: return the table with that column"
-        )
-        return UnwritableError(TermForm("obligation_column_missing", {"column": column}, message=message))
-    return None
 
 
 def _mapping(value: object) -> Mapping[object, object]:

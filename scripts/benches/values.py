@@ -13,7 +13,7 @@ import pyarrow as pa
 from benches.figures import figure, lines, machine
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.value_forms import PermitValues
-from comity.steps.permits.restriction import restrict
+from comity.steps.permits.restriction import restricted
 
 
 def main() -> None:
@@ -30,7 +30,7 @@ def main() -> None:
         "t", "", "restrict", ["id"], all_columns=True, obligations=terms, values=values
     )
     works = {
-        "pseudonym": lambda: restrict(table, permitted),
+        "pseudonym": lambda: restricted(table, permitted),
         "sha256": lambda: [hashlib.sha256(each).digest() for each in texts],
     }
     taken: dict[str, list[float]] = {name: [] for name in works}

@@ -34,12 +34,13 @@ from comity.protocol.values import (
     columns_of,
     for_columns,
 )
+from comity.steps.permits.names import any_case, named, replaced_names
 from comity.steps.permits.obligations import changes_in
 from comity.steps.permits.replacing import (
     chosen_by_agent,
     has_pseudonyms,
     is_pseudonym,
-    require_replaced,
+    meets,
     stays,
     texts_in,
 )
@@ -91,7 +92,7 @@ def still_to_meet(permitted: PermittedOutput) -> list[TermForm]:
         if not done:
             left.append(term)
         elif f"class={term.parameters.get('class')}" not in done:
-            others = (each for each in columns if each.casefold() not in done)
+            others = (each for each in columns if any_case(each) not in done)
             parameters = for_columns(term.parameters, others) if columns else [term.parameters]
             left += (replace(term, parameters=each) for each in parameters)
     return left
@@ -102,27 +103,27 @@ def served(files: Sequence[str], permitted: PermittedOutput, step: Replaced) -> 
     values = _values(permitted)
     columns = list(dict.fromkeys(name for file in files for name in pq.read_schema(file).names))
     lists = {
-        (_list_of(term, values), name.casefold())
+        (_list_of(term, values), any_case(name))
         for term in permitted.obligations
         if term.code in LISTS
         for name in columns_of(term.parameters)
     }
     table = Served(files, columns, frozenset(), frozenset(), frozenset(lists), bool(values.by_agent()))
     changes = changes_in(term for term in permitted.obligations if term.code not in CONDITIONS)
-    kinds = {each.column.casefold(): str(each.amount) for each in changes if each.code == PSEUDONYM}
+    kinds = {any_case(each.column): str(each.amount) for each in changes if each.code == PSEUDONYM}
     earlier = [replace(each, lists=()) for each in values.replaced() if each.code == PSEUDONYM]
     found, keys = set[Replaced](), set[str]()
     for column in _with_pseudonyms(files) if kinds or earlier else ():
         before, kind = pseudonyms_in(earlier, column), kinds.get(column, "")
-        named = [each for each in before if each.column == column]
-        is_kept = bool(named) and all(each.stays and each.kind == kind for each in named)
+        own = [each for each in before if each.column == column]
+        is_kept = bool(own) and all(each.stays and each.kind == kind for each in own)
         if kind in values.keys and not is_kept and not table.by_agent:
             key = key_id(values.keys[kind]).hex()
-            found |= after(named, replace(step, column=column, kind=kind, keys=(key,)))
+            found |= after(own, replace(step, column=column, kind=kind, keys=(key,)))
             keys.add(f"{kind}:{key}")
         else:
             is_one = all(one.joins(other) for one, other in combinations(before, 2))
-            found.update(replace(each, column=column if named or is_one else "") for each in before)
+            found.update(replace(each, column=column if own or is_one else "") for each in before)
     return replace(table, pseudonyms=frozenset(found), keys=frozenset(keys))
 
 
@@ -132,8 +133,8 @@ def _with_pseudonyms(files: Iterable[str]) -> set[str]:
     for name in files:
         with pq.ParquetFile(name) as file:
             for batch in file.iter_batches():
-                new = (each for each in batch.schema.names if each.casefold() not in found)
-                found.update([each.casefold() for each in new if has_pseudonyms(batch.column(each))])
+                new = (each for each in batch.schema.names if any_case(each) not in found)
+                found.update([any_case(each) for each in new if has_pseudonyms(batch.column(each))])
     return found
 
 
@@ -168,15 +169,15 @@ class Result:
             UnwritableError: `obligation_column_invalid`.
         """
         changes = changes_in(term for term in permitted.obligations if term.code not in CONDITIONS)
-        replaced = {each.column.casefold() for each in changes}
-        others = [name for name in permitted.allowed(self.sources) if name.casefold() not in replaced]
+        replaced = replaced_names(self.sources, permitted)
+        others = [name for name in permitted.allowed(self.sources) if name not in replaced]
         for change in changes:
-            name = change.column.casefold()
-            read = {each.casefold() for each in self._sources_of(name)}
+            name = any_case(change.column)
+            read = {any_case(each) for each in self._sources_of(name)}
             hidden = {name} if name in read else {name, *read}
             for other in others:
                 for source in self.sources[other]:
-                    if source.casefold() in hidden and not self._is_replaced(replace(change, column=source)):
+                    if any_case(source) in hidden and not self._is_replaced(replace(change, column=source)):
                         said = (
                             f"the permit asks for {change.code} of the column {change.column!r}, and the column"
                             f" {other!r} is made from {source!r} and would keep its values: leave {other!r} out"
@@ -184,15 +185,11 @@ class Result:
                         raise unwritable("obligation_column_invalid", said, column=other)
 
     def _sources_of(self, column: str) -> list[str]:
-        return [each for name, some in self.sources.items() if name.casefold() == column for each in some]
+        return [each for name in named(self.sources, column) for each in self.sources[name]]
 
     def _is_replaced(self, change: Change) -> bool:
-        try:
-            for batch in (each for table in self.tables for each in table.batches(change.column)):
-                require_replaced(batch, [change])
-        except UnwritableError:
-            return False
-        return True
+        batches = (each for table in self.tables for each in table.batches(change.column))
+        return all(meets(batch.column(0), change, PermitValues()) for batch in batches)
 
     def held(self, file: str, permitted: PermittedOutput) -> tuple[PermittedOutput, list[str], bool]:
         """The permit for the result in a file, the keys for its record, and whether a list is applied to it.
@@ -202,7 +199,7 @@ class Result:
         """
         earlier = Earlier(sorted(each for table in self.tables for each in table.pseudonyms))
         values = replace(permitted.values or PermitValues(), earlier={permitted.asset: earlier})
-        met = lists_met([({name.casefold() for name in each.columns}, each.lists) for each in self.tables])
+        met = lists_met([({any_case(name) for name in each.columns}, each.lists) for each in self.tables])
         result = Served([file], list(self.sources), frozenset(), frozenset(), frozenset(), by_agent=True)
         terms, lists, computed = list[TermForm](), dict(values.lists), set[str]()
         for term in permitted.obligations:
@@ -213,9 +210,8 @@ class Result:
                 # Rows without a value are still left out.
                 lists[""] = ListedValues(b"", b"")
             terms.append(TermForm(WITHOUT_LISTED, {**term.parameters, "list": ""}) if is_met else term)
-        allowed = {name.casefold() for name in permitted.allowed(self.sources)}
         for change in changes_in(permitted.obligations):
-            if change.code == PSEUDONYM and change.column.casefold() in allowed:
+            if change.code == PSEUDONYM and named(permitted.allowed(self.sources), change.column):
                 texts = _texts(result, change)
                 if any(map(is_pseudonym, texts)) and stays(change, values):
                     texts = {each for each in texts if not is_pseudonym(each)}
@@ -235,7 +231,7 @@ class Result:
             of_agents: whether tables count whose values an agent has chosen.
         """
         tables = [each for each in self.tables if of_agents or not each.by_agent]
-        for source in self._sources_of(change.column.casefold()):
+        for source in self._sources_of(change.column):
             for batch in (each for table in tables for each in table.batches(source)) if texts else ():
                 with suppress(UnwritableError):
                     texts -= texts_in(batch.column(0), change)
@@ -245,6 +241,6 @@ class Result:
 
 
 def _texts(table: Served, change: Change) -> set[bytes]:
-    names = (name for name in table.columns if name.casefold() == change.column.casefold())
+    names = named(table.columns, change.column)
     columns: Iterator[Any] = (batch.column(0) for name in names for batch in table.batches(name))
     return set[bytes]().union(*(texts_in(column, change) for column in columns))

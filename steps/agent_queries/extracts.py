@@ -22,6 +22,7 @@ from comity.steps.agent_queries.extract_values import Result, Served, served, st
 from comity.steps.agent_queries.sources import Source, Wanted
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.permitted_work import BegunOutput, begin_work, listed
+from comity.steps.permits.names import any_case, as_permitted
 from comity.steps.permits.restriction import restricted
 from comity.steps.storage.declared import NOTHING
 from comity.steps.storage.files import AssetFolder, read_own
@@ -158,11 +159,8 @@ def _restricted(value: Any, permitted: PermittedOutput, met: Sequence[TermForm])
     if not isinstance(value, pa.RecordBatchReader):
         value = arrow_table(value)
         # Many databases return names in capitals.
-        recorded = {name.casefold(): name for name in permitted.columns if name not in value.column_names}
-        if renamed := {
-            name: recorded[name.casefold()] for name in value.column_names if name.casefold() in recorded
-        }:
-            value = value.rename_columns([renamed.get(name, name) for name in value.column_names])
+        names = as_permitted(value.column_names, permitted.columns, any_case)
+        value = value if names == value.column_names else value.rename_columns(names)
     done = [
         (each.code, each.parameters)
         for each in met

@@ -17,8 +17,8 @@ from typing import Any, Final
 
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.values import CONDITIONS, FIXED, Change
-from comity.steps.permits.replacing import fixed_value, replaced, require_replaced, row_test
-from comity.steps.tables.arrow import pa, pc
+from comity.steps.permits.replacing import fixed_value, meets, replaced, row_test
+from comity.steps.tables.arrow import pa
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 _IN_ARROW: Final = {
@@ -121,26 +121,14 @@ class Changer:
                 while self._tables:
                     self._cursor.execute(f"drop table {self._tables.pop()}")
 
-    def require_changed(self, table: str, changes: Iterable[Change]) -> None:
-        """Check that columns have the form of their replacements, and that rows meet their conditions.
-
-        Raises:
-            UnwritableError: the table has other values or rows.
-        """
-        for change in changes:
-            with _shielded(change):
-                if _empties(change):
-                    self._cursor.execute(f"select count({self._quote(change.column)}) from {table}")
-                    is_met = not self._cursor.fetchall()[0][0]
-                else:
-                    _, found = self._distinct(f"{table} as comity_rows", change, self._text(change.column))
-                    if change.code not in CONDITIONS:
-                        require_replaced(pa.table({change.column: found}), [change])
-                        continue
-                    is_met = pc.all(row_test(change, self._values)(found)).as_py() is not False
-            if not is_met:
-                said = f"the table has values in {change.column!r} that {change.code} does not allow"
-                raise unwritable("staged_values_not_permitted", said, column=change.column)
+    def meets(self, table: str, change: Change) -> bool:
+        """As `replacing.meets`, for a column of a table."""
+        with _shielded(change):
+            if _empties(change):
+                self._cursor.execute(f"select count({self._quote(change.column)}) from {table}")
+                return not self._cursor.fetchall()[0][0]
+            _, found = self._distinct(f"{table} as comity_rows", change, self._text(change.column))
+            return meets(pa.chunked_array([found]), change, self._values)
 
     def _mapping(self, rows: str, change: Change) -> str:
         """A table with the original values that stay, as `_key` gives them, and the replacement of each."""

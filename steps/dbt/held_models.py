@@ -5,27 +5,24 @@ from __future__ import annotations
 import re
 import threading
 from collections import defaultdict
-from collections.abc import Container
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 
-from comity.node.client import TermForm
+from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.earlier_values import without_lists
 from comity.node.client.value_forms import PermitValues
+from comity.protocol.values import Change
 from comity.steps.dbt.internals import ADAPTERS, Model
 from comity.steps.dbt.lost_classes import require_classed_history, without_lost_classes
-from comity.steps.dbt.narrowing import (
-    Withheld,
-    known_obligations,
-    narrow,
-    permitted_names,
-    require_changed,
-    within_obligations,
-)
-from comity.steps.dbt.plan import Built, ModelPlan, Plan, Results, private
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.dbt.narrowing import Withheld, narrow, within_obligations, without_small_groups
+from comity.steps.dbt.plan import Built, Plan, Results, private
+from comity.steps.permits.checking import Result, require_within
+from comity.steps.permits.names import allowed_names, groups_for
+from comity.steps.permits.obligations import Obliged
+from comity.steps.tables.formats import UnwritableError, unwritable
 
 
 class HeldModels:
@@ -65,9 +62,9 @@ class HeldModels:
         try:
             permitted = self._plan.models[model.id] = without_lost_classes(model, permitted)
             require_classed_history(model, permitted, self._withheld_above(model))
-            if not permitted.is_limited:
+            if not _is_limited(permitted):
                 return
-            found = narrow(model, permitted, self._values_of(model))
+            found = narrow(model, replace(permitted, values=self._values_of(model)))
         except UnwritableError as exc:
             raise self._refuse(model, exc.cause) from exc
         if model.adds_to_table() and _excess(model, permitted):
@@ -96,10 +93,17 @@ class HeldModels:
             return
         if table := self._withheld[model.id].table:
             model.drop(table)
-            self._require_changed(model, permitted)
-        if excess := _excess(model, permitted):
-            place = _withhold(model, permitted)
-            rest = f"All of it is in {place}. Its permitted part stays" if place else "The view is dropped"
+        if excess := _excess(model, replace(permitted, values=self._plan.values)):
+            if table:
+                # A hook has written into it, and nobody can tell which rows are the hook's.
+                rest = (
+                    f"The table is emptied. All of it is in {model.withhold((), f'delete from {model.name}')}"
+                )
+            else:
+                place = _withhold(model, permitted)
+                rest = (
+                    f"All of it is in {place}. Its permitted part stays" if place else "The view is dropped"
+                )
             message = f"{permitted.asset}: {excess.message}. {rest}"
             raise self._refuse(model, replace(excess, message=message))
         from comity.steps.dbt.relation_content import relation_content
@@ -113,7 +117,7 @@ class HeldModels:
                 content.size,
                 content.media_type,
                 content.rows,
-                list(permitted_names(content.columns, permitted, model.folded).values()),
+                list(allowed_names(content.columns, permitted, model.folded).values()),
                 content.bound_by,
                 sorted(withheld.columns),
                 withheld.rows,
@@ -163,15 +167,6 @@ class HeldModels:
         above = model.ancestors() if withheld and model.keeps_table else ()
         return {column for name in above for column in withheld.get(name, ())}
 
-    def _require_changed(self, model: Model, permitted: ModelPlan) -> None:
-        """Empty a table into which a hook has written values that the permit does not allow."""
-        try:
-            require_changed(model, permitted, self._plan.values)
-        except UnwritableError as exc:
-            place = model.withhold((), f"delete from {model.name}")
-            message = f"{permitted.asset}: {exc.cause.message}. The table is emptied. All of it is in {place}"
-            raise self._refuse(model, replace(exc.cause, message=message)) from None
-
     def _refuse(self, model: Model, problem: TermForm) -> Exception:
         with self._lock:
             known = self._problems.setdefault(model.id, problem)
@@ -185,64 +180,74 @@ class HeldModels:
             file.write(msgspec.json.encode(built) + b"\n")
 
 
-def _withhold(model: Model, permitted: ModelPlan) -> str:
+def _withhold(model: Model, permitted: PermittedOutput) -> str:
     """Take out of a table what the permit withholds. Returns the name of a table that has all of it.
 
     The name is empty for a view, which is dropped.
     """
-    types = model.columns(f"select * from {model.name}")
-    filled = _filled(model, list(types))
-    allowed = permitted_names(types, permitted, model.folded)
-    removal = ""
+    relation = BuiltRelation(model)
+    filled, removal = relation.filled(relation.names), ""
     # Small groups can only be found by columns that have values.
     obligations = [
-        each for each in known_obligations(permitted, types, model.folded) if each.column in filled
+        each for each in groups_for(relation.names, permitted, model.folded) if each.column in filled
     ]
     if obligations:
         row = model.quote(model.row_id)
-        kept = within_obligations(model.name, {model.row_id: ""} | types, obligations, model.quote)
+        kept = without_small_groups(model, model.name, {model.row_id: ""} | relation.types, obligations)
         removal = (
             f"delete from {model.name} as comity_old where not exists"
-            f" (select 1 from ({kept}) as comity_kept where comity_kept.{row} = comity_old.{row})"
+            f" (select 1 from {kept} as comity_kept where comity_kept.{row} = comity_old.{row})"
         )
-    return model.withhold([name for name in filled if _is_excess(model, name, allowed)], removal)
+    allowed = allowed_names(relation.names, permitted, model.folded)
+    return model.withhold(
+        [name for name in filled if name not in allowed and not relation.is_own(name)], removal
+    )
 
 
-def _filled(model: Model, names: list[str]) -> list[str]:
-    """The columns that have values."""
-    counts = ", ".join(f"count({model.quote(name)})" for name in names)
-    found = model.numbers(f"select {counts} from {model.name}") if names else ()
-    return [name for name, count in zip(names, found, strict=True) if count]
+def _is_limited(permitted: PermittedOutput) -> bool:
+    """Whether a model may have more than its permit allows."""
+    return bool(permitted.columns or permitted.obligations or permitted.withheld_keys)
 
 
-def _is_excess(model: Model, name: str, allowed: Container[str]) -> bool:
-    return name not in allowed and model.folded(name) not in model.own_columns
-
-
-def _excess(model: Model, permitted: ModelPlan) -> TermForm | None:
+def _excess(model: Model, permitted: PermittedOutput) -> TermForm | None:
     """The excess of a built relation over its permit. An older table may have more, and a hook may add to it."""
-    if not permitted.is_limited:
-        return None
-    columns = model.columns(f"select * from {model.name}")
-    allowed = permitted_names(columns, permitted, model.folded)
-    # A column without values only keeps the shape of the table.
-    if filled := _filled(model, sorted(name for name in columns if _is_excess(model, name, allowed))):
-        return TermForm(
-            "staged_column_not_permitted",
-            {"asset": permitted.asset, "column": filled[0]},
-            message=f"the table has values in the column {filled[0]!r}, which the permit withholds",
-        )
-    # Rows were removed by a column that is withheld before that column was.
-    obligations = [
-        each for each in known_obligations(permitted, columns, model.folded) if each.column in allowed
-    ]
-    if obligations:
-        within = within_obligations(model.name, columns, obligations, model.quote)
-        before, after = model.count_rows(model.name, f"({within})")
-        if before > after:
-            return TermForm(
-                "staged_rows_not_permitted",
-                {"asset": permitted.asset},
-                message=f"the permit withholds {before - after} of {before} rows, by small groups or low counts",
-            )
+    try:
+        if _is_limited(permitted):
+            require_within(BuiltRelation(model), permitted)
+    except UnwritableError as exc:
+        return replace(exc.cause, parameters={"asset": permitted.asset, **exc.cause.parameters})
     return None
+
+
+class BuiltRelation(Result):
+    """The table or view of a model, as its database shows it. Only distinct values and numbers leave the database."""
+
+    def __init__(self, model: Model) -> None:
+        self._model, self.types = model, model.columns(f"select * from {model.name}")
+        super().__init__(list(self.types), lambda _: (), "added_to", model.folded, what="the table")
+
+    def filled(self, names: Sequence[str]) -> list[str]:
+        """The columns that have values. The others only keep the shape of the table."""
+        counts = ", ".join(f"count({self._model.quote(name)})" for name in names)
+        found = self._model.numbers(f"select {counts} from {self._model.name}") if names else ()
+        return [name for name, count in zip(names, found, strict=True) if count]
+
+    def is_own(self, name: str) -> bool:
+        """Whether dbt has added a column by itself."""
+        return self.folded(name) in self._model.own_columns
+
+    def require_without(self, names: Sequence[str]) -> None:
+        for name in self.filled(sorted(name for name in names if not self.is_own(name))):
+            said = f"the table has values in the column {name!r}, which the permit withholds"
+            raise unwritable("staged_column_not_permitted", said, column=name)
+
+    def meets(self, change: Change, values: PermitValues) -> bool:
+        from comity.steps.dbt.changed_rows import Changer
+
+        model = self._model
+        return Changer(model.driver_connection.cursor(), model.quote, values).meets(model.name, change)
+
+    def too_few(self, obliged: Obliged) -> int:
+        within = within_obligations(self._model.name, self.types, [obliged], self._model.quote)
+        before, after = self._model.count_rows(self._model.name, f"({within})")
+        return before - after

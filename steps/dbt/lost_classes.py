@@ -10,20 +10,19 @@ from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING
 
-from comity.node.client import TermForm
+from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.sql.columns import ALL_COLUMNS
 from comity.node.client.sql.sources import sql_sources
 from comity.protocol.column_classes import KEY_BYTES, column_key
 from comity.protocol.spelling import column_spelled
 from comity.steps.dbt.narrowing import require_anew
-from comity.steps.dbt.plan import ModelPlan
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
     from comity.steps.dbt.internals import Model
 
 
-def without_lost_classes(model: Model, permitted: ModelPlan) -> ModelPlan:
+def without_lost_classes(model: Model, permitted: PermittedOutput) -> PermittedOutput:
     """The plan of a model, which also withholds the columns that turn out to be made from a withheld class.
 
     Raises:
@@ -55,7 +54,7 @@ def without_lost_classes(model: Model, permitted: ModelPlan) -> ModelPlan:
     return replace(permitted, withheld_keys="".join(sorted(withheld | more)))
 
 
-def require_classed_history(model: Model, permitted: ModelPlan, lacking: Collection[str]) -> None:
+def require_classed_history(model: Model, permitted: PermittedOutput, lacking: Collection[str]) -> None:
     """Check that older rows have no unclassed values in a column that is now withheld before it reaches the model.
 
     A column keeps the classes of the version before. But the table may be older than its records.
@@ -91,7 +90,7 @@ def _has_values(model: Model, rows: str, name: str) -> bool:
     return model.numbers(f"select count({model.quote(name)}) from {rows} as comity_rows")[0] > 0
 
 
-def _sources(model: Model, permitted: ModelPlan) -> Iterable[tuple[str, Collection[str]]]:
+def _sources(model: Model, permitted: PermittedOutput) -> Iterable[tuple[str, Collection[str]]]:
     """The sources of each column of a model.
 
     Raises:
@@ -123,6 +122,6 @@ def _keys(joined: str) -> set[str]:
     return {joined[at : at + 2 * KEY_BYTES] for at in range(0, len(joined), 2 * KEY_BYTES)}
 
 
-def _refused(permitted: ModelPlan, message: str) -> UnwritableError:
+def _refused(permitted: PermittedOutput, message: str) -> UnwritableError:
     said = f"{permitted.asset}: {message}"
     return UnwritableError(TermForm("columns_undeclared", {"asset": permitted.asset}, message=said))

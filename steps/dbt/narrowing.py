@@ -5,25 +5,21 @@ The obligations mean the same as in `permits/restriction.py`, which removes rows
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
-from comity.node.client import TermForm
-from comity.node.client.value_forms import PermitValues
-from comity.protocol.column_classes import names_without
-from comity.protocol.spelling import column_spelled
-from comity.protocol.values import CONDITIONS, VALUE_OBLIGATIONS, Change
-from comity.steps.dbt.plan import ModelPlan
+from comity.node.client import PermittedOutput, TermForm
+from comity.protocol.values import VALUE_OBLIGATIONS
+from comity.steps.permits.names import allowed_names, changes_for, groups_for, require_columns
+from comity.steps.permits.obligations import MIN_COUNT, PASSES_MAX, Obliged, changes_values, endless
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
     from comity.steps.dbt.internals import Model
-    from comity.steps.permits.obligations import Obliged
 
 PASSES: Final = 8
-"""Removing a group of one column can make a group of another column too small. So several columns need several passes.
-Groups that are too small after the last pass are found when the built relation is checked."""
+"""Passes over the groups of several columns that a query gets at a time. The rows of a view may need more tomorrow."""
 
 _WITH_NAN: Final = frozenset({"FLOAT", "DOUBLE", "NUMBER", "700", "701", "1700"})
 """The codes of types that have a NaN: those of DuckDB, and of PostgreSQL (float4, float8, numeric)."""
@@ -39,22 +35,27 @@ class Withheld:
     """The temporary table from which the model is built, if the permit has obligations about values."""
 
 
-def narrow(model: Model, permitted: ModelPlan, values: PermitValues | None = None) -> Withheld:
+def narrow(
+    model: Model,
+    permitted: PermittedOutput,
+) -> Withheld:
     """Change the query of a model so that it has only permitted columns, rows and values.
 
     Raises:
         UnwritableError: the model cannot be narrowed, or nothing of it is permitted.
     """
     if model.kind in ("seed", "python"):
-        known_obligations(permitted)
         _require_whole(model, permitted)
         return Withheld()
     require_anew(model, permitted)
     model.run_pre_hooks()
     types = model.columns(model.sql)
     names = list(types)
-    obligations = known_obligations(permitted, names, model.folded)
-    allowed = permitted_names(names, permitted, model.folded)
+    try:
+        obligations = groups_for(names, permitted, model.folded)
+    except UnwritableError as exc:
+        raise _refused("restriction_not_enforceable", permitted, str(exc)) from exc
+    allowed = allowed_names(names, permitted, model.folded)
     withheld = set(names) - set(allowed)
     if not withheld and not permitted.obligations:
         return Withheld()
@@ -74,12 +75,12 @@ def narrow(model: Model, permitted: ModelPlan, values: PermitValues | None = Non
         )
     rows = f"({model.sql}\n)"
     table, removed = "", 0
-    if _changes_values(permitted):
+    if changes_values(permitted):
         counted_by = (each.column for each in obligations)
-        table, removed = _changed(model, permitted, values, names, {*allowed, *counted_by})
+        table, removed = _changed(model, permitted, names, {*allowed, *counted_by})
         rows, types = table, model.columns(f"select * from {table}")
     if obligations:
-        whole, rows = rows, f"({within_obligations(rows, types, obligations, model.quote)})"
+        whole, rows = rows, without_small_groups(model, rows, types, obligations)
         # A query that depends on its own table gives other rows once the model is built. So the rows are counted now.
         before, after = model.count_rows(whole, rows)
         removed += before - after
@@ -91,11 +92,7 @@ def narrow(model: Model, permitted: ModelPlan, values: PermitValues | None = Non
     return Withheld(withheld, removed, table)
 
 
-def _changes_values(permitted: ModelPlan) -> bool:
-    return any(term.code in VALUE_OBLIGATIONS for term in permitted.obligations)
-
-
-def require_anew(model: Model, permitted: ModelPlan) -> None:
+def require_anew(model: Model, permitted: PermittedOutput) -> None:
     """Check that dbt builds a whole table from the query alone, if the permit has obligations about values.
 
     Nobody can tell whether older rows meet today's permit.
@@ -103,7 +100,7 @@ def require_anew(model: Model, permitted: ModelPlan) -> None:
     Raises:
         UnwritableError: it does not.
     """
-    if not _changes_values(permitted):
+    if not changes_values(permitted):
         return
     if model.materialized not in ("table", "incremental"):
         cure = f"This model is materialized as {model.materialized}. Set materialized='table'"
@@ -121,46 +118,17 @@ def require_anew(model: Model, permitted: ModelPlan) -> None:
     raise _refused("restriction_not_enforceable", permitted, said)
 
 
-def _changed(
-    model: Model, permitted: ModelPlan, values: PermitValues | None, names: list[str], needed: set[str]
-) -> tuple[str, int]:
+def _changed(model: Model, permitted: PermittedOutput, names: list[str], needed: set[str]) -> tuple[str, int]:
     """A temporary table with the changed rows of a model, and the number of rows that conditions have left out."""
     from comity.steps.dbt.changed_rows import Changer
-    from comity.steps.permits.obligations import changes_in
-    from comity.steps.permits.replacing import for_table
 
+    values = permitted.values and permitted.values.of(permitted.asset)
     try:
-        found = for_table(changes_in(permitted.obligations), names, is_listed=bool(permitted.columns))
-        changes = [each for each in found if each.code in CONDITIONS or each.column in needed]
-        changer = Changer(
-            model.driver_connection.cursor(), model.quote, values and values.of(permitted.asset)
-        )
-        table, before = changer.changed(model.sql, names, changes, needed)
+        changer = Changer(model.driver_connection.cursor(), model.quote, values)
+        table, before = changer.changed(model.sql, names, changes_for(names, permitted, needed), needed)
     except UnwritableError as exc:
         raise UnwritableError(replace(exc.cause, message=f"{permitted.asset}: {exc.cause.message}")) from None
     return table, before - model.count_rows(table)[0]
-
-
-def require_changed(model: Model, permitted: ModelPlan, values: PermitValues | None) -> None:
-    """Check the values of a built table. A condition can be checked only if its column has the original values.
-
-    Raises:
-        UnwritableError: the table has values or rows that the permit does not allow.
-    """
-    from comity.steps.dbt.changed_rows import Changer
-    from comity.steps.permits.obligations import changes_in
-
-    allowed = permitted_names(model.columns(f"select * from {model.name}"), permitted, model.folded)
-    changes = [
-        Change(each.code, name, each.how, each.amount)
-        for each in changes_in(permitted.obligations)
-        for name in allowed
-        if name.casefold() == each.column.casefold()
-    ]
-    replacing = {each.column for each in changes if each.code not in CONDITIONS}
-    checked = (each for each in changes if each.code not in CONDITIONS or each.column not in replacing)
-    changer = Changer(model.driver_connection.cursor(), model.quote, values and values.of(permitted.asset))
-    changer.require_changed(model.name, checked)
 
 
 def _without_enums(model: Model, rows: str, names: list[str]) -> dict[str, str]:
@@ -188,39 +156,20 @@ def _column(quoted: str, kind: str, *, empty: bool) -> str:
     )
 
 
-def permitted_names(
-    names: Iterable[str], permitted: ModelPlan, folded: Callable[[str], str]
-) -> dict[str, str]:
-    """The names that the permit allows, each with its form in the permit. An empty list of columns does not limit them.
-
-    Args:
-        folded: the form in which the database compares names.
-    """
-    if permitted.withheld_keys:
-        return {name: name for name in names_without(names, bytes.fromhex(permitted.withheld_keys))}
-    allowed = {folded(column_spelled(name)): name for name in permitted.columns}
-    found = {name: folded(column_spelled(name)) for name in names}
-    return {name: allowed.get(form, name) for name, form in found.items() if not allowed or form in allowed}
-
-
-def known_obligations(
-    permitted: ModelPlan, names: Iterable[str] = (), folded: Callable[[str], str] = str
-) -> list[Obliged]:
-    """The obligations of a permit about groups and counts, which name columns as the given names do.
-
-    Raises:
-        UnwritableError: one is unknown or invalid.
-    """
-    if not permitted.obligations:
-        return []
-    from comity.steps.permits.obligations import all_obliged
-
-    try:
-        found = all_obliged(permitted.obligations)
-    except UnwritableError as exc:
-        raise _refused("restriction_not_enforceable", permitted, str(exc)) from exc
-    known = {folded(name): name for name in names}
-    return [replace(each, column=known.get(folded(each.column), each.column)) for each in found]
+def without_small_groups(
+    model: Model, rows: str, types: dict[str, str], obligations: Sequence[Obliged]
+) -> str:
+    """As `within_obligations`, in parentheses, and with as many passes as today's rows need."""
+    kept = f"({within_obligations(rows, types, obligations, model.quote)})"
+    if sum(each.code != MIN_COUNT for each in obligations) <= 1:
+        return kept
+    again = within_obligations("comity_kept", types, obligations, model.quote)
+    lost = f"(select count(*) from comity_kept) - (select count(*) from ({again}) as comity_again)"
+    for _ in range(PASSES_MAX // PASSES):
+        if not model.numbers(f"with comity_kept as materialized {kept} select {lost}")[0]:
+            return kept
+        kept = f"({within_obligations(kept, types, obligations, model.quote)})"
+    raise endless()
 
 
 def within_obligations(
@@ -235,9 +184,6 @@ def within_obligations(
     Raises:
         UnwritableError: the rows lack a column.
     """
-    from comity.steps.permits.obligations import MIN_COUNT
-    from comity.steps.permits.restriction import require_columns
-
     require_columns(types, obligations)
     names = ", ".join(map(quote, types))
     # A missing number is no proof that it is enough. Databases take NaN for the largest number.
@@ -249,16 +195,13 @@ def within_obligations(
     ]
     found = f"select {names} from {rows} as comity_rows where {' and '.join(lows) or 'true'}"
     groups = [each for each in obligations if each.code != MIN_COUNT]
-    for _ in range(PASSES if len(groups) > 1 else len(groups)):
-        counts = ", ".join(
-            f"count(*) over (partition by {quote(each.column)}) as comity_{number}"
-            for number, each in enumerate(groups)
+    for each in groups * (PASSES if len(groups) > 1 else 1):
+        column = quote(each.column)
+        counted = (
+            f"select *, count(*) over (partition by {column}) as comity_count from ({found}) as comity_rows"
         )
-        large = " and ".join(
-            f"comity_{number} >= {each.least} and {_in_a_group(quote(each.column), types[each.column])}"
-            for number, each in enumerate(groups)
-        )
-        found = f"select {names} from (select *, {counts} from ({found}) as comity_rows) as comity_groups where {large}"
+        large = f"comity_count >= {each.least} and {_in_a_group(column, types[each.column])}"
+        found = f"select {names} from ({counted}) as comity_groups where {large}"
     return found
 
 
@@ -268,18 +211,14 @@ def _in_a_group(quoted: str, kind: str) -> str:
     return f"{known} and lower(cast({quoted} as varchar)) <> 'nan'" if kind in _WITH_NAN else known
 
 
-def _require_whole(model: Model, permitted: ModelPlan) -> None:
+def _require_whole(model: Model, permitted: PermittedOutput) -> None:
     """Check that a permit withholds nothing of a model without a query.
 
     Raises:
         UnwritableError: it does, or this cannot be known before the model is built.
     """
     names = model.columns_before()
-    if (
-        permitted.obligations
-        or not names
-        or len(permitted_names(names, permitted, model.folded)) < len(names)
-    ):
+    if permitted.obligations or not names or len(allowed_names(names, permitted, model.folded)) < len(names):
         what = "A seed" if model.kind == "seed" else "A Python model"
         hint = "" if names else ". Declare its columns in the project"
         raise _refused(
@@ -289,7 +228,7 @@ def _require_whole(model: Model, permitted: ModelPlan) -> None:
         )
 
 
-def _refused(code: str, permitted: ModelPlan, message: str) -> UnwritableError:
+def _refused(code: str, permitted: PermittedOutput, message: str) -> UnwritableError:
     return UnwritableError(
         TermForm(code, {"asset": permitted.asset}, message=f"{permitted.asset}: {message}")
     )

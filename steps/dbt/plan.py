@@ -3,38 +3,15 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
-from comity.node.client import TermForm
-from comity.node.client.lineage_forms import ClassedKeys, DatasetForm
+from comity.node.client import PermittedOutput, TermForm
+from comity.node.client.lineage_forms import DatasetForm
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.errors import ConfigError
-
-
-@dataclass(frozen=True, slots=True)
-class ModelPlan:
-    """The part of a model that its permit allows.
-
-    Attributes:
-        asset: the id of the asset that the model makes, for messages.
-        columns: the columns that may be built; empty if they are not limited.
-        withheld_keys: as in `PermittedOutput`.
-        classed: as in `PermittedOutput`.
-    """
-
-    asset: str
-    columns: list[str]
-    obligations: list[TermForm]
-    withheld_keys: str = ""
-    classed: list[ClassedKeys] = field(default_factory=list[ClassedKeys])
-
-    @property
-    def is_limited(self) -> bool:
-        """Whether the model may have more than its permit allows."""
-        return bool(self.columns or self.obligations or self.withheld_keys)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +25,7 @@ class Plan:
         values: the keys and lists that obligations need. A plan with them is removed when it is read.
     """
 
-    models: dict[str, ModelPlan]
+    models: dict[str, PermittedOutput]
     left_out: list[str]
     results: str
     values: PermitValues | None = None

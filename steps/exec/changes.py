@@ -1,13 +1,12 @@
-"""The changes that Comity makes to the table of a command: in words, and those that only Comity can make."""
+"""The changes that Comity makes to the table of a command, in words."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import PermittedOutput
 from comity.protocol.values import CONDITIONS
-from comity.steps.permits.obligations import obliged_columns
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.permits.names import changes_of_columns
 
 if TYPE_CHECKING:
     from comity.steps.exec.plan import PlannedOutput
@@ -34,39 +33,13 @@ def changes_of(kept: Restricted, permitted: PermittedOutput, planned: PlannedOut
         f" of {each.column!r}"
         for each in kept.withheld
     ]
-    from comity.steps.permits.obligations import changes_in
-
-    written = {name.casefold() for name in kept.table.schema.names}
     return said + [
         f"values of {each.column!r} are replaced: the permit asks for {each.code}"
-        for each in changes_in(permitted.obligations)
-        if each.code not in CONDITIONS and each.column.casefold() in written
+        for each in changes_of_columns(kept.table.schema.names, permitted)
+        if each.code not in CONDITIONS
     ]
 
 
 def _left_out(names: list[str]) -> str:
     listed = ", ".join(map(repr, names))
     return f"the column {listed} is left out" if len(names) == 1 else f"the columns {listed} are left out"
-
-
-def require_groups_seen(permitted: PermittedOutput, name: str, *, narrows: bool) -> None:
-    """Check that a table with only permitted columns shows the groups and counts that its permit asks for.
-
-    Args:
-        name: the output in the intent file.
-        narrows: the command may also write withheld columns, which Comity then removes.
-
-    Raises:
-        UnwritableError: the permit withholds the column of such an obligation, so nobody can see that it is met.
-    """
-    obliged = obliged_columns(permitted)
-    unseen = sorted(obliged.difference(permitted.allowed(obliged)))
-    if not unseen:
-        return
-    cure = (
-        "have the command write that column too. Comity counts by it, and then leaves it out"
-        if narrows
-        else f'remove `beyond_permit = "discard"` from [outputs.{name}], and have the command write that column too'
-    )
-    message = f"the permit leaves out rows by the column {unseen[0]!r}, which it withholds: {cure}"
-    raise UnwritableError(TermForm("obligation_column_missing", {"column": unseen[0]}, message=message))

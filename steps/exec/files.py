@@ -22,7 +22,7 @@ from typing import ClassVar, Final
 from comity.node.client import NodeClient, PermittedOutput, ReadAnswer, ReadForm, TermForm
 from comity.node.client.lineage_forms import DatasetForm
 from comity.steps.exec.plan import VERSIONS_MAX, PlannedInput, PlannedOutput
-from comity.steps.permits.obligations import withholds
+from comity.steps.permits.obligations import limits
 from comity.steps.storage import input_asset
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.declared import Declared
@@ -86,7 +86,7 @@ def require_whole(permitted: PermittedOutput) -> None:
     Raises:
         UnwritableError: it withholds something.
     """
-    if withholds(permitted) or permitted.columns:
+    if limits(permitted):
         message = (
             f"{permitted.asset} is permitted only in part, or as a table, and only tables can be held to that"
         )

@@ -34,7 +34,7 @@ from comity.protocol.spelling import asset_spelled
 from comity.protocol.toml_document import TomlDocument
 from comity.steps.evidence.measurement import measure_distributions, own_distributions
 from comity.steps.exec.assets import not_ours, require_assets
-from comity.steps.exec.changes import changes_of, require_groups_seen
+from comity.steps.exec.changes import changes_of
 from comity.steps.exec.command import run_command
 from comity.steps.exec.files import (
     WorkFolder,
@@ -60,7 +60,7 @@ from comity.steps.node_access.permitted_work import (
     say_failed,
 )
 from comity.steps.node_access.preview_choice import authority, is_branch_deployment, preview_of
-from comity.steps.permits.obligations import require_narrowed_here
+from comity.steps.permits.obligations import require_met_by_work
 from comity.steps.storage.declared import NOTHING
 from comity.steps.storage.files import AssetFolder, FileError, read_file
 from comity.steps.storage.files_storage import FilesStorage, PreparedFile
@@ -290,8 +290,7 @@ class _Process:
             if output.format == "file":
                 require_whole(found[name])
             elif not output.narrows:
-                require_narrowed_here(found[name])
-                require_groups_seen(found[name], name, narrows=False)
+                require_met_by_work(found[name])
         return found
 
     def _inputs(self, folder: WorkFolder, answer: StepAnswer, report: ProcessReport) -> dict[str, str]:
@@ -451,11 +450,6 @@ class _Output:
             where = f"Settings belong below [outputs.{self.name}] in the intent file"
             cause = replace(problem.cause, message=f"{problem}. {where}")
             written = replace(written, beyond=UnwritableError(cause))
-        if written.beyond is None and written.restricted is None:
-            try:
-                require_groups_seen(permitted, self.name, narrows=True)
-            except UnwritableError as exc:
-                written = replace(written, beyond=exc)
         if self.way != "sampled" or written.beyond is not None:
             return written
         from comity.steps.tables.arrow import written_table

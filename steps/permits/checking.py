@@ -1,65 +1,159 @@
-"""Check a result against its permit."""
+"""Check a result against its permit, whoever has written it. Only a look at rows imports pandas and pyarrow."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Literal, TypeAlias
 
-from comity.node.client import TermForm
-from comity.protocol.values import CONDITIONS
-from comity.steps.permits.obligations import NAMED_MAX, changes_values, obliged_columns
-from comity.steps.tables.formats import UnwritableError
+from comity.node.client import PermittedOutput
+from comity.node.client.value_forms import PermitValues
+from comity.protocol.values import CONDITIONS, Change
+from comity.steps.permits.names import (
+    Folded,
+    allowed_names,
+    any_case,
+    changes_of_columns,
+    exact,
+    groups_for,
+    named,
+    replaced_names,
+    require_columns,
+)
+from comity.steps.permits.obligations import (
+    NAMED_MAX,
+    NOT_ENFORCEABLE,
+    Obliged,
+    changes_in,
+    require_met_by_work,
+)
+from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
-    from comity.node.client import PermittedOutput
     from comity.steps.tables.arrow import Table
 
+Rows: TypeAlias = Literal["restricted", "added_to", "older", "written"]
+"""Where the rows of a result come from. It decides about obligations that the result cannot show.
 
-def require_within(
-    names: Sequence[str],
-    rows_of: Callable[[Sequence[str]], Iterable[Table]],
-    permitted: PermittedOutput,
-) -> None:
-    """Check what was written against its permit, whoever wrote it.
+- `restricted`: Comity has applied the permit to all rows. Conditions are not tested again.
+- `added_to`: Comity has applied it in a database, where hooks and earlier runs add rows. All that shows is tested.
+- `older`: a store has kept rows of earlier runs. The result has to show every condition and every group.
+- `written`: the work has written them. It has to show every group, and only Comity may change values.
+"""
 
-    If the permit withholds the column of a group obligation, the groups cannot be checked here. They were checked when
-    the column was removed. If the permit allows the column, the table has to contain it.
 
-    Args:
-        names: the names of all columns of the table.
-        rows_of: gives all rows of some columns, in one or more tables.
+@dataclass
+class Result:
+    """A table that is to get a record. A store that has to be looked at in another way overrides the methods.
+
+    Attributes:
+        parts: gives all rows of some columns, in one or more tables. Without it, nobody has seen the rows.
+        withheld: as in `allowed_names`.
+        what: the result in a sentence.
+    """
+
+    names: Sequence[str]
+    parts: Callable[[Sequence[str]], Iterable[Table]] | None = None
+    rows: Rows = "restricted"
+    folded: Folded = exact
+    withheld: Sequence[str] = ()
+    what: str = "what was written"
+
+    def require_without(self, names: Sequence[str]) -> None:
+        """Check that the result keeps nothing in these of its columns. In a version, even their names are too much."""
+        if shown := ", ".join(map(repr, sorted(names)[:NAMED_MAX])):
+            raise unwritable(
+                "staged_column_not_permitted", f"{self.what} has columns that are not permitted: {shown}"
+            )
+
+    def meets(self, change: Change, values: PermitValues) -> bool:
+        """Whether all rows meet a condition, or have the form of a replacement."""
+        from comity.steps.permits.replacing import meets
+
+        return all(
+            meets(part.column(change.column), change, values) for part in self.parts_of([change.column])
+        )
+
+    def too_few(self, obliged: Obliged) -> int:
+        """The number of rows in small groups, or with low counts."""
+        from comity.steps.permits.restriction import counted
+
+        return sum(each.rows for each in counted(self.parts_of([obliged.column]), [obliged]).withheld)
+
+    def parts_of(self, names: Sequence[str]) -> Iterable[Table]:
+        return self.parts(names) if self.parts is not None else ()
+
+
+def result_in(table: Table, rows: Rows = "restricted") -> Result:
+    """A table in memory, as a result."""
+    return Result(table.column_names, lambda some: [table.select(some)], rows)
+
+
+def require_within(result: Result, permitted: PermittedOutput) -> list[str]:
+    """Check a result against its permit. Returns the names of its columns for the record.
 
     Raises:
-        UnwritableError: the table has a column that is not permitted, lacks a column by which the permit asks for
-            groups, or has a group with too few rows.
+        UnwritableError: it has columns, values or rows that the permit does not allow, or nobody can tell.
     """
-    from comity.steps.permits.obligations import all_obliged, changes_in
-    from comity.steps.permits.replacing import for_table, require_replaced
-    from comity.steps.permits.restriction import counted
+    allowed = allowed_names(result.names, permitted, result.folded, result.withheld)
+    result.require_without([name for name in result.names if name not in allowed])
+    if result.parts is None and permitted.obligations:
+        asked = "; ".join(term.in_words() for term in permitted.obligations)
+        raise unwritable(NOT_ENFORCEABLE, f"the permit obliges to {asked}")
+    if result.parts is None and permitted.mode == "restrict" and not result.names:
+        part = (
+            "a part" if permitted.all_columns else f"the columns {', '.join(permitted.columns) or '(none)'}"
+        )
+        raise unwritable(
+            NOT_ENFORCEABLE, f"only {part} may be used, and nobody can tell which columns the data have"
+        )
+    if result.rows == "written":
+        require_met_by_work(permitted)
+    _require_changed(result, allowed, permitted)
+    _require_groups(result, allowed, permitted)
+    return list(allowed.values())
 
-    here, obliged_to = set(names), obliged_columns(permitted)
-    if permitted.columns or not permitted.all_columns:
-        obliged_to = frozenset(permitted.allowed(obliged_to))
-        beyond = sorted(here.difference(permitted.allowed(here)))
-        if beyond:
-            shown = ", ".join(repr(name) for name in beyond[:NAMED_MAX])
-            message = f"what was written has columns that are not permitted: {shown}"
-            raise UnwritableError(TermForm("staged_column_not_permitted", message=message))
-    if missing := sorted(obliged_to - here):
-        # The column was left out or renamed, so its groups could not be checked.
-        message = f"what was written lacks the column {missing[0]!r}, by which the permit asks for groups"
-        raise UnwritableError(TermForm("obligation_column_missing", {"column": missing[0]}, message=message))
-    if obliged_to:
-        left = [term for term in permitted.obligations if term.parameters.get("column") in obliged_to]
-        groups = counted(rows_of(sorted(obliged_to)), all_obliged(left))
-        if taken := sum(each.rows for each in groups.withheld):
-            message = (
-                f"what was written has {taken} of {groups.rows} rows that its permit withholds, by a small group or"
-                " a low count"
+
+def _require_changed(result: Result, allowed: Mapping[str, str], permitted: PermittedOutput) -> None:
+    values, replaced = (
+        (permitted.values or PermitValues()).of(permitted.asset),
+        replaced_names(allowed, permitted),
+    )
+    changes = changes_of_columns(allowed, permitted)
+    for change in (each for each in changes if each.code not in CONDITIONS):
+        if not result.meets(change, values):
+            said = f"has values in the column {change.column!r} that the permit replaces, by {change.code}"
+            raise unwritable("staged_values_not_permitted", f"{result.what} {said}", column=change.column)
+    if result.rows == "older":
+        # The records of the inputs say which list their replaced values have met. That holds only for the new rows.
+        unlike = {*map(any_case, replaced), *(each.column for each in values.replaced())}
+        values = replace(values, earlier={})
+        for change in (each for each in changes_in(permitted.obligations) if each.code in CONDITIONS):
+            _require_shown(
+                change, is_shown=bool(named(allowed, change.column)) and any_case(change.column) not in unlike
             )
-            raise UnwritableError(TermForm("staged_rows_not_permitted", message=message))
-    if changes_values(permitted):
-        wanted = (each for each in changes_in(permitted.obligations) if each.code not in CONDITIONS)
-        replacing = list(for_table(wanted, names, is_listed=True))
-        for table in rows_of([each.column for each in replacing]) if replacing else ():
-            require_replaced(table, replacing)
+    for change in (each for each in changes if each.code in CONDITIONS and each.column not in replaced):
+        if result.rows != "restricted" and not result.meets(change, values):
+            said = f"{result.what} has rows that the permit leaves out, by {change.code} of {change.column!r}"
+            raise unwritable("staged_values_not_permitted", said, column=change.column)
+
+
+def _require_groups(result: Result, allowed: Mapping[str, str], permitted: PermittedOutput) -> None:
+    """Groups by a column that the permit withholds were counted before that column was removed."""
+    for obliged in groups_for(result.names, permitted, result.folded):
+        if result.rows == "older":
+            _require_shown(obliged, is_shown=obliged.column in allowed)
+        elif result.rows != "added_to" and permitted.allowed([obliged.column]):
+            require_columns(result.names, [obliged])
+        if obliged.column in allowed and (rows := result.too_few(obliged)):
+            said = f"{result.what} has rows that the permit leaves out, by {obliged.code} of {obliged.column!r}: {rows}"
+            raise unwritable("staged_rows_not_permitted", said)
+
+
+def _require_shown(obligation: Change | Obliged, *, is_shown: bool) -> None:
+    if not is_shown:
+        raise unwritable(
+            NOT_ENFORCEABLE,
+            f"its store keeps older rows, and nobody can tell whether they meet {obligation.code}, because the column"
+            f" {obligation.column!r} is withheld or replaced. Let the IO manager replace the table, or use partitions",
+        )

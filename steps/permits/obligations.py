@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from comity.node.client import PermittedOutput, TermForm
@@ -14,6 +14,9 @@ from comity.steps.tables.formats import UnwritableError, unwritable
 NOT_ENFORCEABLE: Final = "restriction_not_enforceable"
 NAMED_MAX: Final = 8
 """Most columns that an error names."""
+
+PASSES_MAX: Final = 64
+"""Most passes over the groups. Removing a group of one column can make a group of another column too small."""
 
 MIN_GROUP_ROWS: Final = "min_group_rows"
 """Obligation: every group of rows that share a value of `column` has at least `rows` rows."""
@@ -42,25 +45,36 @@ def changes_values(permitted: PermittedOutput) -> bool:
     return any(term.code in VALUE_OBLIGATIONS for term in permitted.obligations)
 
 
-def obliged_columns(permitted: PermittedOutput) -> frozenset[str]:
-    """The columns by which a permit asks for groups or counts."""
-    columns = (
-        term.parameters.get("column") for term in permitted.obligations if term.code not in VALUE_OBLIGATIONS
-    )
-    return frozenset(column for column in columns if isinstance(column, str))
+def limits(permitted: PermittedOutput) -> bool:
+    """Whether a table can have more than a permit allows: the permit withholds something, or lists the columns."""
+    return withholds(permitted) or bool(permitted.columns)
 
 
-def require_narrowed_here(permitted: PermittedOutput) -> None:
-    """Check that the work itself can meet a permit.
+def withheld_groups(permitted: PermittedOutput) -> list[Obliged]:
+    """The obligations about groups and counts by a column that the permit withholds. No result can show them."""
+    return [each for each in all_obliged(permitted.obligations) if not permitted.allowed([each.column])]
+
+
+def as_met(permitted: PermittedOutput) -> PermittedOutput:
+    """The permit for a table that meets its obligations already. It still counts as one that withholds something."""
+    return replace(permitted, mode="restrict", obligations=[]) if permitted.obligations else permitted
+
+
+def require_met_by_work(permitted: PermittedOutput) -> None:
+    """Check that a table which the work writes by itself can show that it meets a permit.
 
     Raises:
         UnwritableError: it cannot.
     """
     if changes_values(permitted):
-        message = f"the permit of {permitted.asset} replaces values or has a condition, and only Comity can apply these"
-        raise UnwritableError(
-            TermForm("restriction_not_enforceable", {"asset": permitted.asset}, message=message)
+        said = f"the permit of {permitted.asset} replaces values or has a condition, and only Comity can apply these"
+        raise unwritable(NOT_ENFORCEABLE, said, asset=permitted.asset)
+    for each in withheld_groups(permitted):
+        said = (
+            f"the permit leaves out rows by the column {each.column!r}, which it withholds, so nobody can see that"
+            ' these rows are gone: return the table with that column, or remove `beyond_permit = "discard"`'
         )
+        raise unwritable("obligation_column_missing", said, column=each.column)
 
 
 def changes_in(terms: Iterable[TermForm]) -> list[Change]:
@@ -94,12 +108,12 @@ def all_obliged(terms: Iterable[TermForm]) -> list[Obliged]:
     """
     largest = {
         (each.code, each.column): each
-        for each in sorted(obliged(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
+        for each in sorted(_obliged(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
     }
     return sorted(largest.values())
 
 
-def obliged(term: TermForm) -> Obliged:
+def _obliged(term: TermForm) -> Obliged:
     number = _LEAST.get(term.code)
     if number is None:
         raise unwritable(
@@ -113,3 +127,14 @@ def obliged(term: TermForm) -> Obliged:
     if not isinstance(least, int) or isinstance(least, bool) or least < 1:
         raise unwritable("obligation_invalid", f"{term.code} has {number}={least!r}, not one or more")
     return Obliged(term.code, column, least)
+
+
+def endless() -> UnwritableError:
+    """The error for groups that still lose rows after `PASSES_MAX` passes."""
+    return unwritable("obligation_unmet", "the obligations of the permit take out rows without end")
+
+
+def unfit(change: Change, why: str) -> UnwritableError:
+    """The error for a column that cannot be changed."""
+    said = f"the permit asks for {change.code} of the column {change.column!r}, but {why}"
+    return unwritable("obligation_column_invalid", said, column=change.column)

@@ -14,7 +14,7 @@ import json
 import math
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, date, datetime, time
 from decimal import Decimal, InvalidOperation
 from typing import Any, Final
@@ -25,7 +25,6 @@ from comity.node.client import PermittedOutput, WithheldForm
 from comity.node.client.earlier_values import KEYS_DIFFER, Replaced, cure, list_term, pseudonyms_in
 from comity.node.client.subject_index import plain_spelling, subject_text
 from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
-from comity.protocol.column_classes import stems
 from comity.protocol.values import (
     COARSER,
     CONDITIONS,
@@ -36,7 +35,8 @@ from comity.protocol.values import (
     WITHOUT_FLAGGED,
     Change,
 )
-from comity.steps.permits.obligations import changes_in
+from comity.steps.permits.names import any_case, changes_for
+from comity.steps.permits.obligations import unfit
 from comity.steps.tables.arrow import Table, pa, pc, shows_no_value
 from comity.steps.tables.formats import UnwritableError, unwritable
 
@@ -52,39 +52,6 @@ _BLOCK: Final = 64
 """Bytes of a block of SHA-256."""
 
 
-def for_table(changes: Iterable[Change], names: Sequence[str], *, is_listed: bool) -> Iterator[Change]:
-    """The changes with the names that a table gives to their columns.
-
-    Args:
-        is_listed: whether the permit lists the columns. Then a column cannot get through under another name.
-
-    Raises:
-        UnwritableError: `obligation_column_missing`, `obligation_column_invalid`.
-    """
-    changes = list(changes)
-    for change in changes:
-        same = [name for name in names if name.casefold() == change.column.casefold()]
-        if change.code not in CONDITIONS and not is_listed:
-            _require_no_twin(
-                change, names, {each.column.casefold() for each in changes if each.code not in CONDITIONS}
-            )
-        if not same and (change.code in CONDITIONS or not is_listed):
-            said = f"the permit asks for {change.code} of {change.column!r}, and the table has no such column"
-            raise unwritable("obligation_column_missing", said, column=change.column)
-        yield from (Change(change.code, name, change.how, change.amount) for name in same)
-
-
-def _require_no_twin(change: Change, names: Sequence[str], replaced_names: set[str]) -> None:
-    """A join keeps a column of both tables under two names. The real value beside a pseudonym would undo it."""
-    for name in names:
-        if name.casefold() not in replaced_names and change.column.casefold() in stems(name.casefold()):
-            raise _unfit(
-                change,
-                f"the column {name!r} may be a copy of it, as a join makes it, and would keep the real values."
-                " Drop or rename that column, or name it in the rule",
-            )
-
-
 class Changing:
     """Changes the batches of one table. `withheld` has the rows that were left out of all batches so far.
 
@@ -93,9 +60,7 @@ class Changing:
     """
 
     def __init__(self, permitted: PermittedOutput, names: Sequence[str], grouped: Iterable[str] = ()) -> None:
-        found = for_table(changes_in(permitted.obligations), names, is_listed=bool(permitted.columns))
-        needed = {*permitted.allowed(names), *grouped}
-        self.changes = [each for each in found if each.code in CONDITIONS or each.column in needed]
+        self.changes = changes_for(names, permitted, {*permitted.allowed(names), *grouped})
         self.conditions = [each for each in self.changes if each.code in CONDITIONS]
         self._values = (permitted.values or PermitValues()).of(permitted.asset)
         self._tests = {each: row_test(each, self._values) for each in self.conditions}
@@ -143,7 +108,7 @@ def _by_distinct(column: Any, change: Change, function: Callable[[Any], Any]) ->
     try:
         encoded = column.combine_chunks().dictionary_encode(null_encoding="encode")
     except pa.ArrowException:
-        raise _unfit(change, f"its type is {column.type}") from None
+        raise unfit(change, f"its type is {column.type}") from None
     return function(encoded.dictionary).take(encoded.indices)
 
 
@@ -168,7 +133,7 @@ def fixed_value(kind: Any, change: Change) -> Any:
             return pa.array([Decimal(change.amount) if pa.types.is_decimal(kind) else change.amount], kind)[0]
         except (pa.ArrowException, OverflowError):
             pass
-    raise _unfit(change, f"its type {kind} cannot hold {change.amount}")
+    raise unfit(change, f"its type {kind} cannot hold {change.amount}")
 
 
 def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:
@@ -177,9 +142,7 @@ def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:
     Raises:
         UnwritableError: `obligation_column_invalid`, or `obligation_unmet` without the key.
     """
-    is_cut = any(
-        (each.code, each.column) == (COARSER, change.column.casefold()) for each in values.replaced()
-    )
+    is_cut = any((each.code, each.column) == (COARSER, any_case(change.column)) for each in values.replaced())
     if is_cut and change.how == "first" and pa.types.is_integer(distinct.type):
         # A file without types gives the beginnings of texts back as numbers.
         distinct = distinct.cast(pa.string())
@@ -199,7 +162,7 @@ def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:
     try:
         return pa.array(found, kind)
     except (pa.ArrowException, OverflowError):
-        raise _unfit(change, f"a rounded value does not fit into its type {kind}") from None
+        raise unfit(change, f"a rounded value does not fit into its type {kind}") from None
 
 
 def _with_pseudonyms(texts: list[bytes | None], change: Change, values: PermitValues) -> Any:
@@ -230,7 +193,7 @@ def stays(change: Change, values: PermitValues) -> bool:
         return bool(before or values.by_agent())
     for each in others:
         is_rule = each.stays and change.amount == SHARED
-        is_unclear = len(others) < len(before) or each.column != change.column.casefold()
+        is_unclear = len(others) < len(before) or each.column != any_case(change.column)
         if values.by_agent() or (each.is_own and (each.is_stale or is_rule or is_unclear)):
             how = (
                 each.cure
@@ -251,7 +214,7 @@ def _require_not_chosen(change: Change, values: PermitValues) -> None:
 
 def chosen_by_agent(change: Change, why: str) -> UnwritableError:
     shown = "who is behind a pseudonym" if change.code == PSEUDONYM else "who is in the list"
-    return _unfit(change, f"{why}. The result could show {shown}")
+    return unfit(change, f"{why}. The result could show {shown}")
 
 
 def _are_pseudonyms(texts: Sequence[bytes | None]) -> Any:
@@ -303,7 +266,7 @@ def require_fit(kind: Any, change: Change) -> None:
     }
     if not (_is_text(kind) or pa.types.is_null(kind) or fits.get(change.how)):
         hint = ", and a number has lost its leading zeros: make it a text" if change.how == "first" else ""
-        raise _unfit(change, f"its type is {kind}{hint if _is_number(kind) else ''}")
+        raise unfit(change, f"its type is {kind}{hint if _is_number(kind) else ''}")
 
 
 def _is_text(kind: Any) -> bool:
@@ -330,7 +293,7 @@ def _text_of(value: object, change: Change) -> str:
         value = value.date() if value.tzinfo is None and value.time() == time() else value
     text = value.isoformat() if type(value) is date else subject_text(value)
     if text is None:
-        raise _unfit(change, "it has a value that is not a text, a whole number, a UUID or a date")
+        raise unfit(change, "it has a value that is not a text, a whole number, a UUID or a date")
     return text
 
 
@@ -372,7 +335,7 @@ def _period(value: object, change: Change) -> int | str | None:
         return int(text)
     found = _DATE.fullmatch(text or "")
     if found is None or found[2] is None:
-        raise _unfit(change, "it has a value that is not a date like 1984-03-12")
+        raise unfit(change, "it has a value that is not a date like 1984-03-12")
     return int(found[1]) if change.amount == "year" else f"{found[1]}-{found[2]}"
 
 
@@ -390,7 +353,7 @@ def _rounded(value: Any, change: Change) -> object:
     except InvalidOperation:
         number = Decimal("NaN")
     if number is not None and not (number.is_finite() and math.isfinite(number)):
-        raise _unfit(change, "it has a value that is not a number")
+        raise unfit(change, "it has a value that is not a number")
     return None if number is None else str(math.floor(number) // step * step)
 
 
@@ -406,11 +369,11 @@ def row_test(change: Change, values: PermitValues) -> Callable[[Any], Any]:
     if given is None:
         raise unwritable("obligation_unmet", f"the node has not given the list {change.amount}")
 
-    is_only, name = change.code == ONLY_LISTED, change.column.casefold()
+    is_only, name = change.code == ONLY_LISTED, any_case(change.column)
     coarse = (each for each in values.replaced() if each.code != PSEUDONYM and each.column == name)
     for each in coarse if given.hashes else ():
         if is_only or list_term(change.code, change.amount) not in each.lists:
-            raise _unfit(change, f"{each.asset} has replaced its values by {each.code}: {_apply_first(each)}")
+            raise unfit(change, f"{each.asset} has replaced its values by {each.code}: {_apply_first(each)}")
     entries = _entries(given.hashes if is_only else given.hashes + given.spellings)
 
     def is_listed(texts: Sequence[bytes | None]) -> Any:
@@ -422,7 +385,7 @@ def row_test(change: Change, values: PermitValues) -> Callable[[Any], Any]:
         if pc.any(hidden).as_py() and _was_applied(change, given, values):
             texts = [None if is_met else text for text, is_met in zip(texts, hidden.to_pylist(), strict=True)]
         elif given.has_pseudonyms and any(texts) and not pc.any(hidden).as_py():
-            raise _unfit(
+            raise unfit(
                 change, "the list holds pseudonyms, and the column does not: make the list of real values"
             )
         else:
@@ -451,7 +414,7 @@ def _was_applied(change: Change, given: ListedValues, values: PermitValues) -> b
         return True
     if given.hashes and not given.has_pseudonyms:
         how = _apply_first(lacking[0]) if lacking else "apply the list before the pseudonym"
-        raise _unfit(change, f"it holds pseudonyms, and the list does not: {how}")
+        raise unfit(change, f"it holds pseudonyms, and the list does not: {how}")
     for each in before if given.pseudonyms else ():
         if not any(map(each.joins, given.pseudonyms)):
             said = (
@@ -485,39 +448,32 @@ def _is_unmarked(value: object) -> bool:
 
 
 @shows_no_value
-def require_replaced(table: Table, changes: Iterable[Change]) -> None:
-    """Check that the columns of a written table have the form of their replacements.
+def meets(column: Any, change: Change, values: PermitValues) -> bool:
+    """Whether a condition leaves out no value of a column, or all values have the form of a replacement.
 
     Raises:
-        UnwritableError: one has other values.
+        UnwritableError: the condition cannot be tested.
     """
-    for change in changes:
-        column = table.column(change.column)
 
-        def is_done(distinct: Any, change: Change = change) -> Any:
-            texts = [subject_text(value) for value in distinct.to_pylist()]
-            if change.code == COARSER:
-                again = [
-                    subject_text(value) for value in replaced(distinct, change, PermitValues()).to_pylist()
-                ]
-                return pa.array([one == other for one, other in zip(texts, again, strict=True)], pa.bool_())
-            if change.code == FIXED:
-                return pa.array([text == str(change.amount) for text in texts], pa.bool_())
-            return pa.array(
-                [text == "" or bool(_PSEUDONYM.fullmatch(text or "")) for text in texts], pa.bool_()
-            )
+    def is_replaced(distinct: Any) -> Any:
+        texts = [subject_text(value) for value in distinct.to_pylist()]
+        if change.code == COARSER:
+            again = [subject_text(value) for value in replaced(distinct, change, PermitValues()).to_pylist()]
+            return pa.array([one == other for one, other in zip(texts, again, strict=True)], pa.bool_())
+        if change.code == FIXED:
+            return pa.array([text == str(change.amount) for text in texts], pa.bool_())
+        return pa.array([text == "" or bool(_PSEUDONYM.fullmatch(text or "")) for text in texts], pa.bool_())
 
-        if change.code == PSEUDONYM and _is_text(column.type):
-            done = pc.match_substring_regex(column.cast(pa.large_string()), f"^({_PSEUDONYM.pattern})?$")
-        else:
-            done = None if column.null_count == len(column) else _by_distinct(column, change, is_done)
-        if done is not None and pc.all(done).as_py() is False:
-            said = (
-                f"what was written has values in {change.column!r} that its permit replaces, by {change.code}"
-            )
-            raise unwritable("staged_values_not_permitted", said, column=change.column)
-
-
-def _unfit(change: Change, why: str) -> UnwritableError:
-    said = f"the permit asks for {change.code} of the column {change.column!r}, but {why}"
-    return unwritable("obligation_column_invalid", said, column=change.column)
+    if change.code in CONDITIONS:
+        met = _by_distinct(column, change, row_test(change, values))
+    elif change.code == PSEUDONYM and _is_text(column.type):
+        met = pc.match_substring_regex(column.cast(pa.large_string()), f"^({_PSEUDONYM.pattern})?$")
+    elif column.null_count == len(column):
+        return True
+    else:
+        try:
+            met = _by_distinct(column, change, is_replaced)
+        except UnwritableError:
+            # No replacement gives a value that cannot be replaced.
+            return False
+    return pc.all(met).as_py() is not False

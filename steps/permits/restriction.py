@@ -10,13 +10,23 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Any, Final
 
 from comity.node.client import PermittedOutput, WithheldForm
 from comity.protocol.values import CONDITIONS
-from comity.steps.permits.obligations import MIN_COUNT, MIN_GROUP_ROWS, Obliged, all_obliged, changes_in
+from comity.steps.permits import same_kind
+from comity.steps.permits.names import changes_of_columns, require_columns
+from comity.steps.permits.obligations import (
+    MIN_COUNT,
+    MIN_GROUP_ROWS,
+    PASSES_MAX,
+    Obliged,
+    all_obliged,
+    endless,
+    withholds,
+)
 from comity.steps.permits.replacing import Changing
 from comity.steps.tables.arrow import (
     Table,
@@ -32,9 +42,9 @@ from comity.steps.tables.arrow import (
 from comity.steps.tables.batches import Batches, begun, source_of
 from comity.steps.tables.formats import unwritable
 from comity.steps.tables.pandas_types import without_attributes
+from comity.steps.tables.parquet_batches import ParquetTable, reader_of
+from comity.steps.tables.seen_tables import columns_in
 
-ROUNDS_MAX: Final = 64
-"""Most passes over all obligations. Passes are repeated until none removes a row."""
 GROUPS_TOGETHER: Final = 1_048_576
 """Groups of single batches that are held at least, before they are added up."""
 VALUES_MAX: Final = 10_000
@@ -47,36 +57,76 @@ class Restricted:
 
     Attributes:
         withheld: each row is counted once, for the first obligation that removes it.
+        value: the table in the class of the given value, if that was asked for. If nothing was to do, it is that value.
     """
 
     table: Table
     columns_withheld: tuple[str, ...]
     withheld: tuple[WithheldForm, ...]
+    value: Any = None
 
     @property
     def rows_withheld(self) -> int:
         return sum(each.rows for each in self.withheld)
 
 
-@shows_no_value
-def restrict(value: object, permitted: PermittedOutput) -> Restricted:
-    """Remove from a table what its permit withholds. Rows go first, because obligations may use withheld columns.
+def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool = False) -> Restricted:
+    """Apply a permit to a table of pandas, polars, Arrow or DuckDB, in batches, or in a Parquet file.
+
+    The result is a table of Arrow. A large one comes in batches, if its value can give batches.
+
+    Args:
+        keeps_class: for a store of the project, which needs `Restricted.value`. Plain rows count as a table, too.
 
     Raises:
         UnwritableError: the value is not a table, an obligation is unknown or cannot be met, no permitted column is
-            left, or a column nests fields that the permit cannot name.
+            left, a column nests fields that the permit cannot name, or the result cannot keep its class.
     """
+    if keeps_class:
+        return _restricted_in_class(value, permitted)
+    if isinstance(value, ParquetTable):
+        value = value.whole() if isinstance(value.file, bytes) else reader_of(value)
+    source = source_of(value)
+    if source is None:
+        return _restricted_whole(value, permitted)
+    first, rest = begun(source.read(None))
+    if rest is None:
+        # A query would run again if it were asked again.
+        lazy = is_query(value) or not source.again
+        return _restricted_whole(pa.concat_tables(first) if lazy and first else value, permitted)
+    obligations = all_obliged(permitted.obligations)
+    changing = Changing(permitted, first[0].column_names, (each.column for each in obligations))
+    counting = sorted(
+        {*(each.column for each in obligations), *(each.column for each in changing.conditions)}
+    )
+    if any(map(_is_ordered, first[0].schema)) or (counting and not source.again):
+        # The categories of an ordered column are only known from all rows, and a reader gives its rows once.
+        return _restricted_whole(pa.concat_tables(chain(first, rest)), permitted)
+    if not counting:
+        return _in_batches(map(changing, chain(first, rest)), permitted, Groups([]))
+    require_columns(first[0].column_names, obligations)
+    del first, rest
+    groups = counted(map(changing, source.read(counting)), obligations)
+    groups.withheld[:0] = changing.withheld
+    return _in_batches(map(changing, source.read(None)), permitted, groups)
+
+
+@shows_no_value
+def _restricted_whole(value: object, permitted: PermittedOutput) -> Restricted:
+    """Restrict a table in memory. Rows go first, because obligations may use withheld columns."""
     obligations, names = all_obliged(permitted.obligations), None
     if isinstance(value, pd.DataFrame) and (permitted.columns or not permitted.all_columns):
         # Drop withheld columns first. If Arrow cannot write such a column, that is no reason to refuse.
         frame: Any = value
         check_names(list(frame.columns), recorded=False)
-        wanted = {*permitted.allowed(frame.columns), *(each.column for each in obligations)}
-        tested = {
-            each.column.casefold() for each in changes_in(permitted.obligations) if each.code in CONDITIONS
-        }
         names = list(frame.columns)
-        dropped = [name for name in names if name not in wanted and name.casefold() not in tested]
+        tested = (each for each in changes_of_columns(names, permitted) if each.code in CONDITIONS)
+        wanted = {
+            *permitted.allowed(names),
+            *(each.column for each in obligations),
+            *(each.column for each in tested),
+        }
+        dropped = [name for name in names if name not in wanted]
         value = frame.drop(columns=dropped)
     else:
         dropped = []
@@ -85,50 +135,32 @@ def restrict(value: object, permitted: PermittedOutput) -> Restricted:
     changing = Changing(permitted, names or table.column_names, (each.column for each in obligations))
     table = changing(table)
     groups = counted([table], obligations)
-    table, gone = within_columns(groups.kept(table), permitted, dropped=bool(dropped))
+    table, gone = _within_columns(groups.kept(table), permitted, dropped=bool(dropped))
     check_names(table.column_names)
     return Restricted(table, tuple(sorted(dropped + gone)), (*changing.withheld, *groups.withheld))
 
 
-def restricted(value: object, permitted: PermittedOutput) -> Restricted:
-    """As `restrict`, but a large table comes back in batches, if its value can give batches.
-
-    Raises:
-        UnwritableError: as `restrict`.
-    """
-    source = source_of(value)
-    if source is None:
-        return restrict(value, permitted)
-    first, rest = begun(source.read(None))
-    if rest is None:
-        # A query would run again if it were asked again.
-        lazy = is_query(value) or not source.again
-        return restrict(pa.concat_tables(first) if lazy and first else value, permitted)
-    obligations = all_obliged(permitted.obligations)
-    changing = Changing(permitted, first[0].column_names, (each.column for each in obligations))
-    counting = sorted(
-        {*(each.column for each in obligations), *(each.column for each in changing.conditions)}
-    )
-    if any(map(_is_ordered, first[0].schema)) or (counting and not source.again):
-        # The categories of an ordered column are only known from all rows, and a reader gives its rows once.
-        return restrict(pa.concat_tables(chain(first, rest)), permitted)
-    if not counting:
-        return _restricted(map(changing, chain(first, rest)), permitted, Groups([]))
-    require_columns(first[0].column_names, obligations)
-    del first, rest
-    groups = counted(map(changing, source.read(counting)), obligations)
-    groups.withheld[:0] = changing.withheld
-    return _restricted(map(changing, source.read(None)), permitted, groups)
+@shows_no_value
+def _restricted_in_class(value: object, permitted: PermittedOutput) -> Restricted:
+    names = (columns_in(value) if permitted.columns else None) or []
+    beyond = sorted(set(names).difference(permitted.allowed(names)), key=names.index)
+    if not beyond and not withholds(permitted):
+        return Restricted(None, (), (), value)
+    if not same_kind.can_keep(type(value), permitted):
+        return Restricted(None, tuple(beyond), (), same_kind.plain_rows(value, permitted, names, beyond))
+    whole, numbered = same_kind.as_whole(value, permitted)
+    kept = _restricted_whole(whole, numbered)
+    return replace(kept, value=same_kind.in_class_of(value, whole, kept.table, permitted))
 
 
 def _is_ordered(column: Any) -> bool:
     return bool(pa.types.is_dictionary(column.type) and column.type.ordered)
 
 
-def _restricted(tables: Iterable[Table], permitted: PermittedOutput, groups: Groups) -> Restricted:
+def _in_batches(tables: Iterable[Table], permitted: PermittedOutput, groups: Groups) -> Restricted:
     rest = iter(tables)
     head = next(rest)
-    example, gone = within_columns(head.slice(0, 0), permitted)
+    example, gone = _within_columns(head.slice(0, 0), permitted)
     check_names(example.column_names)
 
     def allowed() -> Iterator[Table]:
@@ -136,7 +168,7 @@ def _restricted(tables: Iterable[Table], permitted: PermittedOutput, groups: Gro
         for table in chain([head], rest):
             kept = groups.kept(table)
             again.add(kept)
-            yield within_columns(kept, permitted)[0]
+            yield _within_columns(kept, permitted)[0]
         again.settle()
         if again.withheld:
             raise unwritable(
@@ -148,7 +180,7 @@ def _restricted(tables: Iterable[Table], permitted: PermittedOutput, groups: Gro
     return Restricted(Batches(example.schema, allowed()), tuple(sorted(gone)), tuple(groups.withheld))
 
 
-def within_columns(
+def _within_columns(
     table: Table, permitted: PermittedOutput, *, dropped: bool = False
 ) -> tuple[Table, list[str]]:
     """The permitted columns of a table, without unused values, and the names of the others.
@@ -157,7 +189,7 @@ def within_columns(
         dropped: whether columns were removed from the table before.
 
     Raises:
-        UnwritableError: as `restrict`.
+        UnwritableError: as `restricted`.
     """
     gone: list[str] = []
     if permitted.columns or not permitted.all_columns:
@@ -171,24 +203,6 @@ def within_columns(
     if permitted.mode == "restrict" or permitted.obligations or dropped or gone:
         table = without_attributes(_without_unused_values(table))
     return table, gone
-
-
-def require_columns(names: Iterable[str], obligations: Iterable[Obliged]) -> None:
-    """Check that a table has the columns that obligations refer to.
-
-    Raises:
-        UnwritableError: it lacks one.
-    """
-    here = set(names)
-    for each in obligations:
-        if each.column not in here:
-            alike = next((name for name in sorted(here) if name.casefold() == each.column.casefold()), None)
-            hint = f": the policy has to name {alike!r}" if alike is not None else ""
-            raise unwritable(
-                "obligation_column_missing",
-                f"the permit asks for {each.code} of {each.column!r}, and the table has no such column{hint}",
-                column=each.column,
-            )
 
 
 def counted(tables: Iterable[Table], obligations: Sequence[Obliged]) -> Groups:
@@ -319,7 +333,7 @@ def _keep_large_groups(
         if each.code == MIN_GROUP_ROWS
     ]
     taken: dict[str, Any] = {column: np.zeros_like(kept) for column, _, _, _ in groups}
-    for _ in range(ROUNDS_MAX):
+    for _ in range(PASSES_MAX):
         before = int(kept.sum())
         for column, least, codes, values in groups:
             here = kept & (codes >= 0)
@@ -330,7 +344,7 @@ def _keep_large_groups(
         if int(kept.sum()) == before:
             break
     else:
-        raise unwritable("obligation_unmet", "the obligations of the permit take out rows without end")
+        raise endless()
     return [
         WithheldForm(
             MIN_GROUP_ROWS, column, int(rows[taken[column]].sum()), _named(codes[taken[column]], values)

@@ -1,4 +1,4 @@
-"""Restrict and arrange a table for an IO manager of the project. It keeps its class, and columns keep their types.
+"""Give a restricted table the class and the types of the original, for a store of the project.
 
 Importing this module imports pandas and pyarrow.
 """
@@ -7,47 +7,107 @@ from __future__ import annotations
 
 import contextlib
 import importlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
 from comity.node.client import PermittedOutput
-from comity.protocol.values import CONDITIONS, REPLACEMENTS
-from comity.steps.permits.obligations import NOT_ENFORCEABLE, changes_in
-from comity.steps.permits.restriction import Restricted, restrict
+from comity.protocol.values import REPLACEMENTS
+from comity.steps.permits.names import replaced_names
+from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE, withholds
 from comity.steps.tables.arrow import Table, check_names, is_query, is_reader, pa, pd, shows_no_value
-from comity.steps.tables.data_frames import POLARS, in_kind
+from comity.steps.tables.data_frames import POLARS, RELATION, Wanted, in_kind
 from comity.steps.tables.duckdb_types import is_relation
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.formats import is_spark, unwritable
 from comity.steps.tables.pandas_types import check_index, pandas_frame
+from comity.steps.tables.seen_tables import is_columnar
 
 _ROW: Final = "comity_row_number"
 """A column that tells which rows of a data frame stay. No store gets it."""
 
 
-@shows_no_value
-def restricted_in_kind(value: Any, permitted: PermittedOutput) -> tuple[Any, Restricted]:
-    """The permitted part of a table of pandas, polars or Arrow, or the permitted columns of a relation of DuckDB.
+def can_keep(kind: type, permitted: PermittedOutput) -> bool:
+    """Whether values of a class are tables that can be restricted and stay in their class."""
+    return Wanted.of(kind, None).kind is not None and not no_restriction_of(kind, permitted)
+
+
+def no_restriction_of(kind: type, permitted: PermittedOutput) -> str:
+    """Why a table of this class cannot be restricted and stay in its class; empty if it can, or is no table."""
+    known = Wanted.of(kind, None).kind
+    if known == RELATION and permitted.obligations:
+        return (
+            "Comity cannot replace values or leave out rows in a relation of DuckDB, which belongs to its connection:"
+            " return its rows as a table of pandas, polars or Arrow"
+        )
+    if known is None and (is_spark(kind) or hasattr(kind, "columns")):
+        name = "data frame of Spark" if is_spark(kind) else f"{kind.__module__}.{kind.__name__}"
+        return (
+            f"Comity cannot take anything out of a {name}: return a table of pandas, polars or Arrow to an IO manager"
+            " that takes it"
+        )
+    return ""
+
+
+def plain_rows(value: Any, permitted: PermittedOutput, names: Sequence[str], beyond: Sequence[str]) -> object:
+    """A list of dicts, or a dict of lists, without the columns that a policy's list lacks.
 
     Raises:
-        UnwritableError: as `restrict`; or the part cannot be given the class of the table.
+        UnwritableError: it is another value, or the permit asks for more.
     """
+    kind, gone = value.__class__, frozenset(beyond)
+    if len(beyond) < len(names) and not withholds(permitted):
+        if is_columnar(value):
+            return {name: cells for name, cells in value.items() if name not in gone}
+        if kind is list and all(type(row) is dict for row in value):
+            return [{name: cell for name, cell in row.items() if str(name) not in gone} for row in value]
+    # The keys of a dict may be values.
+    shown = f" ({', '.join(map(repr, beyond[:NAMED_MAX]))})" if len(beyond) < len(names) else ""
+    why = (
+        no_restriction_of(kind, permitted)
+        or f"nothing can be taken out of this {kind.__name__}: return a table"
+    )
+    raise unwritable(
+        NOT_ENFORCEABLE, f"it has columns that its permit does not list{shown}, and {why}" if beyond else why
+    )
+
+
+def as_whole(value: Any, permitted: PermittedOutput) -> tuple[Any, PermittedOutput]:
+    """A table in memory, and its permit. A relation gives only its columns, and rows of pandas get numbers."""
     if is_relation(value):
-        restricted = restrict(value.limit(0), permitted)
-        return arranged(value, {name: name for name in restricted.table.column_names}), restricted
+        return value.limit(0), permitted
+    if not isinstance(value, pd.DataFrame):
+        return value.collect() if is_query(value) else value.read_all() if is_reader(
+            value
+        ) else value, permitted
+    frame = pd.DataFrame(value)
+    if all(isinstance(name, str) and name not in frame.columns for name in frame.index.names):
+        # The levels of a named index count as columns.
+        frame = frame.reset_index()
+    else:
+        check_index(frame.index)
+        frame = frame.reset_index(drop=True)
+    check_names([*frame.columns, _ROW], recorded=False)
+    if not permitted.allowed(frame.columns):
+        raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
+    numbered = replace(permitted, columns=[*permitted.columns, _ROW]) if permitted.columns else permitted
+    return frame.assign(**{_ROW: range(len(frame))}), numbered
+
+
+def in_class_of(value: Any, whole: Any, table: Table, permitted: PermittedOutput) -> Any:
+    """The permitted part of a value, from the result of `as_whole` and the table that is left of it."""
+    if is_relation(value):
+        return arranged(value, {name: name for name in table.column_names})
     if isinstance(value, pd.DataFrame):
-        frame, restricted = _of_pandas(value, permitted)
-        return _in_class(frame, value), restricted
-    whole = value.collect() if is_query(value) else value.read_all() if is_reader(value) else value
-    restricted = restrict(whole, permitted)
-    table = restricted.table
-    same = [name for name in table.column_names if name.casefold() not in _replaced(permitted)]
+        frame = _of_pandas(whole, table, permitted)
+        levels = [name for name in value.index.names if name in frame.columns]
+        return _in_class(frame.set_index(levels) if levels else frame, value)
+    same = set(table.column_names) - replaced_names(table.column_names, permitted)
     if isinstance(whole, pa.Table):
         for field in (whole.schema.field(name) for name in same):
             if field.type != table.schema.field(field.name).type and "dictionary" not in str(field.type):
                 column = table.column(field.name).cast(field.type)
                 table = table.set_column(table.column_names.index(field.name), field, column)
-        return (table.to_reader() if is_reader(value) else table), restricted
+        return table.to_reader() if is_reader(value) else table
     made: Any = in_kind(table, POLARS)
     polars: Any = importlib.import_module("polars")
     # The type of an Enum lists values, also those of rows that are left out.
@@ -55,40 +115,22 @@ def restricted_in_kind(value: Any, permitted: PermittedOutput) -> tuple[Any, Res
     made = made.cast(
         {n: kind for n, kind in kinds.items() if kind != polars.Enum or not _leaves_rows(permitted)}
     )
-    return _in_class(made.lazy() if is_query(value) else made, value), restricted
-
-
-def _replaced(permitted: PermittedOutput) -> set[str]:
-    return {
-        each.column.casefold() for each in changes_in(permitted.obligations) if each.code not in CONDITIONS
-    }
+    return _in_class(made.lazy() if is_query(value) else made, value)
 
 
 def _leaves_rows(permitted: PermittedOutput) -> bool:
     return any(each.code not in REPLACEMENTS for each in permitted.obligations)
 
 
-def _of_pandas(value: Any, permitted: PermittedOutput) -> tuple[Any, Restricted]:
-    """The permitted part of a data frame, from its own cells. The levels of a named index count as columns."""
-    frame, levels = pd.DataFrame(value), list(value.index.names)
-    if all(isinstance(name, str) and name not in frame.columns for name in levels):
-        frame = frame.reset_index()
-    else:
-        check_index(frame.index)
-        frame, levels = frame.reset_index(drop=True), []
-    check_names([*frame.columns, _ROW], recorded=False)
-    if not permitted.allowed(frame.columns):
-        raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
-    numbered = replace(permitted, columns=[*permitted.columns, _ROW]) if permitted.columns else permitted
-    restricted = restrict(frame.assign(**{_ROW: range(len(frame))}), numbered)
-    table = restricted.table
+def _of_pandas(frame: Any, table: Table, permitted: PermittedOutput) -> Any:
+    """The permitted part of a data frame, from its own cells."""
     names = [name for name in table.column_names if name != _ROW]
     made = frame[names].take(table.column(_ROW).to_numpy()).reset_index(drop=True)
-    replaced = _replaced(permitted)
-    hidden = [frame[name].dtype for name in frame.columns if name not in names or name.casefold() in replaced]
+    replaced = replaced_names(list(frame.columns), permitted)
+    hidden = [frame[name].dtype for name in frame.columns if name not in names or name in replaced]
     for name in names:
         kind = made[name].dtype
-        if name.casefold() in replaced:
+        if name in replaced:
             made[name] = _series(table, name, made[name])
         elif isinstance(kind, pd.CategoricalDtype):
             if _leaves_rows(permitted) or any(
@@ -98,8 +140,7 @@ def _of_pandas(value: Any, permitted: PermittedOutput) -> tuple[Any, Restricted]
         elif isinstance(kind, pd.ArrowDtype) and pa.types.is_dictionary(kind.pyarrow_dtype):
             made[name] = pd.arrays.ArrowExtensionArray(table.column(name))
     made.attrs = {}
-    levels = [name for name in levels if name in names]
-    return (made.set_index(levels) if levels else made), restricted
+    return made
 
 
 def _series(table: Table, name: str, before: Any) -> Any:

@@ -14,9 +14,9 @@ from types import NoneType
 from typing import Final
 
 from comity.node.client import PermittedOutput, StepAnswer
+from comity.steps.permits.names import any_case
 from comity.steps.permits.obligations import NAMED_MAX, withholds
 from comity.steps.project_stores.kept_content import DATA, DataPlace
-from comity.steps.tables.formats import is_spark
 
 NO_ROWS: Final = (NoneType, int, float, str, bytes, PurePath)
 """Classes of values that only tell of data which the function has stored by itself."""
@@ -75,9 +75,9 @@ class Held:
             return ""
         said = f"{what}, so nothing can be taken out of it: return a table"
         if kind is not NoneType:
-            from comity.steps.tables.data_frames import Wanted
+            from comity.steps.permits.same_kind import can_keep, no_restriction_of
 
-            said = no_restriction_of(kind, self.permitted) or ("" if Wanted.of(kind, None).kind else said)
+            said = "" if can_keep(kind, self.permitted) else no_restriction_of(kind, self.permitted) or said
         return said and f"{self.permitted.asset} may be written only in part, and {said}"
 
     def unseen(self, why: str) -> str:
@@ -100,11 +100,11 @@ class Held:
 
     def _undeclared(self) -> str:
         """The classed columns that the definition leaves out, in words."""
-        declared = {name.casefold() for name in self.declared}
+        declared = set(map(any_case, self.declared))
         said = [
             f"the column {name!r} of the class {given}" if name else f"a column of the class {given}"
             for name, given in self.permitted.ended.items()
-            if declared and name.casefold() not in declared
+            if declared and any_case(name) not in declared
         ]
         return ", ".join(said[:NAMED_MAX])
 
@@ -132,22 +132,3 @@ class Held:
             for each in self.answer.causes
         }
         return "; ".join(said) or f"the {'definition' if self.is_declared else 'policy'} lists other columns"
-
-
-def no_restriction_of(kind: type, permitted: PermittedOutput) -> str:
-    """Why a table of this class cannot be restricted and stay in its class; empty if it can, or is no table."""
-    from comity.steps.tables.data_frames import RELATION, Wanted
-
-    known = Wanted.of(kind, None).kind
-    if known == RELATION and permitted.obligations:
-        return (
-            "Comity cannot replace values or leave out rows in a relation of DuckDB, which belongs to its connection:"
-            " return its rows as a table of pandas, polars or Arrow"
-        )
-    if known is None and (is_spark(kind) or hasattr(kind, "columns")):
-        name = "data frame of Spark" if is_spark(kind) else f"{kind.__module__}.{kind.__name__}"
-        return (
-            f"Comity cannot take anything out of a {name}: return a table of pandas, polars or Arrow to an IO manager"
-            " that takes it"
-        )
-    return ""

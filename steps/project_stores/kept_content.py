@@ -7,7 +7,7 @@ import hashlib
 import os
 import pickle
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import date, datetime
 from decimal import Decimal
@@ -171,13 +171,6 @@ def shaped(found: Measured, value: object, restricted: Restricted | None) -> Mea
     levels: list[Any] = list(table.index.names) if isinstance(table, pd.DataFrame) else []
     levels = [name for name in levels if isinstance(name, str) and name and name not in names]
     return replace(found, rows=len(table), columns=[*levels, *names])
-
-
-def paired(kept: Sequence[str], made: Sequence[str]) -> dict[str, str]:
-    """By column of a stored table: the column that a step made for it. Many databases do not tell `ID` from `id`."""
-    left = {name.casefold(): name for name in made if name not in kept}
-    found = {name: name if name in made else left.get(name.casefold()) for name in kept}
-    return {name: source for name, source in found.items() if source is not None}
 
 
 def file_content(path: AnyPath) -> Measured:

@@ -10,17 +10,18 @@ from dataclasses import replace
 from typing import Any
 
 from comity.node.client import PermittedOutput
+from comity.steps.permits.names import any_case, as_permitted
 from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE
-from comity.steps.permits.restriction import Restricted
-from comity.steps.permits.same_kind import arranged, restricted_in_kind
-from comity.steps.project_stores.enforceable import Held, no_restriction_of
-from comity.steps.project_stores.kept_content import KeptTable, paired
+from comity.steps.permits.restriction import restricted
+from comity.steps.permits.same_kind import arranged
+from comity.steps.project_stores.enforceable import Held
+from comity.steps.project_stores.kept_content import KeptTable
 from comity.steps.project_stores.stored_table import Given, distinct_values
 from comity.steps.tables.arrow import pd
 from comity.steps.tables.data_frames import Wanted
 from comity.steps.tables.duckdb_types import is_relation
 from comity.steps.tables.formats import unwritable
-from comity.steps.tables.seen_tables import columns_in, is_columnar
+from comity.steps.tables.seen_tables import columns_in
 
 
 def narrowed(
@@ -41,71 +42,27 @@ def narrowed(
         UnwritableError: the value cannot be held to the permit, the permit differs by partition, or the table that
             exists has other columns.
     """
-    first = held.permitted
-    is_known = Wanted.of(_class_of(value), None).kind is not None
+    first, kind = held.permitted, value.__class__
+    is_known = Wanted.of(kind, None).kind is not None
     names = columns_in(value) if is_known or first.columns else None
-    beyond = [name for name in names or () if first.columns and name not in first.columns]
-    if not is_known:
-        value, restricted = _other_value(value, held, names, beyond)
-        rows = len(value) if _class_of(value) is list else 0
-        return value, Given(restricted, names, rows, had_data, is_counted=_class_of(value) is list)
-    is_counted = isinstance(value, Sized) and not is_relation(value)
-    restricted, rows = None, len(value) if is_counted else 0
-    distinct: dict[str, int] = {}
-    if held.restricts or beyond:
-        if len(permitted) > 1 and (first.obligations or not _alike(permitted)):
-            raise unwritable(
-                "partitions_not_mapped",
-                "the permit withholds rows of single partitions: make one partition at a time",
-            )
-        value, restricted = restricted_in_kind(value, first)
-        distinct = distinct_values(restricted.table, first)
+    if names is None and held.must_see and not held.needs_place(kind):
+        raise unwritable(NOT_ENFORCEABLE, held.unseen(f"a {kind.__name__} is no table"))
+    is_counted = isinstance(value, Sized) and not is_relation(value) if is_known else kind is list
+    given = Given(None, names, len(value) if is_counted else 0, had_data, is_counted=is_counted)
+    part = restricted(value, first, keeps_class=True)
+    if part.value is not value or part.table is not None:
         # The step lasts as long as its run, and the table does not have to.
-        restricted, rows = replace(restricted, table=None), restricted.table.num_rows
-    withheld = restricted.columns_withheld if restricted is not None else ()
-    kept = table_kept(withheld)
-    if kept is not None:
-        value = _fitted(value, kept, withheld, has_rows=bool(rows) or is_relation(value))
-    return value, Given(restricted, names, rows, had_data or kept is not None, distinct, is_counted)
-
-
-def _class_of(value: object) -> type:
-    return type(value)
-
-
-def _other_value(
-    value: Any, held: Held, names: Sequence[str] | None, beyond: Sequence[str]
-) -> tuple[Any, Restricted | None]:
-    """A value that is no table of a known class, under a permit that at most lists columns.
-
-    Plain rows lose the columns that are not listed, as a table does.
-
-    Raises:
-        UnwritableError: other values have such columns, or nobody can tell.
-    """
-    kind = _class_of(value)
-    if names is None:
-        if held.must_see and not held.needs_place(kind):
-            raise unwritable(NOT_ENFORCEABLE, held.unseen(f"a {kind.__name__} is no table"))
-        return value, None
-    if not beyond:
-        return value, None
-    gone = frozenset(beyond)
-    if len(beyond) < len(names):
-        if is_columnar(value):
-            return {n: cells for n, cells in value.items() if n not in gone}, Restricted(
-                None, tuple(beyond), ()
-            )
-        if kind is list and all(type(row) is dict for row in value):
-            rows = [{n: cell for n, cell in row.items() if str(n) not in gone} for row in value]
-            return rows, Restricted(None, tuple(beyond), ())
-    # The keys of a dict may be values.
-    shown = f" ({', '.join(map(repr, beyond[:NAMED_MAX]))})" if len(beyond) < len(names) else ""
-    why = (
-        no_restriction_of(kind, held.permitted)
-        or f"nothing can be taken out of this {kind.__name__}: return a table"
-    )
-    raise unwritable(NOT_ENFORCEABLE, f"it has columns that its permit does not list{shown}, and {why}")
+        value, given = part.value, replace(given, restricted=replace(part, table=None, value=None))
+    if part.table is not None:
+        if len(permitted) > 1 and (first.obligations or not _alike(permitted)):
+            message = "the permit withholds rows of single partitions: make one partition at a time"
+            raise unwritable("partitions_not_mapped", message)
+        given = replace(given, rows=part.table.num_rows, distinct=distinct_values(part.table, first))
+    kept = table_kept(part.columns_withheld) if is_known else None
+    if kept is None:
+        return value, given
+    fitted = _fitted(value, kept, part.columns_withheld, has_rows=bool(given.rows) or is_relation(value))
+    return fitted, replace(given, had_data=True)
 
 
 def _alike(permitted: Sequence[PermittedOutput]) -> bool:
@@ -122,8 +79,9 @@ def _fitted(value: Any, kept: KeptTable, withheld: Sequence[str], *, has_rows: b
     columns = [name for name in kept.columns if name not in levels]
     if columns == names:
         return value
-    sources = paired(columns, [*names, *withheld])
-    gone = [name for name in columns if name not in sources]
+    made = [*names, *withheld]
+    sources = dict(zip(columns, as_permitted(columns, made, any_case), strict=True))
+    gone = [name for name, source in sources.items() if source not in made]
     new = [name for name in names if name not in sources.values()]
     if gone or new:
         if kept.may_differ:

@@ -17,16 +17,17 @@ from typing import Any, Final
 from comity.node.client import PermittedOutput
 from comity.node.client.subject_index import subject_text
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.values import CONDITIONS, REPLACEMENTS
-from comity.steps.permits.obligations import NOT_ENFORCEABLE, all_obliged, changes_in
-from comity.steps.permits.replacing import Changing, require_replaced
-from comity.steps.permits.restriction import Restricted, counted
+from comity.protocol.values import CONDITIONS, REPLACEMENTS, Change, columns_of
+from comity.steps.permits.checking import Result, require_within
+from comity.steps.permits.names import allowed_names, any_case, named
+from comity.steps.permits.obligations import NOT_ENFORCEABLE, limits
+from comity.steps.permits.replacing import meets
+from comity.steps.permits.restriction import Restricted
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import (
     DataPlace,
     data_at,
     declared_content,
-    paired,
 )
 from comity.steps.storage.loaded_content import UNBOUND
 from comity.steps.storage.port import Measured
@@ -61,12 +62,9 @@ class Given:
 
 def distinct_values(table: Table, permitted: PermittedOutput) -> dict[str, int]:
     """The number of values in each column of a table by which a permit leaves out rows."""
-    named = {
-        str(each.parameters.get("column")).casefold()
-        for each in permitted.obligations
-        if each.code not in REPLACEMENTS
-    }
-    return {name: len(_texts(table, name)) for name in table.column_names if name.casefold() in named}
+    terms = (each for each in permitted.obligations if each.code not in REPLACEMENTS)
+    asked = [column for each in terms for column in columns_of(each.parameters)]
+    return {name: len(_texts(table, name)) for column in asked for name in named(table.column_names, column)}
 
 
 def placed_content(place: DataPlace, held: Held, given: Given, *, must_see: bool) -> Measured:
@@ -85,12 +83,13 @@ def placed_content(place: DataPlace, held: Held, given: Given, *, must_see: bool
             why = f"its declared place cannot be read ({type(exc).__name__})"
             raise unwritable(NOT_ENFORCEABLE, held.unseen(why)) from exc
         raise
-    seen = seen_in(data) if held.restricts or held.permitted.columns else None
+    seen = seen_in(data) if limits(held.permitted) else None
     if seen is None and must_see:
         raise unwritable(NOT_ENFORCEABLE, held.unseen("its declared place shows no table"))
     if seen is not None and must_see and not seen.rows():
         # The place may show only the columns of its table.
-        for name in sorted(set(seen.names).difference(paired(seen.names, held.permitted.columns))):
+        allowed = allowed_names(seen.names, held.permitted, any_case)
+        for name in sorted(set(seen.names).difference(allowed)):
             said = f"its declared place has the column {name!r}, which the permit does not allow"
             raise unwritable("column_not_permitted", said, column=name)
     return found if seen is None else within_permit(found, seen, held, replace(given, had_data=True))
@@ -118,45 +117,81 @@ def within_permit(found: Measured, seen: Seen, held: Held, given: Given) -> Meas
     Raises:
         UnwritableError: the table has more than the permit allows.
     """
-    permitted = held.permitted
-    withheld = given.restricted.columns_withheld if given.restricted is not None else ()
-    # A store may return the names in capitals.
-    names = {name: name for name in seen.names} | paired(seen.names, [*permitted.columns, *withheld])
-    allowed = set(permitted.allowed(names.values())).difference(withheld, [""])
-    kept = {made: name for name, made in names.items() if made in allowed}
+    stored = _Stored(seen, held, given)
+    # Comity has applied the obligations to the new rows. A store may merge these into older ones.
+    asked = list(held.permitted.obligations) if given.had_data else []
     try:
-        for name in (name for name, made in names.items() if made not in allowed):
-            is_added = given.names is not None and names[name] not in (*given.names, *withheld)
-            if not _has_values(seen, name, are_numbers_none=is_added and bool(_ROW_NUMBERS.fullmatch(name))):
-                continue
-            if is_added and not held.is_strict and (not given.had_data or seen.rows() <= given.rows):
-                # The IO manager has added a column that the definition does not declare.
-                return found if found is UNBOUND else replace(found, columns=())
-            said = (
-                f"its store still has values in the column {name!r}, which the permit does not allow. Remove them"
-                " from the store, and make the asset again"
-            )
-            raise unwritable("column_not_permitted", said, column=names[name])  # it passes the handler
-        if permitted.obligations and given.had_data:
-            _require_met(seen, kept, permitted, given)
-    except UnwritableError:
-        raise
+        if any(each.code not in REPLACEMENTS for each in asked) and not stored.has_more():
+            asked = [each for each in asked if each.code in REPLACEMENTS]
+        columns = require_within(stored, replace(held.permitted, obligations=asked))
+    except UnwritableError as exc:
+        if not exc.cause.code.startswith("staged_"):
+            raise
+        said = f"{exc}. Remove the older rows from the store, and make the asset again"
+        raise unwritable("column_not_permitted", said, **exc.cause.parameters) from None
     except Exception as exc:  # noqa: BLE001  # its text may hold values
         said = f"its stored table cannot be compared with the permit ({type(exc).__name__})"
         raise unwritable(NOT_ENFORCEABLE, said) from None
     if found is UNBOUND:
         return found
+    if stored.has_own_column:
+        return replace(found, columns=())
     with contextlib.suppress(Exception):
         found = replace(found, rows=seen.rows())
-    return replace(found, columns=list(kept))
+    return replace(found, columns=columns)
 
 
-def _has_values(seen: Seen, name: str, *, are_numbers_none: bool) -> bool:
-    for part in seen.parts([name]):
-        texts = _texts(part, name)
-        if len(texts) and not (are_numbers_none and pc.all(pc.utf8_is_decimal(texts)).as_py()):
-            return True
-    return False
+class _Stored(Result):
+    """A table in a store of the project. It may have other types and letter case than it got, and empty columns.
+
+    Attributes:
+        has_own_column: the store has added a column that the definition does not declare.
+    """
+
+    def __init__(self, seen: Seen, held: Held, given: Given) -> None:
+        withheld = given.restricted.columns_withheld if given.restricted is not None else ()
+        super().__init__(seen.names, seen.parts, "older", any_case, withheld, "its store still")
+        self._seen, self._held, self._given = seen, held, given
+        self.has_own_column = False
+
+    def require_without(self, names: Sequence[str]) -> None:
+        given, made = self._given, [*(self._given.names or ()), *self.withheld]
+        for name in names:
+            is_added = given.names is not None and not named(made, name)
+            if not self._has_values(name, are_numbers_none=is_added and bool(_ROW_NUMBERS.fullmatch(name))):
+                continue
+            if (
+                is_added
+                and not self._held.is_strict
+                and (not given.had_data or self._seen.rows() <= given.rows)
+            ):
+                self.has_own_column = True
+                return
+            said = (
+                f"its store still has values in the column {name!r}, which the permit does not allow. Remove them"
+                " from the store, and make the asset again"
+            )
+            raise unwritable("column_not_permitted", said, column=name)
+
+    def meets(self, change: Change, values: PermitValues) -> bool:
+        if change.code in CONDITIONS:
+            return super().meets(change, values)
+        return all(meets(pa.chunked_array([texts]), change, values) for texts in self._texts(change.column))
+
+    def has_more(self) -> bool:
+        """Whether the table has other rows beside the new ones."""
+        return self._seen.rows() > self._given.rows or any(
+            len(pc.unique(pa.chunked_array(list(self._texts(name)), pa.string()))) > count
+            for column, count in self._given.distinct.items()
+            for name in named(self.names, column)
+        )
+
+    def _has_values(self, name: str, *, are_numbers_none: bool) -> bool:
+        filled = filter(len, self._texts(name))
+        return any(not (are_numbers_none and pc.all(pc.utf8_is_decimal(texts)).as_py()) for texts in filled)
+
+    def _texts(self, name: str) -> Iterator[Any]:
+        return (_texts(part, name).cast(pa.string()) for part in self.parts_of([name]))
 
 
 def _texts(part: Table, name: str) -> Any:
@@ -172,73 +207,3 @@ def _texts(part: Table, name: str) -> Any:
         found = ((subject_text(each), each) for each in column.to_pylist())
         texts = pa.array([str(each) if text is None else text for text, each in found], pa.string())
     return texts.filter(pc.not_equal(texts, ""))
-
-
-def _has_more(seen: Seen, kept: Mapping[str, str], given: Given) -> bool:
-    """Whether a table has other rows beside the new ones."""
-
-    def distinct(name: str) -> int:
-        return len(
-            pc.unique(
-                pa.chunked_array(
-                    [_texts(part, name).cast(pa.string()) for part in seen.parts([name])], pa.string()
-                )
-            )
-        )
-
-    return seen.rows() > given.rows or any(
-        distinct(kept[name]) > count for name, count in given.distinct.items() if name in kept
-    )
-
-
-def _require_met(seen: Seen, kept: Mapping[str, str], permitted: PermittedOutput, given: Given) -> None:
-    """Check that all rows of a table meet the obligations, which Comity has applied only to the new ones.
-
-    Args:
-        kept: by permitted column, its name in the table.
-    """
-    folded = {made.casefold(): name for made, name in kept.items()}
-    changes = changes_in(permitted.obligations)
-    replaced = {each.column.casefold(): each for each in changes if each.code not in CONDITIONS}
-    for name, change in ((folded[fold], each) for fold, each in replaced.items() if fold in folded):
-        try:
-            for part in seen.parts([name]):
-                require_replaced(pa.table({change.column: _texts(part, name)}), [change])
-        except UnwritableError:
-            said = (
-                f"its store still has values in the column {name!r} that the permit replaces, by {change.code}. Remove"
-                " the older rows from the store, and make the asset again"
-            )
-            raise unwritable("column_not_permitted", said, column=change.column) from None
-    conditions = [each for each in changes if each.code in CONDITIONS]
-    groups = all_obliged(permitted.obligations)
-    if not (conditions or groups) or not _has_more(seen, kept, given):
-        return
-    asked = {each.column: each.code for each in conditions} | {each.column: each.code for each in groups}
-    values = (permitted.values or PermitValues()).of(permitted.asset)
-    # The records of the inputs say which list their replaced values have met. That holds only for the new rows.
-    unlike = {*replaced, *(each.column for each in values.replaced())}
-    hidden = [each.column for each in conditions if each.column.casefold() in unlike]
-    for column in (*hidden, *(column for column in asked if column.casefold() not in folded)):
-        raise unwritable(
-            NOT_ENFORCEABLE,
-            f"its store keeps older rows, and nobody can tell whether they meet {asked[column]}, because the column"
-            f" {column!r} is withheld or replaced. Let the IO manager replace the table, or use partitions",
-        )
-
-    def parts() -> Iterator[Table]:
-        for part in seen.parts(sorted({folded[column.casefold()] for column in asked})):
-            yield pa.table({column: part.column(folded[column.casefold()]) for column in asked})
-
-    terms = [each for each in permitted.obligations if each.code in CONDITIONS]
-    changing = Changing(
-        replace(permitted, obligations=terms, values=replace(values, earlier={})), list(asked)
-    )
-    found = counted(map(changing, parts()), groups)
-    for each in (*changing.withheld, *found.withheld):
-        raise unwritable(
-            "column_not_permitted",
-            f"its store still has older rows that the permit leaves out, by {each.obligation} of {each.column!r}."
-            " Remove them from the store, and make the asset again",
-            column=each.column,
-        )

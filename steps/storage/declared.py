@@ -6,17 +6,16 @@ is not the table that was asked for.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.client import PermittedOutput, TermForm
-from comity.steps.permits.checking import require_within
+from comity.node.client import TermForm
+from comity.steps.permits.checking import Result
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
     from comity.node.client.subject_index import Subjects
-    from comity.steps.tables.arrow import Table
     from comity.steps.tables.columns import Window
 
 
@@ -39,37 +38,19 @@ class Declared:
 NOTHING: Final = Declared()
 
 
-def require_staged(
-    names: Sequence[str],
-    schema: Any,
-    rows_of: Callable[[Sequence[str]], Iterable[Table]],
-    permitted: PermittedOutput,
-    declared: Declared,
-) -> Subjects | None:
-    """Check a staged table against its permit and its declaration. Returns its declared subjects."""
-    from comity.steps.tables.subjects import subjects_in
-
-    require_within(names, rows_of, permitted)
-    belongs = [name for name in names if name in declared.belongs]
-    require_declared(schema, rows_of(belongs) if belongs else [], declared)
-    return subjects_in(declared.subject, names, rows_of) if declared.subject else None
-
-
-def require_declared(schema: Any, parts: Iterable[Table], declared: Declared) -> None:
-    """Check a staged table against its declaration. Withheld columns cannot be checked.
+def require_declared(result: Result, schema: Any, declared: Declared) -> Subjects | None:
+    """Check a staged table against its declaration. Withheld columns cannot be checked. Returns its subjects.
 
     Args:
         schema: Arrow's schema of all columns; None if the format has no types and all values are texts.
-        parts: all rows, in one or more tables, of the columns that assign rows to partitions, if the table has them.
 
     Raises:
-        UnwritableError: a column is of another type, or a row belongs to another partition.
+        UnwritableError: a column is of another type, a row belongs to another partition, or a subject is invalid.
     """
-    if not declared.types and not declared.belongs:
-        return
     from comity.steps.tables.columns import outside_of, same_type, type_names
+    from comity.steps.tables.subjects import subjects_in
 
-    types = type_names(schema) if schema is not None else {}
+    types = type_names(schema) if schema is not None and declared.types else {}
     for column, wanted in declared.types.items():
         found = types.get(column)
         if found is not None and not same_type(found, wanted):
@@ -77,7 +58,8 @@ def require_declared(schema: Any, parts: Iterable[Table], declared: Declared) ->
             raise UnwritableError(TermForm("staged_type_differs", {"type": found}, message=message))
     belongs = declared.belongs.items()
     outsides = dict.fromkeys(declared.belongs, 0)
-    for some in parts if belongs else ():
+    columns = [name for name in result.names if name in declared.belongs]
+    for some in result.parts_of(columns) if columns else ():
         for column, wanted_rows in belongs:
             outsides[column] += outside_of(some, column, wanted_rows, typed=schema is not None)
     for column, outside in outsides.items():
@@ -86,3 +68,4 @@ def require_declared(schema: Any, parts: Iterable[Table], declared: Declared) ->
             raise UnwritableError(
                 TermForm("staged_rows_of_another_partition", {"rows": outside}, message=message)
             )
+    return subjects_in(declared.subject, result.names, result.parts_of) if declared.subject else None

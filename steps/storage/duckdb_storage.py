@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, Final
 from comity.node.client import TermForm
 from comity.node.client.lineage_forms import DatasetForm
 from comity.protocol.errors import ConfigError
-from comity.steps.permits.checking import require_within
-from comity.steps.permits.obligations import require_narrowed_here
+from comity.steps.permits.checking import Result, require_within, result_in
+from comity.steps.permits.obligations import as_met, withholds
 from comity.steps.storage import duckdb_large, duckdb_versions
 from comity.steps.storage.dataset_names import table_dataset
-from comity.steps.storage.declared import Declared, require_staged
+from comity.steps.storage.declared import Declared, require_declared
 from comity.steps.storage.duckdb_connection import (
     BUSY_MAX_S,
     Connection,
@@ -77,11 +77,13 @@ class PreparedTable:
     Attributes:
         types: the types that it had before, as text. Those of a large table are known when it is written.
         beyond: why the table exceeds its permit. Then none of it is written.
+        restricted: nothing is taken out of a table that the work has written.
     """
 
     table: Table | Batches
     types: str = ""
     beyond: UnwritableError | None = None
+    restricted: None = None
 
     @property
     def size(self) -> int:
@@ -222,6 +224,7 @@ class DuckDBStorage:
         return PreparedTable(plain, types_of(table)) if large is None else PreparedTable(large)
 
     def adopt(self, written: WrittenTable, permitted: PermittedOutput | None = None) -> PreparedTable:
+        from comity.steps.permits.restriction import restricted
         from comity.steps.tables.batches import Batches, begun, whole
 
         path = Path(written.path)
@@ -234,19 +237,20 @@ class DuckDBStorage:
             schema, rows = table.schema, table.tables()
             first, rest = begun(rows)
             if rest is None or path.resolve() == self.path.resolve():
-                prepared = self.prepare(whole(Batches(schema, chain(first, rows))))
+                cells = whole(Batches(schema, chain(first, rows)))
             else:
                 # The connection has to be free for the next query.
                 rows.close()
-                prepared = self.prepare(Batches(schema, self._rows_written(path, source)))
-            if permitted is not None:
-                try:
-                    require_narrowed_here(permitted)
-                    require_within(schema.names, table.tables, permitted)
-                except UnwritableError as exc:
-                    # Rows stay in a database file even after their table is dropped. So this table is never written.
-                    return replace(prepared, beyond=exc)
-        return prepared
+                cells = Batches(schema, self._rows_written(path, source))
+            if permitted is None:
+                return self.prepare(cells)
+            try:
+                require_within(Result(schema.names, table.tables, "written"), permitted)
+            except UnwritableError as exc:
+                # Rows stay in a database file even after their table is dropped. So this table is never written.
+                return replace(self.prepare(cells), beyond=exc)
+        # The type of an enum also lists values that no row has.
+        return self.prepare(restricted(cells, as_met(permitted)).table if withholds(permitted) else cells)
 
     def _rows_written(self, path: Path, source: str) -> Iterator[Table]:
         """The rows of a table in another database, which is open while they are read."""
@@ -275,18 +279,15 @@ class DuckDBStorage:
             if staged.digest.media_type != TABLE_MEDIA_TYPE:
                 # The next reader finds out whether somebody else has changed the table since it was written.
                 stored = StoredTable(connection, table_of(staged.name))
-                schema = stored.schema
-                subjects = require_staged(schema.names, schema, stored.tables, permitted, declared)
-                return replace(_measured(staged, len(stored), schema.names), subjects=subjects)
+                result = Result(stored.schema.names, stored.tables)
+                return _verified(staged, result, stored, permitted, declared)
             table = rows_of(connection, table_of(staged.name))
         if table_digest(table) != staged.digest:
             # Somebody else has changed the table since it was written.
             raise UnwritableError(
                 TermForm("staged_bytes_changed", message="what was staged is not what was written")
             )
-        names: list[str] = table.column_names
-        subjects = require_staged(names, table.schema, lambda some: [table.select(some)], permitted, declared)
-        return replace(_measured(staged, int(table.num_rows), names), subjects=subjects)
+        return _verified(staged, result_in(table), table, permitted, declared)
 
     def describe(self, staged: StagedTable) -> Measured:
         return _measured(staged, 0, [])
@@ -516,6 +517,15 @@ def _staged(versions: list[Version]) -> list[Version]:
     """Those of all versions of a slot that are staged and not in place."""
     placed = {each.name for each in versions if each.number}
     return [each for each in versions if each.name not in placed]
+
+
+def _verified(
+    staged: StagedTable, result: Result, table: Table, permitted: PermittedOutput, declared: Declared
+) -> Measured:
+    names = require_within(result, permitted)
+    return replace(
+        _measured(staged, len(table), names), subjects=require_declared(result, table.schema, declared)
+    )
 
 
 def _measured(staged: StagedTable, rows: int, names: list[str]) -> Measured:

@@ -9,14 +9,20 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, ClassVar, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, cast
 
 from comity.node.client import TermForm
 from comity.node.client.lineage_forms import DatasetForm
-from comity.steps.permits.checking import require_within
-from comity.steps.permits.obligations import changes_values, obliged_columns, require_narrowed_here, withholds
+from comity.steps.permits.checking import Result, require_within, result_in
+from comity.steps.permits.names import replaced_names
+from comity.steps.permits.obligations import (
+    all_obliged,
+    as_met,
+    changes_values,
+    withholds,
+)
 from comity.steps.storage.dataset_names import file_dataset
-from comity.steps.storage.declared import Declared, require_staged
+from comity.steps.storage.declared import Declared, require_declared
 from comity.steps.storage.files import AssetFolder, FileError, holds, read_file, read_own
 from comity.steps.storage.large_files import Hashing, LargeFile, Written, copy_of, opened_large
 from comity.steps.storage.local_paths import require_room
@@ -177,22 +183,22 @@ class FilesStorage:
             UnwritableError: it is beyond its permit, and is not to be restricted or cannot be.
         """
         from comity.steps.permits.restriction import restricted
-        from comity.steps.tables.arrow import described
 
+        cells, is_csv = written_cells(large or whole.data, self.form), self.form == "csv"
         try:
-            if self.form != "csv":
-                cells = parquet_cells(large or whole.data, permitted)
-                return self.prepare(cells) if withholds(permitted) else whole
-            require_narrowed_here(permitted)
-            if narrows:
-                texts = described(whole.data, obliged_columns(permitted), adopted=True)
-                require_within(texts.names, lambda some: [texts.some.select(some)], permitted)
+            require_within(
+                result_in(cells, "written") if is_csv else Result(cells.columns, cells.rows_of, "written"),
+                permitted,
+            )
         except UnwritableError:
             if not narrows:
                 raise
-            kept = restricted(written_cells(large or whole.data, self.form), permitted)
+            kept = restricted(cells, permitted)
             return replace(self.prepare(kept.table), restricted=kept)
-        return whole
+        if is_csv or not withholds(permitted):
+            return whole
+        # Metadata, unused categories and the bytes between pages may hold withheld data. No check sees these parts.
+        return self.prepare(restricted(cells, as_met(permitted)).table)
 
     def stage(self, slot: Slot, prepared: PreparedFile) -> StagedFile:
         path, data = self.path(slot), prepared.data
@@ -231,21 +237,28 @@ class FilesStorage:
         if staged.prepared.beyond is not None:
             raise staged.prepared.beyond
         if self.form == "csv":
-            wanted = {*obliged_columns(permitted), *declared.belongs, declared.subject}
-            wanted |= {*described(data, ()).names} if changes_values(permitted) else set()
+            wanted = {
+                *(each.column for each in all_obliged(permitted.obligations)),
+                *declared.belongs,
+                declared.subject,
+            }
+            wanted |= (
+                replaced_names(described(data, ()).names, permitted) if changes_values(permitted) else set()
+            )
             texts = described(data, wanted, adopted=adopted)
-            names, rows = list(texts.names), texts.rows
-            subjects = require_staged(
-                names, None, lambda some: [texts.some.select(some)], permitted, declared
+            result, schema, rows = (
+                Result(texts.names, lambda some: [texts.some.select(some)]),
+                None,
+                texts.rows,
             )
         else:
             table = ParquetTable(large.opened if large is not None else data)
-            names, rows = table.columns, len(table)
-            check_names(names)
+            result, schema, rows = Result(table.columns, table.rows_of), table.schema, len(table)
+            check_names(result.names)
             for _ in table.tables() if adopted else ():
                 # All of it can be read.
                 pass
-            subjects = require_staged(names, table.schema, table.rows_of, permitted, declared)
+        names, subjects = require_within(result, permitted), require_declared(result, schema, declared)
         return Measured(staged.digest, staged.size, MEDIA_TYPES[self.form], rows, names, subjects=subjects)
 
     def describe(self, staged: StagedFile) -> Measured:
@@ -271,45 +284,18 @@ class FilesStorage:
         staged.lock.leave()
 
 
-def parquet_cells(file: OpenFile | bytes, permitted: PermittedOutput) -> Table | Batches:
-    """The cells of a Parquet file that the work has made itself, and nothing else. A large table comes in batches.
-
-    Metadata, unused categories and the bytes between pages may hold withheld data. A check of columns and rows does not
-    see these parts.
-
-    Raises:
-        UnwritableError: the file is not a table, it exceeds its permit, or a column can hide withheld data.
-    """
-    from comity.steps.permits.restriction import restricted
-    from comity.steps.tables.arrow import check_names, column_names
-    from comity.steps.tables.pandas_types import without_row_numbers
-    from comity.steps.tables.parquet_batches import ParquetTable, reader_of
-
-    table = ParquetTable(file)
-    names = column_names(without_row_numbers(table.schema.empty_table()))
-    check_names(names)
-    require_narrowed_here(permitted)
-    require_within(names, table.rows_of, permitted)
-    # The groups are checked already. `restricted` only has to know that the permit withholds something.
-    mode = "restrict" if permitted.obligations else permitted.mode
-    cells = table.select(names)
-    value = cells.whole() if isinstance(file, bytes) else reader_of(cells)
-    return restricted(value, replace(permitted, mode=mode, obligations=[])).table
-
-
-def written_cells(file: OpenFile | bytes, form: str) -> object:
-    """The cells of a file that the work has made, as a value that can be restricted. Cells of CSV stay texts.
+def written_cells(file: OpenFile | bytes, form: Format) -> Any:
+    """The cells of a file that the work has made, without the row numbers of pandas. Cells of CSV stay texts.
 
     Raises:
         UnwritableError: the file is not a table.
     """
-    from comity.steps.tables.arrow import column_names, described
+    from comity.steps.tables.arrow import check_names, written_table
     from comity.steps.tables.pandas_types import without_row_numbers
-    from comity.steps.tables.parquet_batches import ParquetTable, reader_of
+    from comity.steps.tables.parquet_batches import ParquetTable
 
     if form == "csv" and isinstance(file, bytes):
-        names = described(file, ()).names
-        return described(file, names, adopted=True).some.select(names)
+        return written_table(file, form)
     table = ParquetTable(file)
-    cells = table.select(column_names(without_row_numbers(table.schema.empty_table())))
-    return cells.whole() if isinstance(file, bytes) else reader_of(cells)
+    check_names(table.columns, recorded=False)
+    return table.select(without_row_numbers(table.schema.empty_table()).column_names)

@@ -146,7 +146,8 @@ class Storage(Protocol[P, S]):
     def adopt(self, written: Any, permitted: PermittedOutput | None = None) -> P:
         """Take a table that the work has written itself.
 
-        If the permit withholds something, only the table's cells are taken.
+        If the permit withholds something, only the table's cells are taken. If the table exceeds its permit, or cannot
+        show that it meets it, `beyond` of the result says why, and `verify` raises that error.
 
         Raises:
             FileError: the table cannot be read.

@@ -36,10 +36,10 @@ def sample_of(value: object) -> Table:
     Raises:
         UnwritableError: the value is not a table.
     """
-    from comity.steps.tables.arrow import arrow_table, row_count
+    from comity.steps.tables.arrow import arrow_table
 
     table: Any = arrow_table(value)
-    rows = row_count(table)
+    rows = table.num_rows
     if rows <= SAMPLE_ROWS_MAX:
         return table
     return table.take([rows * each // SAMPLE_ROWS_MAX for each in range(SAMPLE_ROWS_MAX)])

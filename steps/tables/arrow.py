@@ -11,9 +11,9 @@ import importlib
 import io
 import re
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
+from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
 
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
 from comity.protocol.spelling import column_spelled
@@ -104,29 +104,6 @@ def streams_itself(value: object) -> bool:
     """Whether a value names its columns and gives itself as a stream of Arrow, as polars and DuckDB's relations do."""
     kind: Any = type(value)
     return hasattr(kind, "__arrow_c_stream__") and hasattr(kind, "columns")
-
-
-def names_of(value: object) -> frozenset[object]:
-    """The names of a table's columns, or of several tables'; none for anything else."""
-    if isinstance(value, pd.DataFrame):
-        frame: Any = value
-        return frozenset(frame.columns)
-    if isinstance(value, pa.Table):
-        table: Table = value
-        return frozenset(table.column_names)
-    if is_query(value):
-        query: Any = value
-        return frozenset(query.collect_schema().names())
-    if streams_itself(value):
-        stream: Any = value
-        return frozenset(stream.columns)
-    if is_reader(value):
-        reader: Any = value
-        return frozenset(reader.schema.names)
-    if isinstance(value, Mapping):
-        several = cast("Mapping[object, object]", value)
-        return frozenset(name for each in several.values() if gives_table(each) for name in names_of(each))
-    return frozenset()
 
 
 @shows_no_value
@@ -304,7 +281,7 @@ def described(data: bytes, columns: Iterable[str], *, adopted: bool = False) -> 
         if adopted and len(wanted) == len(names):
             # The table may be written again.
             table = csv_cells.with_quoted(table, csv_types.quoted_columns(data))
-        return Described(tuple(names), row_count(table), table.select(wanted))
+        return Described(tuple(names), table.num_rows, table.select(wanted))
     except (pa.ArrowException, ValueError, OSError):
         raise no_table("csv") from None
 
@@ -341,16 +318,6 @@ def _check_size(size: int, bounds: ReadBounds) -> None:
             " give the IO manager a larger partner_bytes_max if it is wanted",
             bytes_max=bounds.bytes_max,
         )
-
-
-def wants_arrow(annotation: object) -> bool:
-    """Whether an input's type asks for an Arrow table."""
-    return annotation is pa.Table
-
-
-def row_count(table: Table) -> int:
-    """Rows of a table."""
-    return int(table.num_rows)
 
 
 def column_names(table: Any) -> list[str]:

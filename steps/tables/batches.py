@@ -67,6 +67,8 @@ def source_of(value: object) -> Source | None:
         UnwritableError: values of a relation of DuckDB would change in Arrow.
     """
     given: Any = value
+    if isinstance(value, Batches):
+        return Source(lambda _: given.tables, again=False)
     if is_query(value):
         # Older versions of polars only collect a query as a whole.
         return _source(_of_query, given) if hasattr(given, "collect_batches") else None

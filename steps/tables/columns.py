@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
-from comity.steps.tables.arrow import Table, arrow_table, names_of, pa, pc, pd, shows_no_value
+from comity.steps.tables.arrow import Table, arrow_table, pa, pc, pd, shows_no_value
 from comity.steps.tables.data_frames import in_kind, kind_of
 from comity.steps.tables.formats import unwritable
 
@@ -131,8 +131,8 @@ def split(value: Any, belongs: Mapping[str, Mapping[str, str | Window]]) -> dict
     """
     table = value if isinstance(value, pd.DataFrame) else arrow_table(value)
     columns = sorted({column for each in belongs.values() for column in each})
-    if set(columns) <= names_of(table):
-        is_frame = isinstance(table, pd.DataFrame)
+    is_frame = isinstance(table, pd.DataFrame)
+    if set(columns).issubset(table.columns if is_frame else table.column_names):
         named = arrow_table(table[columns].reset_index(drop=True)) if is_frame else table.select(columns)
     else:
         named = _computed(arrow_table(value), columns)

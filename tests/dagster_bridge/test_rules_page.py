@@ -17,7 +17,7 @@ from comity.node.client import PermittedOutput, TermForm
 from comity.node.coalition.governance_files import TAXONOMY_TEMPLATE, read_policy, read_taxonomy
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.outcome import Mode, Outcome, indices_of
-from comity.steps.permits.restriction import restrict
+from comity.steps.permits.restriction import restricted
 
 PAGE = (Path(__file__).parents[2] / "docs" / "rules.md").read_text()
 RULE = re.compile(
@@ -109,7 +109,7 @@ def table_after(
     allowed = [header[index] for index in sorted(indices_of(said.extent.columns))]
     obliged = [TermForm(each.code, dict(each.parameters)) for each in said.obligations]
     permitted = PermittedOutput(path, "", "restrict", allowed, allowed == header, obliged)
-    left: Any = restrict(frame, permitted).table.to_pandas()
+    left: Any = restricted(frame, permitted).table.to_pandas()
     return [list(left.columns), *([str(cell) for cell in row] for row in left.itertuples(index=False))]
 
 

@@ -19,8 +19,8 @@ from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.value_forms import ListedValues, PermitValues
 from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.values import VALUE_OBLIGATIONS
-from comity.steps.permits.checking import require_within
-from comity.steps.permits.restriction import restrict
+from comity.steps.permits.checking import require_within, result_in
+from comity.steps.permits.restriction import restricted
 from comity.steps.tables.data_frames import in_kind, kind_of
 from comity.steps.tables.formats import UnwritableError
 from world import policy_body
@@ -56,7 +56,7 @@ def permit(obliges: str, columns: list[str], *, names_columns: bool = True) -> P
 
 
 def changed(obliges: str, **columns) -> dict:
-    return restrict(pa.table(columns), permit(obliges, list(columns))).table.to_pydict()
+    return restricted(pa.table(columns), permit(obliges, list(columns))).table.to_pydict()
 
 
 def problems(obliges: str, *columns: str) -> list[tuple[str, str, str]]:
@@ -84,10 +84,10 @@ def test_an_obligation_does_what_the_page_shows(obliges: str, shown: str) -> Non
     assert rows == [row for row in after if row]
     assert problems(obliges, *names) == []
     table = pa.table(made)
-    require_within(names, lambda some: [table.select(some)], permit(obliges, names))
+    require_within(result_in(table), permit(obliges, names))
     if obliges.startswith(("pseudonym", "coarser", "fixed")):
-        with pytest.raises(UnwritableError, match="that its permit replaces"):
-            require_within(names, lambda some: [pa.table(columns).select(some)], permit(obliges, names))
+        with pytest.raises(UnwritableError, match="that the permit replaces"):
+            require_within(result_in(pa.table(columns)), permit(obliges, names))
 
 
 def test_the_page_has_every_obligation() -> None:
@@ -140,9 +140,9 @@ def test_a_class_becomes_columns_or_nothing_is_written() -> None:
         permit("without_flagged(class=opt_out)", ["id"]),
     ):
         with pytest.raises(UnwritableError, match="its columns are not known"):
-            restrict(table, unmet)
+            restricted(table, unmet)
     with pytest.raises(UnwritableError, match="no such column"):
-        restrict(table, permit("pseudonym(columns=patient_id)", []))
+        restricted(table, permit("pseudonym(columns=patient_id)", []))
 
 
 @pytest.mark.parametrize(
@@ -183,14 +183,14 @@ def test_a_list_of_pseudonyms_is_refused_for_a_column_of_real_values() -> None:
     permitted = permit("without_listed(column=x, list=withdrawals)", ["x"])
     permitted = replace(permitted, values=PermitValues(lists={"withdrawals": listed}))
     for column in ([hidden, None], [None]):
-        assert not restrict(pa.table({"x": column}), permitted).table.num_rows
+        assert not restricted(pa.table({"x": column}), permitted).table.num_rows
     with pytest.raises(UnwritableError, match="the list holds pseudonyms"):
-        restrict(pa.table({"x": [4712]}), permitted)
+        restricted(pa.table({"x": [4712]}), permitted)
 
 
 def test_the_attributes_of_a_frame_do_not_keep_its_values() -> None:
     frame = pd.DataFrame({"x": [4711]})
     frame.attrs["ids"] = [4711]
-    table = restrict(frame, permit("pseudonym(columns=x)", ["x"])).table
+    table = restricted(frame, permit("pseudonym(columns=x)", ["x"])).table
     assert in_kind(table, kind_of(frame)).attrs == {}
     assert "4711" not in str(table.schema.metadata)

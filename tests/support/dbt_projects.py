@@ -8,7 +8,8 @@ from typing import Any
 
 import msgspec
 
-from comity.steps.dbt.plan import Built, ModelPlan, Plan, Results, write_plan
+from comity.node.client import PermittedOutput
+from comity.steps.dbt.plan import Built, Plan, Results, write_plan
 from dbt_processes import HELD, run_dbt
 
 PROJECT = """\
@@ -35,7 +36,11 @@ class GovernedRun:
     """A finished run of dbt under a plan: its exit status, its events, and the lines about what was built."""
 
     def __init__(
-        self, project: Path, *arguments: str, models: Mapping[str, ModelPlan], left_out: tuple[str, ...] = ()
+        self,
+        project: Path,
+        *arguments: str,
+        models: Mapping[str, PermittedOutput],
+        left_out: tuple[str, ...] = (),
     ) -> None:
         plan, results = project / "plan.json", project / "results.jsonl"
         results.unlink(missing_ok=True)

@@ -22,7 +22,8 @@ from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile, govern
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.value_forms import PermitValues
-from comity.steps.permits.same_kind import arranged, restricted_in_kind
+from comity.steps.permits import restriction
+from comity.steps.permits.same_kind import arranged
 from comity.steps.tables.formats import UnwritableError
 from dagster_runs import failure, materialize, materialized
 from fake_node import FakeNode, execute, restricted
@@ -60,16 +61,17 @@ def test_a_data_frame_keeps_its_class_its_index_and_its_types() -> None:
         }
     ).set_index(["id", "name"])
     names = ["id", *frame.columns]
-    made, restriction = restricted_in_kind(Frame(frame), permit(names))
-    assert (type(made), restriction.columns_withheld) == (Frame, ("name",))
+    kept = restriction.restricted(Frame(frame), permit(names), keeps_class=True)
+    made = kept.value
+    assert (type(made), kept.columns_withheld) == (Frame, ("name",))
     pd.testing.assert_frame_equal(pd.DataFrame(made), frame.droplevel("name"))
-    made, _ = restricted_in_kind(frame, permit(names, FLAGGED, ROUNDED))
+    made = restriction.restricted(frame, permit(names, FLAGGED, ROUNDED), keeps_class=True).value
     expected = frame.droplevel("name")[:2].assign(days=pd.array([10, None], "Int32"))
     pd.testing.assert_frame_equal(made, expected.assign(level=expected.level.cat.remove_unused_categories()))
     described = Described(frame)
     described.first = "Ada"
     with pytest.raises(UnwritableError, match="return a plain DataFrame"):
-        restricted_in_kind(described, permit(names))
+        restriction.restricted(described, permit(names), keeps_class=True)
 
 
 def test_other_tables_keep_their_class_and_their_types() -> None:
@@ -77,14 +79,16 @@ def test_other_tables_keep_their_class_and_their_types() -> None:
     frame = pl.DataFrame({"name": ["Ada"], "days": [14], "level": levels})
     table = pa.table({"name": ["Ada"], "days": [14], "level": pa.array(["low"], pa.string_view())})
     for value, kept in ((frame, frame), (frame.lazy(), frame), (table, table), (table.to_reader(), table)):
-        made, _ = restricted_in_kind(value, permit(["days", "level"], ROUNDED))
+        made = restriction.restricted(value, permit(["days", "level"], ROUNDED), keeps_class=True).value
         made = arranged(made, {"name": None, "days": "days", "level": "level"})
         assert type(made) is type(value)
         made = made.collect() if hasattr(made, "collect") else getattr(made, "read_all", lambda: made)()  # noqa: B023
         assert made.select(["days", "level"]).schema == kept.select(["days", "level"]).schema
         assert pa.table(made).select(["name", "days"]).to_pylist() == [{"name": None, "days": 10}]
     with duckdb.connect() as connection:
-        made, _ = restricted_in_kind(connection.sql("SELECT 'Ada' AS name, 14 AS days"), permit(["days"]))
+        made = restriction.restricted(
+            connection.sql("SELECT 'Ada' AS name, 14 AS days"), permit(["days"]), keeps_class=True
+        ).value
         arranged(made, {"name": None, "days": "days"}).create("kept")
         assert connection.sql("FROM kept").fetchall() == [(None, 14)]
 
@@ -155,7 +159,7 @@ ALL = ["name", "days", "out"]
 GROWING = {
     "withheld": (restricted(["days", "out"]), 20, False, "still has values in the column 'name'"),
     "replaced": (restricted(ALL, ROUNDED), 14, False, "values in the column 'days' that the permit replaces"),
-    "flagged": (restricted(ALL, FLAGGED), 20, True, "older rows that the permit leaves out"),
+    "flagged": (restricted(ALL, FLAGGED), 20, True, "still has rows that the permit leaves out"),
     "untold": (restricted(ALL, FLAGGED, TermForm("fixed", {"columns": "out"})), 20, None, "nobody can tell"),
     "fine": (restricted(ALL, FLAGGED, ROUNDED), 20, False, ""),
     "dropped": (execute, 20, False, ""),
@@ -220,7 +224,10 @@ def test_a_store_that_loads_no_table_gets_no_record(node: FakeNode, tmp_path: Pa
         assert "still has values in the column 'name'" in failure(result, name)[0]
 
 
-def test_an_old_row_is_found_if_the_store_merges_as_many_new_ones(node: FakeNode, tmp_path: Path) -> None:
+@pytest.mark.parametrize("flagged", [FLAGGED, TermForm("without_flagged", {"columns": "out"})])
+def test_an_old_row_is_found_if_the_store_merges_as_many_new_ones(
+    node: FakeNode, tmp_path: Path, flagged: TermForm
+) -> None:
     class Merging(Rows):
         def load_input(self, context: dg.InputContext) -> Any:
             return super().load_input(context).drop_duplicates("name")
@@ -228,9 +235,9 @@ def test_an_old_row_is_found_if_the_store_merges_as_many_new_ones(node: FakeNode
     manager = Merging(UPath(tmp_path))
     manager.tables[dg.AssetKey("people")] = [pd.DataFrame({"name": ["Ada"], "out": [True]})]
     people = dg.asset(name="people")(lambda: pd.DataFrame({"name": ["Bob", "Bob"], "out": False}))
-    node.otherwise = restricted(ALL, FLAGGED)
+    node.otherwise = restricted(ALL, flagged)
     text, _ = failure(materialize(node, people, resources={"io_manager": manager}), "people")
-    assert "older rows that the permit leaves out" in text
+    assert "still has rows that the permit leaves out" in text
 
 
 class Catalog:

@@ -19,7 +19,7 @@ import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.client.forms import ActuationForm, PermittedOutput, ReadForm, StepAnswer, StepForm, TermForm
-from comity.steps.permits.restriction import restrict
+from comity.steps.permits import restriction
 from comity.steps.tables.arrow import ReadBounds, arrow_table, parse_table, table_bytes
 from comity.steps.tables.formats import UnwritableError
 from dagster_runs import failure, materialize, materialized
@@ -251,8 +251,8 @@ def test_a_dictionary_behind_an_extension_type_keeps_no_withheld_value(mode: Any
     groups = TermForm("min_group_rows", {"column": "inst", "rows": 3})
     output = PermittedOutput("c.example/released", "", mode, ["age", "inst"], True, [groups])
     with pytest.raises(UnwritableError, match="'age' has an extension type"):
-        restrict(table, output)
-    plain = restrict(table.set_column(0, "age", coded), output).table
+        restriction.restricted(table, output)
+    plain = restriction.restricted(table.set_column(0, "age", coded), output).table
     assert SECRET.encode() not in table_bytes(plain, "parquet")
 
 

@@ -16,7 +16,6 @@ from hypothesis import strategies as st
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile
 from comity.node.client import StepAnswer, StepForm, TermForm, WayTried
 from comity.steps.storage.unpromoted import SAMPLE_ROWS_MAX, sample_of
-from comity.steps.tables.arrow import row_count
 from dagster_runs import failure, materialize, materialized
 from fake_node import MEMBER, FakeNode, execute, fake_home, restricted
 
@@ -302,7 +301,7 @@ def test_a_sample_is_small_in_order_and_always_the_same(rows: int) -> None:
     table = frame(rows)
     one, other = sample_of(table), sample_of(table.copy())
     assert one.equals(other)
-    assert row_count(one) == min(rows, SAMPLE_ROWS_MAX)
+    assert one.num_rows == min(rows, SAMPLE_ROWS_MAX)
     numbers = one.column("n").to_pylist()
     assert numbers == sorted(set(numbers))
     assert numbers[:1] == list(range(min(rows, 1)))

@@ -17,7 +17,7 @@ import pytest
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, WrittenFile
 from comity.node.client import TermForm
-from comity.steps.permits.restriction import restrict
+from comity.steps.permits.restriction import _restricted_whole
 from comity.steps.storage import large_files
 from comity.steps.tables import batches
 from comity.steps.tables.arrow import table_bytes
@@ -90,7 +90,7 @@ def test_a_large_table_is_restricted_as_a_small_one(node: FakeNode, tmp_path: Pa
     node.otherwise = restricted(["time", "ward"], *GROUPS)
     assert made(node, tmp_path, GIVERS[giver](TABLE)).success
     permitted = execute_permit(node)
-    expected = restrict(TABLE, permitted)
+    expected = _restricted_whole(TABLE, permitted)
     assert 0 < expected.table.num_rows < ROWS, "some rows are withheld, and others are not"
     file = tmp_path / "own" / "released.parquet"
     assert (
@@ -157,7 +157,7 @@ def test_a_database_keeps_large_tables_as_small_ones(node: FakeNode, tmp_path: P
     manager = GovernedDuckDBIOManager(database=str(tmp_path / "own.duckdb"))
     for give in GIVERS.values():
         assert made(node, tmp_path, give(TABLE), manager).success
-    expected = restrict(TABLE, execute_permit(node)).table
+    expected = _restricted_whole(TABLE, execute_permit(node)).table
     with duckdb.connect(str(tmp_path / "own.duckdb"), read_only=True) as connection:
         assert connection.table("released").to_arrow_table().equals(expected.replace_schema_metadata(None))
     said = {(each.media_type, each.digest, each.rows) for each in node.actuations}

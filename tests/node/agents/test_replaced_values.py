@@ -17,7 +17,7 @@ from comity.node.home.data_keys import derived_key, shared_key, shared_place
 from comity.node.home.home import Home
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.permitted_work import NotBegunError, begin_work
-from comity.steps.permits.restriction import restrict
+from comity.steps.permits.restriction import restricted
 from comity.steps.storage.declared import Declared
 from comity.steps.storage.files import AssetFolder
 from comity.steps.storage.files_storage import FilesStorage
@@ -71,7 +71,7 @@ def made(
     client = PatientClient(member.bridge, 0.0, say=said)
     answer = client.submit_step(form)
     (output,) = begin_work(client, form, answer, answer.outputs, reads=False)[1].values()
-    table = restrict(pa.table(columns), output.permitted).table
+    table = restricted(pa.table(columns), output.permitted).table
     folder = member.home / ("previews" if "credential" in changes else "data")
     storage, slot = FilesStorage(AssetFolder(folder, shared=False), "parquet"), Slot(tuple(asset.split("/")))
     staged = storage.stage(slot, storage.prepare(table))

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
@@ -23,13 +22,16 @@ import pytest
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.subject_index import keyed
 from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
-from comity.steps.dbt.internals import Model
-from comity.steps.dbt.narrowing import narrow, require_changed
-from comity.steps.dbt.plan import ModelPlan, Plan, read_plan, write_plan
-from comity.steps.permits.restriction import restrict, restricted
+from comity.steps.dbt.held_models import BuiltRelation
+from comity.steps.dbt.narrowing import narrow
+from comity.steps.dbt.plan import Plan, read_plan, write_plan
+from comity.steps.permits.checking import require_within
+from comity.steps.permits.restriction import _restricted_whole, restricted
 from comity.steps.storage.files_storage import written_cells
 from comity.steps.tables import batches
 from comity.steps.tables.formats import UnwritableError
+from dbt_adapter import Adapted, quoted
+from permits import permit_of
 from postgresql import postgresql
 
 pytestmark = pytest.mark.xdist_group("dbt")
@@ -65,22 +67,8 @@ LISTED = b"".join(keyed(b"list", each)[:LISTED_BYTES] for each in ("ab", "4711",
 VALUES = PermitValues({"own": b"o" * 32, "shared": b"s" * 32}, {"them": ListedValues(b"list", LISTED)})
 
 
-class Settings(dict[str, Any]):
-    @property
-    def materialized(self) -> str:
-        return self.get("materialized", "table")
-
-
-class Database:
-    """A real database, with as much of dbt's adapter as a model needs before it is built."""
-
-    def __init__(self, kind: str, cursor: Any) -> None:
-        self.kind, self.cursor = kind, cursor
-        self.logged: list[str] = []
-
-    def run(self, sql: str) -> Any:
-        self.cursor.execute(sql)
-        return self.cursor
+class Database(Adapted):
+    """A database that loads the columns of this test, and builds models of them."""
 
     def load(self, table: pa.Table) -> None:
         columns = ", ".join(f"{quoted(name)} {COLUMNS[name][0]}" for name in table.column_names)
@@ -90,36 +78,13 @@ class Database:
         else:
             self.cursor.copy_expert("copy given from stdin (format csv, header)", io.BytesIO(csv_of(table)))
 
-    def model(self, sql: str, *, exists: bool = False, **settings: str) -> Model:
-        def logged(sql: str) -> tuple[None, Any]:
-            self.logged.append(sql)
-            return None, self.run(sql)
-
-        connection = SimpleNamespace(handle=SimpleNamespace(cursor=lambda: self.cursor))
-        adapter = SimpleNamespace(
-            type=lambda: self.kind,
-            config=None,
-            quote=quoted,
-            connections=SimpleNamespace(add_select_query=logged, get_thread_connection=lambda: connection),
-            get_relation=lambda *_: SimpleNamespace(type="table") if exists else None,
-            Relation=SimpleNamespace(create_from=lambda *_: "built"),
-        )
-        node = SimpleNamespace(
-            **dict.fromkeys(("unique_id", "resource_type", "database", "schema", "alias"), "model"),
-            language="sql",
-            compiled_code=sql,
-            config=Settings(settings),
-            contract=SimpleNamespace(enforced=False),
-        )
-        return Model(adapter, node, {"pre_hooks": [], "should_full_refresh": lambda: False, "model": {}})
-
     def build(self, sql: str, terms: list[TermForm], columns: Any = ()) -> tuple[list[Any], int]:
         """The rows of a model under a permit, and the number of those that are withheld."""
-        model, plan = self.model(sql), ModelPlan("north/built", list(columns), terms)
-        found = narrow(model, plan, VALUES)
+        model, plan = self.model(sql), permit_of("north/built", columns, terms, VALUES)
+        found = narrow(model, plan)
         self.run(f"drop table if exists built; create table built as {model.sql}")
         model.drop(found.table or "nothing")
-        require_changed(model, plan, VALUES)
+        require_within(BuiltRelation(model), plan)
         return self.run("select * from built").fetchall(), found.rows
 
 
@@ -136,10 +101,6 @@ def databases() -> Iterator[dict[str, Database]]:
 @pytest.fixture(params=["duckdb", "postgres"])
 def database(request: pytest.FixtureRequest, databases: dict[str, Database]) -> Database:
     return databases[request.param]
-
-
-def quoted(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
 
 
 def csv_of(table: pa.Table) -> bytes:
@@ -206,19 +167,21 @@ def test_every_way_gives_the_same_table(
     seen = Counter[str]()
     for seed in range(EXAMPLES):
         table, permitted = example(seed)
-        rows, withheld = in_memory(restrict(table, permitted))
+        rows, withheld = in_memory(_restricted_whole(table, permitted))
         in_parts = restricted(table, permitted)
         seen["batches"] += isinstance(in_parts.table, batches.Batches)
         # A column of `Decimal` objects gets the narrowest type, into which a rounded value may not fit.
         frame = table.to_pandas(types_mapper={COLUMNS["amount"][1]: pd.ArrowDtype(COLUMNS["amount"][1])}.get)
-        ways = {"batches": in_memory(in_parts), "pandas": in_memory(restrict(frame, permitted))}
+        ways = {"batches": in_memory(in_parts), "pandas": in_memory(_restricted_whole(frame, permitted))}
         for kind, database in databases.items():
             database.load(table)
             ways[kind] = database.build("select * from given", permitted.obligations, permitted.columns)
         for way, (found, count) in ways.items():
             assert (cells(found), count) == (cells(rows), withheld), f"{way}, seed {seed}: {permitted}"
-        rows_of_csv, _ = in_memory(restrict(without_empty_texts(table), permitted))
-        found, _ = in_memory(restrict(written_cells(csv_of(without_empty_texts(table)), "csv"), permitted))
+        rows_of_csv, _ = in_memory(_restricted_whole(without_empty_texts(table), permitted))
+        found, _ = in_memory(
+            _restricted_whole(written_cells(csv_of(without_empty_texts(table)), "csv"), permitted)
+        )
         assert cells(found, as_csv=True) == cells(rows_of_csv, as_csv=True), f"CSV, seed {seed}: {permitted}"
         seen.update(term.code for term in permitted.obligations if rows)
     assert len(+seen) == 9, "each obligation has to meet rows that stay"
@@ -296,7 +259,7 @@ def test_a_model_that_is_not_built_anew_is_refused(sql: str, settings: Any, cure
     with pytest.raises(
         UnwritableError, match=f"pseudonym, which needs a table that is built anew.*{cure}.*stays"
     ):
-        narrow(model, ModelPlan("north/built", [], term("pseudonym")), VALUES)
+        narrow(model, permit_of("north/built", [], term("pseudonym"), VALUES))
 
 
 @pytest.mark.parametrize(
@@ -305,8 +268,8 @@ def test_a_model_that_is_not_built_anew_is_refused(sql: str, settings: Any, cure
 )
 def test_original_values_in_a_built_table_are_found(database: Database, terms: Any) -> None:
     database.run("drop table if exists built; create table built as select cast('ab' as text) as a")
-    with pytest.raises(UnwritableError, match="values in 'a'"):
-        require_changed(database.model(""), ModelPlan("north/built", [], terms), VALUES)
+    with pytest.raises(UnwritableError, match=r"has (values in the column|rows .* of) 'a'"):
+        require_within(BuiltRelation(database.model("")), permit_of("north/built", [], terms, VALUES))
 
 
 def test_a_plan_with_keys_is_private_and_is_read_once(tmp_path: Path) -> None:

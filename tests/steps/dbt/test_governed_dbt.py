@@ -12,10 +12,10 @@ import pandas as pd
 import psycopg2
 import pytest
 
-from comity.node.client import TermForm
-from comity.steps.dbt.plan import ModelPlan
+from comity.node.client import PermittedOutput, TermForm
 from comity.steps.storage.loaded_content import value_content
 from dbt_projects import GovernedRun, write_project
+from permits import permit_of
 from postgresql import postgresql
 
 # One worker imports dbt for all tests of this group.
@@ -84,8 +84,8 @@ PROGRAM = "def model(dbt, session):\n    return session.sql('select 1 as id, 2 a
 """A model in Python, which PostgreSQL does not have."""
 
 
-def permit(*columns: str, **obligation: dict[str, Any]) -> ModelPlan:
-    return ModelPlan(
+def permit(*columns: str, **obligation: dict[str, Any]) -> PermittedOutput:
+    return permit_of(
         "clinic/it", list(columns), [TermForm(code, terms) for code, terms in obligation.items()]
     )
 

@@ -13,7 +13,8 @@ from dbt_common.exceptions import DbtRuntimeError
 
 from comity.steps.dbt.held_models import HeldModels
 from comity.steps.dbt.internals import Model
-from comity.steps.dbt.plan import ModelPlan, Plan
+from comity.steps.dbt.plan import Plan
+from permits import permit_of
 
 
 class Settings(dict[str, Any]):
@@ -81,7 +82,7 @@ class Warehouse:
             alias="b",
         )
         context = {"pre_hooks": [], "should_full_refresh": lambda: anew, "model": {}}
-        plan = Plan({"model.a.b": ModelPlan("north/b", [permitted], [])}, [], str(self.folder / "results"))
+        plan = Plan({"model.a.b": permit_of("north/b", [permitted], [])}, [], str(self.folder / "results"))
         HeldModels(plan).before(Model(adapter, node, context))
         self.narrowed = node.compiled_code
 

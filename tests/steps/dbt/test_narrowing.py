@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from comity.node.client import PermittedOutput, TermForm
 from comity.steps.dbt.narrowing import within_obligations
 from comity.steps.permits.obligations import MIN_COUNT, MIN_GROUP_ROWS, Obliged
-from comity.steps.permits.restriction import restrict
+from comity.steps.permits.restriction import restricted
 
 NUMBERS = st.one_of(st.none(), st.sampled_from([0.0, 1.0, 2.0, 3.0, float("nan"), float("inf")]))
 ROWS = st.lists(st.tuples(st.sampled_from(["a", "b", "nan", None]), NUMBERS), max_size=12)
@@ -47,7 +47,9 @@ def test_sql_keeps_the_rows_that_stay_in_memory(
         )
         for each in obliged
     ]
-    expected = restrict(table, PermittedOutput("a/b", "", "restrict", table.column_names, True, terms)).table
+    expected = restricted(
+        table, PermittedOutput("a/b", "", "restrict", table.column_names, True, terms)
+    ).table
     with duckdb.connect() as connection:
         connection.register("given_rows", table)
         types = {"row": "BIGINT", "group": "VARCHAR", "number": "DOUBLE"}

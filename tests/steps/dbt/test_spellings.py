@@ -23,7 +23,7 @@ from comity.node.home.subject_indexes import listed, search
 from comity.protocol.errors import ConfigError
 from comity.protocol.values import Change
 from comity.steps.dbt.changed_rows import Changer
-from comity.steps.permits.restriction import restrict
+from comity.steps.permits.restriction import restricted
 from comity.steps.storage.files_storage import written_cells
 from comity.steps.tables.data_frames import in_kind, kind_of
 
@@ -69,9 +69,9 @@ def staying(code: str, values: PermitValues, ids: list[str]) -> list[str]:
     permitted = PermittedOutput(
         "t", "", "restrict", ["id"], all_columns=True, obligations=terms, values=values
     )
-    found = restrict(table, permitted).table["id"].to_pylist()
+    found = restricted(table, permitted).table["id"].to_pylist()
     pyarrow.csv.write_csv(table, lines)
-    assert restrict(written_cells(lines.getvalue(), "csv"), permitted).table["id"].to_pylist() == found
+    assert restricted(written_cells(lines.getvalue(), "csv"), permitted).table["id"].to_pylist() == found
     with duckdb.connect(config={"threads": 1}) as database:
         database.register("given", table)
         changes = [Change(code, "id", "list", "them")]
@@ -129,7 +129,7 @@ def test_pandas_gets_a_replaced_column_in_its_new_type(column: Any, code: str, m
     frame = pd.DataFrame({"x": column, "n": pd.array([1, 2], "Int8")})
     terms, values = [TermForm(code, {"columns": "x", **more})], PermitValues({"own": bytes(32)})
     permitted = PermittedOutput("t", "", "restrict", [], all_columns=True, obligations=terms, values=values)
-    table = restrict(frame, permitted).table
+    table = restricted(frame, permitted).table
     found = in_kind(table, kind_of(frame))
     assert (found["x"][0], pd.isna(found["x"][1])) == (table["x"][0].as_py(), True)
     assert found["n"].dtype == "Int8"

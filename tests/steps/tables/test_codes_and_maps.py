@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 
 from comity.node.client import PermittedOutput
-from comity.steps.permits.restriction import restrict
+from comity.steps.permits.restriction import restricted
 from comity.steps.storage.files_storage import written_cells
 from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
 from comity.steps.tables.csv_written import uniform_csv
@@ -45,7 +45,7 @@ def test_cells_keep_their_meaning_when_a_file_is_written_anew(text: str, decimal
     data = uniform_csv(text.encode(), CsvSettings(decimal=decimal))
     assert column_x(data) == values
     only_x = PermittedOutput("a.example/t", "", "restrict", ["x"], False, [])
-    assert column_x(table_bytes(restrict(written_cells(data, "csv"), only_x).table, "csv")) == values
+    assert column_x(table_bytes(restricted(written_cells(data, "csv"), only_x).table, "csv")) == values
 
 
 def test_a_fraction_without_its_zero_needs_the_decimal_sign() -> None:

@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager
 from comity.node.client.forms import PermittedOutput, TermForm
-from comity.steps.permits.restriction import restrict
+from comity.steps.permits import restriction
 from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
 from comity.steps.tables.data_frames import ARROW, Wanted
 from comity.steps.tables.formats import Format, UnwritableError
@@ -145,7 +145,7 @@ def test_restricted_tables_keep_their_types_and_say_nothing_of_what_was_withheld
         }
     )
     for form in ("parquet", "csv"):
-        data = table_bytes(restrict(frame, output).table, form)
+        data = table_bytes(restriction.restricted(frame, output).table, form)
         back: Any = parse_table(data, form, as_arrow=False)
         assert back["id"].tolist() == [ID, pd.NA]
         assert b"SECRET" not in data
@@ -214,7 +214,7 @@ def test_a_name_can_have_line_breaks() -> None:
     """People write them into the cells of spreadsheets."""
     output = PermittedOutput("clinic.example/released", "", "execute", [], True, [])
     names = ["Größe\n(cm)", "n\0", "a\tb", "x" * 4096]
-    assert restrict(pd.DataFrame([[1] * 4], columns=names), output).table.column_names == names
+    assert restriction.restricted(pd.DataFrame([[1] * 4], columns=names), output).table.column_names == names
 
 
 @pytest.mark.parametrize(
@@ -235,7 +235,9 @@ def test_a_name_that_no_record_holds_is_found_before_the_table_is_written(
 ) -> None:
     output = PermittedOutput("clinic.example/released", "", "execute", [], True, [])
     with pytest.raises(UnwritableError, match=said) as raised:
-        restrict(pd.DataFrame([[1] * len(names)], columns=pd.Index(names, dtype=object)), output)
+        restriction.restricted(
+            pd.DataFrame([[1] * len(names)], columns=pd.Index(names, dtype=object)), output
+        )
     assert raised.value.cause.code == "columns_not_named"
 
 

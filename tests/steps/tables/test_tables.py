@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.node.client.forms import ModeForm, PermittedOutput, TermForm, WithheldForm
-from comity.steps.permits.restriction import restrict
+from comity.steps.permits.restriction import restricted
 from comity.steps.tables.arrow import parse_table, table_bytes
 from comity.steps.tables.formats import Format, UnwritableError
 
@@ -30,34 +30,34 @@ FREE = permitted([], everything=True, mode="execute")
 
 
 def rows_of(value: object, output: PermittedOutput) -> dict[str, list[Any]]:
-    table: dict[str, list[Any]] = restrict(value, output).table.to_pydict()
+    table: dict[str, list[Any]] = restricted(value, output).table.to_pydict()
     return table
 
 
 def test_columns_outside_of_the_extent_are_dropped() -> None:
     frame = pd.DataFrame({"a": [1], "b": [2], "c": [3]})
-    found = restrict(frame, permitted(["c", "a", "absent"]))
+    found = restricted(frame, permitted(["c", "a", "absent"]))
     assert found.table.to_pydict() == {"a": [1], "c": [3]}
     assert found.columns_withheld == ("b",)
 
 
 def test_a_permit_for_all_declared_columns_covers_no_others() -> None:
     frame = pd.DataFrame({"a": [1], "undeclared": [2]})
-    found = restrict(frame, permitted(["a"], everything=True, mode="execute"))
+    found = restricted(frame, permitted(["a"], everything=True, mode="execute"))
     assert found.columns_withheld == ("undeclared",)
 
 
 def test_where_no_permitted_column_is_there_nothing_is_written() -> None:
     for output in (permitted(["z"]), permitted([])):
         with pytest.raises(UnwritableError) as raised:
-            restrict(pd.DataFrame({"a": [1]}), output)
+            restricted(pd.DataFrame({"a": [1]}), output)
         assert raised.value.cause.code == "columns_none_permitted"
 
 
 def test_rows_with_low_or_missing_counts_are_left_out() -> None:
     least = TermForm("min_count", {"column": "persons", "least": 5})
     frame = pd.DataFrame({"site": ["a", "b", "c", "d"], "persons": [7, 4, None, 5]})
-    found = restrict(frame, permitted(["site"], least))
+    found = restricted(frame, permitted(["site"], least))
     assert found.table.to_pydict() == {"site": ["a", "d"]}
     assert found.withheld == (WithheldForm("min_count", "persons", 2, ["4", "null"]),)
     # Leaving out a row can make a group too small. Cells of CSV are texts.
@@ -65,13 +65,13 @@ def test_rows_with_low_or_missing_counts_are_left_out() -> None:
     assert rows_of(texts, permitted(["persons"], least, at_least("site", 2))) == {"persons": ["6", "5"]}
     for wrong in ({"site": ["a"], "persons": ["many"]}, {"site": ["a"]}):
         with pytest.raises(UnwritableError):
-            restrict(pa.table(wrong), permitted(["site"], least))
+            restricted(pa.table(wrong), permitted(["site"], least))
 
 
 def test_a_column_that_differs_in_upper_case_is_named() -> None:
     least = TermForm("min_count", {"column": "n", "least": 5})
     with pytest.raises(UnwritableError, match="no such column: the policy has to name 'N'"):
-        restrict(pd.DataFrame({"N": [1, 9]}), permitted(["N"], least))
+        restricted(pd.DataFrame({"N": [1, 9]}), permitted(["N"], least))
 
 
 def test_a_row_counts_once_however_many_obligations_remove_it() -> None:
@@ -79,10 +79,10 @@ def test_a_row_counts_once_however_many_obligations_remove_it() -> None:
     wide = pd.DataFrame({"site": ["a", "b", "c", "d"], "heart": [1, 2, 9, 30], "lung": [None, 12, 3, 40]})
     rules = [("heart", 5), ("lung", 5), ("heart", 10)]
     terms = [TermForm("min_count", {"column": column, "least": least}) for column, least in rules]
-    found = restrict(wide, permitted(["site"], *terms))
+    found = restricted(wide, permitted(["site"], *terms))
     assert found.table.to_pydict() == {"site": ["d"]}
     assert found.withheld == (WithheldForm("min_count", "heart", 3, ["1", "2", "9"]),)
-    assert restrict(wide, permitted(["site"], *terms[:2])).withheld == (
+    assert restricted(wide, permitted(["site"], *terms[:2])).withheld == (
         WithheldForm("min_count", "heart", 2, ["1", "2"]),
         WithheldForm("min_count", "lung", 1, ["3"]),
     )
@@ -90,7 +90,7 @@ def test_a_row_counts_once_however_many_obligations_remove_it() -> None:
 
 def test_groups_that_are_too_small_and_rows_without_one_are_left_out() -> None:
     frame = pd.DataFrame({"site": [1.0, 1.0, 2.0, None, float("nan")], "n": [1, 2, 3, 4, 5]})
-    found = restrict(frame, permitted(["n"], at_least("site", 2)))
+    found = restricted(frame, permitted(["n"], at_least("site", 2)))
     assert found.table.to_pydict() == {"n": [1, 2]}
     assert found.withheld == (WithheldForm("min_group_rows", "site", 3, ["2", "null"]),)
     table = pa.table({"site": [1.0, 1.0, float("nan"), float("nan")], "n": [1, 2, 3, 4]})
@@ -110,7 +110,7 @@ def test_law_every_group_that_is_written_is_large_enough(
         {"site": [one for one, _ in pairs], "ward": [two for _, two in pairs], "n": range(len(pairs))}
     )
     output = permitted(["site", "ward", "n"], at_least("site", left), at_least("ward", right))
-    found = restrict(frame, output)
+    found = restricted(frame, output)
     for column, rows in (("site", left), ("ward", right)):
         counts = found.table.to_pandas()[column].value_counts(dropna=False)
         assert (counts >= rows).all()
@@ -145,7 +145,7 @@ def test_withheld_values_do_not_hide_in_dictionaries_metadata_or_statistics() ->
     frame.attrs["note"] = "WITHHELD as well"
     output = permitted(["site", "note"], at_least("site", 2))
     for form in ("parquet", "csv"):
-        data = table_bytes(restrict(frame, output).table, form)
+        data = table_bytes(restricted(frame, output).table, form)
         assert b"WITHHELD" not in data
         assert b"UNUSED" not in data
         back = parse_table(data, form, as_arrow=False)
@@ -154,13 +154,13 @@ def test_withheld_values_do_not_hide_in_dictionaries_metadata_or_statistics() ->
     arrow = pa.table({"site": pa.array(["kept", "kept", "WITHHELD"]).dictionary_encode()})
     arrow = arrow.replace_schema_metadata({"note": "WITHHELD"})
     assert b"WITHHELD" not in table_bytes(
-        restrict(arrow, permitted(["site"], at_least("site", 2))).table, "parquet"
+        restricted(arrow, permitted(["site"], at_least("site", 2))).table, "parquet"
     )
 
 
 def test_order_and_kind_of_categories_survive() -> None:
     kinds = pd.Categorical(["low", "high", "low", None], categories=["low", "mid", "high"], ordered=True)
-    back = restrict(pd.DataFrame({"k": kinds}), permitted(["k"])).table.to_pandas()["k"]
+    back = restricted(pd.DataFrame({"k": kinds}), permitted(["k"])).table.to_pandas()["k"]
     assert list(back.cat.categories) == ["low", "high"]
     assert back.cat.ordered
     assert back.tolist()[:3] == ["low", "high", "low"]
@@ -169,7 +169,7 @@ def test_order_and_kind_of_categories_survive() -> None:
 def test_a_nested_dictionary_cannot_be_restricted() -> None:
     nested = pa.array([["a"], ["b"]], pa.list_(pa.dictionary(pa.int32(), pa.string())))
     with pytest.raises(UnwritableError, match="nests a dictionary"):
-        restrict(pa.table({"n": nested}), permitted(["n"]))
+        restricted(pa.table({"n": nested}), permitted(["n"]))
 
 
 FRAMES = st.lists(st.tuples(st.integers(), st.floats(allow_nan=False), st.text(max_size=5)), max_size=10)
@@ -185,11 +185,11 @@ def test_law_equal_tables_give_equal_bytes_and_come_back(rows: list[tuple[int, f
             }
         ).assign(s=pd.Series([r[2] for r in rows], dtype=object))
 
-    whole = restrict(frame(), FREE).table
+    whole = restricted(frame(), FREE).table
     data = table_bytes(whole, "parquet")
     halves = pa.concat_tables([whole.slice(0, len(rows) // 2), whole.slice(len(rows) // 2)])
     assert table_bytes(halves.replace_schema_metadata({"a": "b"}), "parquet") == data
-    assert table_bytes(restrict(frame(), FREE).table, "csv") == table_bytes(whole, "csv")
+    assert table_bytes(restricted(frame(), FREE).table, "csv") == table_bytes(whole, "csv")
     back = parse_table(data, "parquet", as_arrow=False)
     assert isinstance(back, pd.DataFrame)
     # pandas 3 has a type of its own for text, pandas 2 has none.
@@ -201,7 +201,7 @@ def test_the_index_is_no_data_unless_it_has_a_name() -> None:
     frame = pd.DataFrame({"a": [1, 2]}, index=[7, 9])
     assert rows_of(frame, FREE) == {"a": [1, 2]}
     with pytest.raises(UnwritableError, match="reset_index"):
-        restrict(frame.rename_axis("patient"), FREE)
+        restricted(frame.rename_axis("patient"), FREE)
 
 
 @pytest.mark.parametrize(
@@ -215,14 +215,14 @@ def test_the_index_is_no_data_unless_it_has_a_name() -> None:
 def test_columns_need_names_of_their_own(frame: object) -> None:
     for output in (FREE, permitted(["a"])):
         with pytest.raises(UnwritableError, match="called"):
-            restrict(frame, output)
+            restricted(frame, output)
 
 
 def test_a_withheld_column_that_cannot_be_written_does_not_matter() -> None:
     frame = pd.DataFrame({"a": [1, 2], "odd": [object(), object()]})
     assert rows_of(frame, permitted(["a"])) == {"a": [1, 2]}
     with pytest.raises(UnwritableError, match="cannot be written"):
-        restrict(frame, FREE)
+        restricted(frame, FREE)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,118 @@
+"""Which columns of a table a permit means. Every engine and every check asks here.
+
+A name that lets data through means one column: the column that has exactly this name. So does the name by which rows
+are grouped. A database may give a name back in other letter case. Its column counts only if there is no doubt.
+
+A name that hides data means every column that has it, in any letter case: a class, a replacement or a condition.
+Classes and replacements also look at the endings that joins add, as in `email_x`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import replace
+from typing import TypeAlias
+
+from comity.node.client import PermittedOutput
+from comity.protocol.column_classes import stems
+from comity.protocol.values import CONDITIONS, Change
+from comity.steps.permits.obligations import Obliged, all_obliged, changes_in, unfit
+from comity.steps.tables.formats import unwritable
+
+Folded: TypeAlias = Callable[[str], str]
+"""Gives the form in which a store compares names."""
+
+exact: Folded = str
+any_case: Folded = str.casefold
+
+
+def as_permitted(names: Sequence[str], known: Sequence[str], folded: Folded) -> list[str]:
+    """The names of a table's columns, each spelled as the known name that it stands for, if there is exactly one."""
+    unknown, missing = set(names).difference(known), set(known).difference(names)
+    alike = Counter(map(folded, unknown)), Counter(map(folded, missing))
+    spelled = {folded(name): name for name in missing if all(count[folded(name)] == 1 for count in alike)}
+    return [spelled.get(folded(name), name) if name in unknown else name for name in names]
+
+
+def allowed_names(
+    names: Sequence[str], permitted: PermittedOutput, folded: Folded = exact, withheld: Sequence[str] = ()
+) -> dict[str, str]:
+    """The columns that a permit allows, each with its name in the record. A record names no column without a name.
+
+    Args:
+        withheld: columns that Comity has taken out of the table before its store got it.
+    """
+    recorded = as_permitted(names, [*permitted.columns, *withheld], folded)
+    allowed = set(permitted.allowed(filter(None, recorded)))
+    return {name: known for name, known in zip(names, recorded, strict=True) if known in allowed}
+
+
+def groups_for(names: Sequence[str], permitted: PermittedOutput, folded: Folded = exact) -> list[Obliged]:
+    """The obligations about groups and counts, with the names that a table gives to their columns, if it has them."""
+    return [
+        replace(each, column=as_permitted([each.column], names, folded)[0])
+        for each in all_obliged(permitted.obligations)
+    ]
+
+
+def require_columns(names: Collection[str], obligations: Iterable[Obliged]) -> None:
+    """Check that a table has the columns that obligations refer to.
+
+    Raises:
+        UnwritableError: it lacks one.
+    """
+    for each in (each for each in obligations if each.column not in names):
+        alike = named(names, each.column)
+        cure = (
+            f"the policy has to name {alike[0]!r}"
+            if alike
+            else "add it. Comity counts by it before it withholds it"
+        )
+        said = f"the permit asks for {each.code} of {each.column!r}, and the table has no such column: {cure}"
+        raise unwritable("obligation_column_missing", said, column=each.column)
+
+
+def named(names: Iterable[str], column: str) -> list[str]:
+    """The columns that a replacement or a condition for a column covers."""
+    return [name for name in names if any_case(name) == any_case(column)]
+
+
+def changes_of_columns(names: Collection[str], permitted: PermittedOutput) -> list[Change]:
+    """The conditions and then the replacements of those columns that a table has, with the table's names for them."""
+    changes = changes_in(permitted.obligations)
+    return [replace(each, column=name) for each in changes for name in named(names, each.column)]
+
+
+def replaced_names(names: Collection[str], permitted: PermittedOutput) -> set[str]:
+    """The columns whose values a permit replaces."""
+    return {each.column for each in changes_of_columns(names, permitted) if each.code not in CONDITIONS}
+
+
+def changes_for(names: Collection[str], permitted: PermittedOutput, needed: Collection[str]) -> list[Change]:
+    """The changes to make in a table: all conditions, and the replacements of the columns that are needed.
+
+    If the permit lists no columns, a value could get through under another name. So a replaced column has to be there,
+    and without the copy that a join makes of it: the real value beside a pseudonym would undo it.
+
+    Raises:
+        UnwritableError: `obligation_column_missing`, `obligation_column_invalid`.
+    """
+    replaced = replaced_names(names, permitted)
+    for change in changes_in(permitted.obligations):
+        is_open = change.code not in CONDITIONS and not permitted.columns
+        for name in names if is_open else ():
+            if name not in replaced and any_case(change.column) in stems(any_case(name)):
+                raise unfit(
+                    change,
+                    f"the column {name!r} may be a copy of it, as a join makes it, and would keep the real values."
+                    " Drop or rename that column, or name it in the rule",
+                )
+        if (is_open or change.code in CONDITIONS) and not named(names, change.column):
+            said = f"the permit asks for {change.code} of {change.column!r}, and the table has no such column"
+            raise unwritable("obligation_column_missing", said, column=change.column)
+    return [
+        each
+        for each in changes_of_columns(names, permitted)
+        if each.code in CONDITIONS or each.column in needed
+    ]

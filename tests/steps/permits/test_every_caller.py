@@ -1,0 +1,217 @@
+"""The same awkward tables and permits give the same result in every engine and every store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pyarrow.csv
+import pyarrow.parquet as pq
+import pytest
+
+from comity.node.client import PermittedOutput, StepAnswer, TermForm
+from comity.protocol.column_classes import column_key
+from comity.steps.dbt.held_models import BuiltRelation
+from comity.steps.dbt.narrowing import narrow
+from comity.steps.permits.checking import require_within
+from comity.steps.permits.names import allowed_names, any_case
+from comity.steps.permits.restriction import restricted
+from comity.steps.project_stores.enforceable import Held
+from comity.steps.project_stores.stored_table import Given, within_permit
+from comity.steps.storage.declared import NOTHING
+from comity.steps.storage.duckdb_storage import DuckDBStorage, WrittenTable
+from comity.steps.storage.files import AssetFolder
+from comity.steps.storage.files_storage import FilesStorage
+from comity.steps.storage.port import Measured, Slot, WrittenFile
+from comity.steps.tables import batches
+from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.kept_types import typed
+from comity.steps.tables.seen_tables import seen_in
+from dbt_adapter import Adapted
+from permits import permit_of
+
+Columns = dict[str, list[Any]]
+Caller = Callable[[pa.Table, PermittedOutput, Path], Any]
+SLOT = Slot(("made",))
+HIDE = TermForm("fixed", {"columns": "email", "value": "x"})
+FLAG = TermForm("without_flagged", {"column": "out"})
+BY_WARD, BY_DAY = (TermForm("min_group_rows", {"column": name, "rows": 2}) for name in ("ward", "day"))
+
+
+def permit(columns: str, *obligations: TermForm) -> PermittedOutput:
+    return permit_of("north/made", columns.split(), obligations)
+
+
+def chain(links: int) -> Columns:
+    """Groups of which each is too small once the one before it is gone, and one group that stays."""
+    rows = [(f"w{(n + 1) // 2}", f"d{n // 2}") for n in range(links)] + [("w", "d")] * 2
+    return {"ward": [ward for ward, _ in rows], "day": [day for _, day in rows]}
+
+
+NO_EMAIL = replace(permit(""), all_columns=False, withheld_keys=column_key("email").hex())
+NO_DATABASE = {"dbt", "written table"}
+"""DuckDB takes no two columns whose names differ only in letter case."""
+
+APPLIED: dict[str, tuple[Columns, PermittedOutput, Columns | str]] = {
+    "a class in other letters": ({"id": ["a"], "Email": ["e"], "email_x": ["e"]}, NO_EMAIL, {"id": ["a"]}),
+    "a replacement in other letters": ({"Email": ["e"]}, permit("", HIDE), {"Email": ["x"]}),
+    "twins, replaced": ({"email": ["e"], "Email": ["f"]}, permit("", HIDE), {"email": ["x"], "Email": ["x"]}),
+    "twins, one listed": ({"email": ["e"], "Email": ["f"]}, permit("email"), {"email": ["e"]}),
+    "the copy of a join": ({"email": ["e"], "Email_y": ["e"]}, permit("", HIDE), "obligation_column_invalid"),
+    "a flag in other letters": ({"id": ["a", "b"], "OUT": ["yes", "no"]}, permit("id", FLAG), {"id": ["b"]}),
+    "withheld groups": ({"id": [*"abc"], "ward": [*"xxy"]}, permit("id", BY_WARD), {"id": ["a", "b"]}),
+    "missing groups": ({"id": ["a"]}, permit("id", BY_WARD), "obligation_column_missing"),
+    "many passes": (chain(50), permit("ward day", BY_WARD, BY_DAY), {"ward": ["w"] * 2, "day": ["d"] * 2}),
+    "too many passes": (chain(300), permit("ward day", BY_WARD, BY_DAY), "obligation_unmet"),
+    "nothing left": ({"id": ["a"]}, permit("ward"), "columns_none_permitted"),
+}
+"""A table, its permit, and the table that may be stored or the code of the refusal."""
+
+CHECKED: dict[str, tuple[Columns, PermittedOutput, list[str] | None]] = {
+    "within": ({"id": [*"ab"], "ward": [*"xx"]}, permit("id ward", BY_WARD), ["id", "ward"]),
+    "a column more": ({"id": ["a"], "ward": ["x"]}, permit("id"), None),
+    "a class in other letters": ({"id": ["a"], "EMAIL_1": ["e"]}, NO_EMAIL, None),
+    "twins, one listed": ({"email": ["e"], "Email": ["f"]}, permit("email"), None),
+    "twins, none exact": ({"EMAIL": ["e"], "Email": ["f"]}, permit("email"), None),
+    "twins, one replaced": ({"Email": ["e"], "email": ["x"]}, permit("", HIDE), None),
+    "a real value": ({"Email": ["e"]}, permit("", HIDE), None),
+    "a flagged row": ({"OUT": ["yes"]}, permit("", FLAG), None),
+    "a small group": ({"ward": [*"xxy"]}, permit("ward", BY_WARD), None),
+}
+"""A table that Comity has not restricted, its permit, and the columns of its record; None if it gets no record."""
+
+
+def in_class(make: Callable[[pa.Table], Any]) -> Caller:
+    return lambda table, permitted, _: restricted(make(table), permitted, keeps_class=True).value
+
+
+def in_arrow(make: Callable[[pa.Table], Any]) -> Caller:
+    return lambda table, permitted, _: batches.whole(restricted(make(table), permitted).table)
+
+
+def adopted(form: Any, table: pa.Table, permitted: PermittedOutput, folder: Path, *, narrows: bool) -> Any:
+    (pq.write_table if form == "parquet" else pyarrow.csv.write_csv)(table, folder / "written")
+    storage = FilesStorage(AssetFolder(folder / "own", shared=False), form)
+    staged = storage.stage(SLOT, storage.adopt(WrittenFile(folder / "written"), permitted, narrows=narrows))
+    try:
+        columns = storage.verify(staged, permitted, NOTHING).columns
+        return (pq.read_table if form == "parquet" else pyarrow.csv.read_csv)(staged.beside).select(columns)
+    finally:
+        storage.discard(staged)
+
+
+def written_table(table: pa.Table, permitted: PermittedOutput, folder: Path) -> Any:
+    with duckdb.connect(folder / "written.duckdb") as connection:
+        connection.from_arrow(table).create("made")
+    storage = DuckDBStorage(folder / "own.duckdb")
+    prepared = storage.adopt(WrittenTable(folder / "written.duckdb", "made"), permitted)
+    return storage.verify(storage.stage(SLOT, prepared), permitted, NOTHING).columns
+
+
+def dbt_builds(table: pa.Table, permitted: PermittedOutput, _: Path) -> pa.Table:
+    with duckdb.connect(config={"threads": 1}) as connection:
+        connection.from_arrow(table).create("given")
+        model = Adapted("duckdb", connection).model("select * from given")
+        narrow(model, permitted)
+        return pa.table(connection.sql(model.sql))
+
+
+def dbt_checks(table: pa.Table, permitted: PermittedOutput, _: Path) -> list[str]:
+    with duckdb.connect() as connection:
+        connection.from_arrow(table).create("built")
+        return require_within(BuiltRelation(Adapted("duckdb", connection).model("")), permitted)
+
+
+def older_rows(table: pa.Table, permitted: PermittedOutput, _: Path) -> Any:
+    held = Held(StepAnswer("", "restrict"), permitted, (), None)
+    return within_permit(Measured("", 0, ""), seen_in(table), held, Given(had_data=True)).columns
+
+
+APPLYING: dict[str, Caller] = {
+    "pandas": in_arrow(lambda table: table.to_pandas()),
+    "polars": in_arrow(lambda table: pl.from_arrow(table).lazy()),
+    "batches": in_arrow(lambda table: table),
+    "own store, pandas": in_class(lambda table: table.to_pandas()),
+    "own store, polars": in_class(pl.from_arrow),
+    "own store, reader": in_class(lambda table: table.to_reader()),
+    "Parquet file": lambda *given: adopted("parquet", *given, narrows=True),
+    "CSV file": lambda *given: adopted("csv", *given, narrows=True),
+    "dbt": dbt_builds,
+}
+CHECKING: dict[str, Caller] = {
+    "Parquet file": lambda *given: adopted("parquet", *given, narrows=False).column_names,
+    "CSV file": lambda *given: adopted("csv", *given, narrows=False).column_names,
+    "written table": written_table,
+    "own store": older_rows,
+    "dbt": dbt_checks,
+}
+
+
+def results(callers: dict[str, Caller], case: str, given: Any, folder: Path) -> dict[str, Any]:
+    """The result of each caller for a table and a permit, or the error that it raises."""
+    columns, permitted, *_ = given
+    found: dict[str, Any] = {}
+    for name in callers.keys() - (NO_DATABASE if "twins" in case else set()):
+        (folder / name).mkdir()
+        try:
+            found[name] = callers[name](pa.table(columns), permitted, folder / name)
+        except UnwritableError as exc:
+            found[name] = exc
+    return found
+
+
+@pytest.mark.parametrize("case", APPLIED)
+def test_every_caller_leaves_the_same_table(
+    case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batches, "LARGE_BYTES", 1)
+    found = {
+        name: made.cause.code if isinstance(made, UnwritableError) else pa.table(made).to_pydict()
+        for name, made in results(APPLYING, case, APPLIED[case], tmp_path).items()
+    }
+    assert found == dict.fromkeys(found, APPLIED[case][2])
+
+
+@pytest.mark.parametrize("case", CHECKED)
+def test_every_store_gives_the_same_verdict(case: str, tmp_path: Path) -> None:
+    found = {
+        name: None if isinstance(columns, UnwritableError) else list(columns)
+        for name, columns in results(CHECKING, case, CHECKED[case], tmp_path).items()
+    }
+    assert found == dict.fromkeys(found, CHECKED[case][2])
+
+
+def test_only_a_database_may_give_a_listed_name_other_letters(tmp_path: Path) -> None:
+    found = results(CHECKING, "", ({"EMAIL": ["e"]}, permit("email")), tmp_path)
+    assert {name: each for name, each in found.items() if each == ["email"]}.keys() == {"own store", "dbt"}
+    assert allowed_names(["EMAIL"], permit("email"), any_case, withheld=["Email"]) == {}
+
+
+def test_groups_by_a_withheld_column_count_only_if_comity_has_built_the_table(tmp_path: Path) -> None:
+    found = results(CHECKING, "", ({"id": ["a"]}, permit("id", BY_WARD)), tmp_path)
+    assert found.pop("dbt") == ["id"]
+    assert all("nobody can" in str(each) for each in found.values())
+
+
+def test_no_table_in_python_gets_a_withheld_field_or_index_through(tmp_path: Path) -> None:
+    callers = {name: each for name, each in APPLYING.items() if name not in ("CSV file", "dbt")}
+    found = results(callers, "", ({"id": [{"email": "e"}]}, permit("id")), tmp_path)
+    assert {each.cause.code for each in found.values()} == {"column_not_restrictable"}
+    frame = pd.DataFrame({"id": ["a"], "email": ["e"]}).set_index("email")
+    assert restricted(frame, permit("id"), keeps_class=True).value.to_dict() == {"id": {0: "a"}}
+    with pytest.raises(UnwritableError, match="only columns are kept"):
+        restricted(frame, permit("id"))
+
+
+def test_the_enum_of_a_written_table_loses_the_values_of_withheld_rows(tmp_path: Path) -> None:
+    with duckdb.connect(tmp_path / "written.duckdb") as connection:
+        connection.execute("create table made as select 'x'::enum('x', 'rare') as ward from range(2)")
+    written = WrittenTable(tmp_path / "written.duckdb", "made")
+    prepared = DuckDBStorage(tmp_path / "own.duckdb").adopt(written, permit("ward", BY_WARD))
+    assert typed(prepared.table, prepared.types)["ward"].chunk(0).dictionary.to_pylist() == ["x"]

@@ -1,0 +1,53 @@
+"""Models of dbt on a real database, without a run of dbt."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from comity.steps.dbt.internals import Model
+
+
+class Settings(dict[str, Any]):
+    @property
+    def materialized(self) -> str:
+        return self.get("materialized", "table")
+
+
+class Adapted:
+    """A real database, with as much of dbt's adapter as a model needs before it is built."""
+
+    def __init__(self, kind: str, cursor: Any) -> None:
+        self.kind, self.cursor = kind, cursor
+        self.logged: list[str] = []
+
+    def run(self, sql: str) -> Any:
+        self.cursor.execute(sql)
+        return self.cursor
+
+    def model(self, sql: str, *, exists: bool = False, **settings: str) -> Model:
+        def logged(sql: str) -> tuple[None, Any]:
+            self.logged.append(sql)
+            return None, self.run(sql)
+
+        connection = SimpleNamespace(handle=SimpleNamespace(cursor=lambda: self.cursor))
+        adapter = SimpleNamespace(
+            type=lambda: self.kind,
+            config=None,
+            quote=quoted,
+            connections=SimpleNamespace(add_select_query=logged, get_thread_connection=lambda: connection),
+            get_relation=lambda *_: SimpleNamespace(type="table") if exists else None,
+            Relation=SimpleNamespace(create_from=lambda *_: "built"),
+        )
+        node = SimpleNamespace(
+            **dict.fromkeys(("unique_id", "resource_type", "database", "schema", "alias"), "model"),
+            language="sql",
+            compiled_code=sql,
+            config=Settings(settings),
+            contract=SimpleNamespace(enforced=False),
+        )
+        return Model(adapter, node, {"pre_hooks": [], "should_full_refresh": lambda: False, "model": {}})
+
+
+def quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'

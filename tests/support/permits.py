@@ -1,0 +1,16 @@
+"""Permits for tests that apply or check one without a node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from comity.node.client import PermittedOutput, TermForm
+from comity.node.client.value_forms import PermitValues
+
+
+def permit_of(
+    asset: str, columns: Iterable[str], obligations: Iterable[TermForm], values: PermitValues | None = None
+) -> PermittedOutput:
+    """A permit for some columns, or for all if none is named."""
+    names = list(columns)
+    return PermittedOutput(asset, "", "restrict", names, not names, list(obligations), values=values)
