@@ -41,22 +41,18 @@ from comity.node.client.answers import Term
 from comity.node.client.forms import ColumnNoteForm, StepOutcome
 from comity.node.client.version_answers import AdoptedAsset, AdoptionReport, NotAdopted
 from comity.protocol.limits import ITEMS_MAX
+from comity.steps.course.asking import decided, listed
+from comity.steps.course.course import PERMITTED, Course
+from comity.steps.course.errors import StepError
 from comity.steps.evidence.measurement import measure_code, measure_context
 from comity.steps.node_access.governed_assets import GovernedAssets, read_governed_assets
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.node_access.permitted_work import (
-    BegunOutput,
-    begin_work,
-    decided,
-    listed,
-    record_kept,
-)
 from comity.steps.node_access.preview_choice import preview_of
 from comity.steps.permits.checking import Result, require_within
 from comity.steps.permits.names import any_case
 from comity.steps.project_stores.kept_content import UNREAD, DataPlace, declared_content, shaped
 from comity.steps.storage.loaded_content import UNBOUND
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import Measured, Slot
 from comity.steps.tables.formats import UnhashableError, UnwritableError
 
 WHY_CHARS: Final = 300
@@ -171,7 +167,11 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
         asked = replace(form, outputs=outputs, purpose=purpose)
         say(f"asking for a decision; versions: {len(some)}" + (f"; purpose: {purpose}" if purpose else ""))
         answer = decided(client, asked, wish.wait_s, tell)
-        _record(client, asked, answer, some, report)
+        try:
+            _record(Course(client, asked, answer), some, report)
+        except StepError as exc:
+            # The command has an exit status for each error of the node.
+            raise exc.node_error or exc from None
         outcomes.add(answer.outcome)
     outcomes.discard("ungoverned")
     if len(outcomes) == 1:
@@ -297,48 +297,28 @@ def _versions(
         yield NotAdopted(asset=shown, partitions=missing, why=why)
 
 
-def _record(
-    client: PatientClient,
-    form: StepForm,
-    answer: StepAnswer,
-    versions: Sequence[_Version],
-    report: AdoptionReport,
-) -> None:
+def _record(course: Course, versions: Sequence[_Version], report: AdoptionReport) -> None:
     """Record what the permit allows, and say in the report what became of each asset."""
+    answer = course.answer
     report["outcome"], report["intent"] = answer.outcome, answer.intent
     report["causes"] += [term_values(each) for each in answer.causes]
     report["needs"] += [term_values(each) for each in answer.needs]
-    allowed = {(each.asset.partition("/")[2], each.partition): each for each in answer.outputs}
-    outputs: dict[str, list[tuple[PermittedOutput, Measured]]] = {}
+    outputs: list[PermittedOutput] = []
+    contents: dict[str, dict[Slot, Measured]] = {}
     refused: dict[str, list[str]] = {}
-    for each in versions:
-        output, content = allowed.get((each.asset, each.partition)), each.content
-        why = _excluded(each.asset, output, answer)
-        if output is not None and not why:
-            try:
-                content = replace(
-                    content,
-                    columns=require_within(
-                        Result(content.columns, folded=any_case, what="the table"), output
-                    ),
-                )
-            except UnwritableError as exc:
-                why = f"{exc}: make the asset again"
-        if not why and each.content is UNBOUND and not answer.records_unbound:
-            why = "nobody can tell what its data are: name their place in its metadata (comity/data)"
-        if output is None or why:
-            refused.setdefault(each.asset, []).append(why)
+    for version in versions:
+        try:
+            output, content = _adoptable(course, version)
+        except _NotAdoptableError as exc:
+            refused.setdefault(version.asset, []).append(str(exc))
         else:
-            outputs.setdefault(each.asset, []).append((output, content))
-    begun: Mapping[tuple[str, str], BegunOutput] = {}
+            outputs.append(output)
+            contents.setdefault(version.asset, {})[Slot((version.asset,), version.partition)] = content
     if outputs:
-        every = [output for some in outputs.values() for output, _ in some]
-        _, begun = begin_work(client, form, answer, every, reads=False)
-    for asset, some in outputs.items():
-        record_kept(
-            [begun[output.asset, output.partition] for output, _ in some], [content for _, content in some]
-        )
-        bound = all(content.bound_by != "nothing" for _, content in some)
+        course.start(outputs, has_read=False)
+    for asset, some in contents.items():
+        course.record_kept(some)
+        bound = all(content.bound_by != "nothing" for content in some.values())
         entry = AdoptedAsset(asset=asset, partitions=len(some), content="bound" if bound else "not bound")
         report["adopted"].append(entry)
     report["left_out"] += [
@@ -346,11 +326,30 @@ def _record(
     ]
 
 
-def _excluded(asset: str, output: PermittedOutput | None, answer: StepAnswer) -> str:
-    """Why the permit allows nothing of an asset; empty if it allows something."""
-    if output is None or output.mode not in ("execute", "restrict"):
-        if answer.outcome == "ungoverned":
-            return "no policy covers it"
-        own = next((each for each in answer.left_out if each.asset.partition("/")[2] == asset), answer)
-        return listed(own.causes or own.needs)
-    return ""
+class _NotAdoptableError(Exception):
+    """Says why a version may not enter lineage as it is."""
+
+
+def _adoptable(course: Course, version: _Version) -> tuple[PermittedOutput, Measured]:
+    """The permit of a version, and its content with the columns as its record names them.
+
+    Raises:
+        _NotAdoptableError: the permit does not allow the version as it is.
+    """
+    answer, output = course.answer, course.listed(version.asset, version.partition)
+    if answer.outcome == "ungoverned":
+        raise _NotAdoptableError("no policy covers it")
+    if output is None or output.mode not in PERMITTED:
+        own = next(
+            (each for each in answer.left_out if each.asset.partition("/")[2] == version.asset), answer
+        )
+        raise _NotAdoptableError(listed(own.causes or own.needs))
+    try:
+        columns = require_within(Result(version.content.columns, folded=any_case, what="the table"), output)
+    except UnwritableError as exc:
+        raise _NotAdoptableError(f"{exc}: make the asset again") from exc
+    if version.content is UNBOUND and not answer.records_unbound:
+        raise _NotAdoptableError(
+            "nobody can tell what its data are: name their place in its metadata (comity/data)"
+        )
+    return output, replace(version.content, columns=columns)

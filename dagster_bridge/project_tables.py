@@ -21,7 +21,7 @@ from comity.dagster_bridge.dagster_facts.asset_facts import EXTERNAL_EFFECT
 from comity.dagster_bridge.dagster_facts.column_facts import COLUMN_SCHEMA, DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, function_of
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER
-from comity.dagster_bridge.io_managers.given_away import published_by
+from comity.steps.storage.partner_copies import published_by
 
 _MANIFEST: Final = "dagster_dbt/manifest"
 _COLUMNS: Final = (COLUMN_SCHEMA, "dataframe_columns")

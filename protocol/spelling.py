@@ -111,3 +111,9 @@ def column_in_term(name: str) -> str:
 def column_as_written(name: str) -> str:
     """The name that a table has, of a column in a record."""
     return _ESCAPED_CHARACTER.sub(lambda found: chr(int(found[1], 16)), name)
+
+
+def is_whole(asset: str) -> bool:
+    """Whether an asset is named with the member that writes it."""
+    first, slash, _ = asset.partition("/")
+    return bool(slash) and "." in first

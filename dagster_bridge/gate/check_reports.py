@@ -13,8 +13,10 @@ from comity.dagster_bridge.dagster_facts.internals import (
     check_found,
 )
 from comity.dagster_bridge.dagster_facts.step_facts import name_in
-from comity.dagster_bridge.gate.failures import unavailable
 from comity.node.client import CheckForm, NodeClient, NodeError, TermForm
+from comity.steps.course.errors import (
+    unavailable,
+)
 from comity.steps.tables.formats import UnwritableError
 
 CHECK_NAME_MAX: Final = 255

@@ -12,11 +12,13 @@ from comity.dagster_bridge.dagster_facts.asset_facts import asset_name, declared
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, assets_defs_of
 from comity.dagster_bridge.dagster_facts.project_managers import fixed_columns
 from comity.dagster_bridge.dagster_facts.returned_values import origins_in, origins_of
-from comity.dagster_bridge.gate.failures import GovernanceFailure, WriteRefused, refused_locally
 from comity.dagster_bridge.gate.kept_content import place_of
 from comity.dagster_bridge.gate.output_stores import BindsContent
 from comity.node.client import TermForm
 from comity.protocol.errors import ConfigError
+from comity.steps.course.errors import (
+    WriteRefused,
+)
 from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE
 from comity.steps.project_stores.enforceable import NO_ROWS, Held
 from comity.steps.project_stores.kept_content import DataPlace
@@ -71,13 +73,11 @@ def _require_fit(held: Held, table: str, columns: Sequence[str]) -> None:
         raise _refused(held, text, TermForm("columns_changed", message=text))
 
 
-def refused_late(
-    held: Held, text: str, value: object = None, cause: TermForm | None = None
-) -> GovernanceFailure:
-    """The failure of a step whose function has run, and may have stored data by itself."""
+def refused_late(held: Held, text: str, value: object = None, cause: TermForm | None = None) -> WriteRefused:
+    """The error of a step whose function has run, and may have stored data by itself."""
     return _refused(held, held.after_work(text, value), cause)
 
 
-def _refused(held: Held, text: str, cause: TermForm | None = None) -> GovernanceFailure:
+def _refused(held: Held, text: str, cause: TermForm | None = None) -> WriteRefused:
     cause = cause or TermForm(NOT_ENFORCEABLE, {"asset": held.permitted.asset})
-    return refused_locally(WriteRefused, text, [cause], held.answer)
+    return WriteRefused(text, [cause], held.answer)

@@ -1,4 +1,7 @@
-"""The failures by which Dagster shows a decision that is less than *execute*, with structured metadata.
+"""The failures by which Dagster shows that Comity has stopped a step, with structured metadata.
+
+The bridge raises the errors of `steps.course.errors`, like every other caller of the course. Each function that Dagster
+calls turns them into the failure of the same name (`as_failures`).
 
 The metadata keys are stable: programs read `comity/outcome`, `comity/intent`, `comity/causes`, `comity/needs`
 and `comity/votes`; people read the description.
@@ -6,8 +9,9 @@ and `comity/votes`; people read the description.
 
 from __future__ import annotations
 
+import contextlib
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Final, TypeAlias
 
@@ -15,27 +19,18 @@ import dagster as dg
 import msgspec
 
 from comity.node.client import (
-    NodeError,
-    StepAnswer,
     TermForm,
 )
 from comity.protocol.errors import ComityError
-from comity.steps.node_access.permitted_work import DENIED, listed, waits_for
+from comity.steps.course import errors
 
 OUTCOME: Final = "comity/outcome"
 INTENT: Final = "comity/intent"
 CAUSES: Final = "comity/causes"
 NEEDS: Final = "comity/needs"
 VOTES: Final = "comity/votes"
-HINT: Final = "comity/hint"
 
 Metadata: TypeAlias = dict[str, dg.MetadataValue[Any]]
-
-NOT_MADE: Final = "input_without_lineage"
-"""The code by which the node says that it knows no version of an input."""
-
-INTENT_SHOWN: Final = 16
-"""Characters of an intent's id that a sentence shows; the metadata has it whole."""
 
 
 class GovernanceFailure(dg.Failure):
@@ -111,102 +106,43 @@ def codes_of(failure: GovernanceFailure) -> list[str]:
     return [cause["code"] for cause in causes]
 
 
-def answer_metadata(answer: StepAnswer) -> Metadata:
-    """The metadata of a failure that describe its decision."""
-    return {
-        OUTCOME: dg.MetadataValue.text(answer.outcome),
-        INTENT: dg.MetadataValue.text(answer.intent),
-        CAUSES: dg.MetadataValue.json(term_values(answer.causes)),
-        NEEDS: dg.MetadataValue.json(term_values(answer.needs)),
-        VOTES: dg.MetadataValue.json(dict(answer.votes)),
+_FAILURES: Final[dict[type[errors.StepError], type[GovernanceFailure]]] = {
+    errors.InputMissing: InputMissing,
+    errors.NodeUnavailable: NodeUnavailable,
+    errors.ReadRefused: ReadRefused,
+    errors.StepDeferred: StepDeferred,
+    errors.StepRefused: StepRefused,
+    errors.WriteRefused: WriteRefused,
+}
+
+
+def failure_of(error: errors.StepError) -> GovernanceFailure:
+    """The failure by which Dagster shows an error."""
+    causes: Sequence[Mapping[str, object]] = term_values(error.causes)
+    if isinstance(error, errors.NodeUnavailable):
+        # The description has the sentence, and programs compare this value as a whole.
+        causes = [{"code": code} for code in error.codes]
+    metadata: Metadata = {
+        OUTCOME: dg.MetadataValue.text(error.outcome),
+        CAUSES: dg.MetadataValue.json(causes),
+        NEEDS: dg.MetadataValue.json(term_values(error.needs)),
+        **{f"comity/{name}": dg.MetadataValue.text(text) for name, text in error.details.items()},
     }
-
-
-def not_permitted(step: str, answer: StepAnswer, waited_s: float) -> GovernanceFailure:
-    """The failure of a step that was refused, or was still deferred when the waiting ended."""
-    metadata = answer_metadata(answer)
-    intent = answer.intent[:INTENT_SHOWN]
-    if answer.outcome == "refuse":
-        text = f"Comity: step {step} is refused: {listed(answer.causes)} (intent {intent})"
-        return StepRefused(description=text, metadata=metadata, allow_retries=False)
-    text = (
-        f"Comity: step {step} is deferred after waiting {waited_s:.0f} s; it needs: {waits_for(answer)}"
-        f" (intent {intent})."
-        " When that has arrived, re-execute the run from the failed step in Dagster: approvals count only for the same"
-        " step of the same job with the same inputs. If a run makes the inputs anew, it needs new approvals."
+    if error.answer is not None:
+        metadata[INTENT] = dg.MetadataValue.text(error.intent)
+        metadata[VOTES] = dg.MetadataValue.json(dict(error.answer.votes))
+    may_help = error.outcome == "unavailable"
+    failure = _FAILURES[type(error)](
+        description=f"Comity: {error}", metadata=metadata, allow_retries=may_help
     )
-    if any(need.code in ("tier", "fresh") for need in answer.needs):
-        text += f" `comity why {intent}` shows the checks of its evidence."
-    return StepDeferred(description=text, metadata=metadata, allow_retries=False)
-
-
-def refused_locally(
-    kind: type[GovernanceFailure],
-    text: str,
-    causes: Sequence[TermForm],
-    answer: StepAnswer | None = None,
-    extra: Mapping[str, dg.MetadataValue[Any]] | None = None,
-) -> GovernanceFailure:
-    """The failure of a read or a write that the bridge itself stops, with causes of its own."""
-    metadata: Metadata = {NEEDS: dg.MetadataValue.json([])} if answer is None else answer_metadata(answer)
-    metadata |= {
-        OUTCOME: dg.MetadataValue.text("refuse"),
-        CAUSES: dg.MetadataValue.json(term_values(causes)),
-        **(extra or {}),
-    }
-    failure = kind(description=f"Comity: {text}", metadata=metadata, allow_retries=False)
-    failure.local = True
+    failure.local = error.is_local
     return failure
 
 
-def missing(what: str, asset: str) -> InputMissing:
-    """The failure of a read whose file is missing."""
-    return _missing(what, TermForm("file_missing", {"asset": asset}))
-
-
-def not_made_yet(what: str, error: NodeError) -> InputMissing:
-    """The failure of a step for which the node knows no version of an input (`NOT_MADE`)."""
-    failure = _missing(f"{what}: {error}", TermForm(error.code, message=error.message))
-    failure.local = True
-    return failure
-
-
-def _missing(text: str, cause: TermForm) -> InputMissing:
-    return InputMissing(
-        description=f"Comity: {text}",
-        metadata={
-            OUTCOME: dg.MetadataValue.text("unavailable"),
-            CAUSES: dg.MetadataValue.json(term_values([cause])),
-            NEEDS: dg.MetadataValue.json([]),
-        },
-        allow_retries=True,
-    )
-
-
-def unanswered(
-    kind: type[GovernanceFailure], what: str, error: NodeError, answer: StepAnswer | None = None
-) -> GovernanceFailure:
-    """The failure of a request to the node: of `kind` if the node denied it, otherwise `NodeUnavailable`."""
-    if not isinstance(error, DENIED):
-        return unavailable(what, error)
-    causes = [TermForm(error.code, message=error.message)]
-    if answer is not None and answer.outcome == "refuse":
-        causes += answer.causes
-        what += f" ({'; '.join(each.in_words() for each in answer.causes)})" if answer.causes else ""
-    return refused_locally(kind, f"{what}: {error}", causes, answer)
-
-
-def unavailable(what: str, error: ComityError) -> NodeUnavailable:
-    """The failure of a step whose node could not be asked; `what` says what that prevents."""
-    code = error.code if isinstance(error, NodeError) else "config_wrong"
-    hint = error.hint if isinstance(error, NodeError) else ""
-    return NodeUnavailable(
-        description=f"Comity: {what}: {error}",
-        metadata={
-            OUTCOME: dg.MetadataValue.text("unavailable"),
-            CAUSES: dg.MetadataValue.json([{"code": code}]),
-            NEEDS: dg.MetadataValue.json([]),
-            HINT: dg.MetadataValue.text(hint),
-        },
-        allow_retries=True,
-    )
+@contextlib.contextmanager
+def as_failures() -> Generator[None]:
+    """Decorate a function that Dagster calls, so that it raises Dagster's failures."""
+    try:
+        yield
+    except errors.StepError as error:
+        raise failure_of(error).with_traceback(error.__traceback__) from error.__cause__

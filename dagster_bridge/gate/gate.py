@@ -13,6 +13,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,27 +26,19 @@ from comity.dagster_bridge.dagster_facts.internals import (
 from comity.dagster_bridge.dagster_facts.purposes import Purposes
 from comity.dagster_bridge.dagster_facts.step_facts import StepFacts, assets_concerned, step_facts
 from comity.dagster_bridge.dagster_facts.stores import NO_STORES, Stores
-from comity.dagster_bridge.gate.dbt_models import DbtModels
-from comity.dagster_bridge.gate.failed_reads import say_withheld
 from comity.dagster_bridge.gate.failures import (
-    CAUSES,
-    INTENT_SHOWN,
-    NOT_MADE,
     OUTCOME,
     GovernanceFailure,
-    StepRefused,
-    not_made_yet,
-    not_permitted,
-    refused_locally,
+    as_failures,
+    codes_of,
     shorten_trace,
-    unanswered,
-    unavailable,
 )
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.gate.local_step import begin_locally
 from comity.dagster_bridge.gate.output_stores import Unbound
 from comity.dagster_bridge.gate.preview_writes import written_in_place
-from comity.dagster_bridge.gate.watched_results import UngovernedStep
+from comity.dagster_bridge.gate.watched_results import UngovernedStep, WatchedResults
+from comity.dagster_bridge.gate.written import columns_withheld
 from comity.dagster_bridge.ungoverned_tests import in_test, say_ungoverned
 from comity.node.client import (
     NodeClient,
@@ -59,11 +52,25 @@ from comity.node.client import (
 )
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
+from comity.steps.course.asking import (
+    GOES_AHEAD,
+    INTENT_SHOWN,
+    WAIT_SLICE_S,
+    decided,
+    not_asked,
+    not_permitted,
+    require_wait,
+    say_refused,
+)
+from comity.steps.course.errors import (
+    DENIED,
+    StepRefused,
+    unavailable,
+)
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import NO_NODE, NodePlace, client_of
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.node_access.permitted_work import DENIED, WAIT_SLICE_S, decided, say_failed
 from comity.steps.node_access.preview_choice import (
     PREVIEW,
     authority,
@@ -72,10 +79,12 @@ from comity.steps.node_access.preview_choice import (
 from comity.steps.node_access.requester import Requester, TicketFacts, encoded_ticket
 from comity.steps.project_stores.kept_content import DataPlace
 
-WAIT_MAX_S: Final = 3_600.0
-"""Longest `wait_max_s`. A step that waits longer only blocks a worker: run it again later."""
 STEPS_MAX: Final = 1_024
 """Steps whose answers one process caches. An in-process run has some hundred."""
+_RUN_AGAIN: Final = (
+    "When that has arrived, re-execute the run from the failed step in Dagster: approvals count only for the same step"
+    " of the same job with the same inputs. If a run makes the inputs anew, it needs new approvals."
+)
 _FAILED: Final = "failed"
 """The outcome of a run with a permitted step that failed in its own code."""
 _FROM_LOWEST: Final = ("refuse", "defer", "held", "unavailable", _FAILED, "restrict", "execute")
@@ -125,8 +134,7 @@ class Gate:
         pause: Callable[[float], None] = time.sleep,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        if not 0.0 <= options.wait_max_s <= WAIT_MAX_S:
-            raise ConfigError(f"wait_max_s is {options.wait_max_s:g}, not from 0 to {WAIT_MAX_S:g} seconds")
+        require_wait(options.wait_max_s)
         self.options = options
         self._pause = pause
         self._clock = clock
@@ -135,6 +143,7 @@ class Gate:
         self._entries: OrderedDict[tuple[str, str, int], _Entry] = OrderedDict()
         self._lock = threading.Lock()
 
+    @as_failures()
     def enter(self) -> ComputeWatch | None:
         """Let the current step's function run.
 
@@ -149,7 +158,10 @@ class Gate:
             if in_test():
                 say_ungoverned(context)
             return UngovernedStep(context, self.names)
-        return step.begin(context) or UngovernedStep(context, self.names, step.answer, step.checks)
+        step.begin(context)
+        if step.judged:
+            return WatchedResults(step, context)
+        return UngovernedStep(context, self.names, step.answer, step.checks)
 
     def reported(self, context: StepExecutionContext, event: object) -> object:
         """The part of an event that Dagster may see. A step's function reported the event through its context.
@@ -159,7 +171,7 @@ class Gate:
         """
         step = self.step(context)
         if step is not None and step.judged:
-            return step.watch(context).look(event)
+            return WatchedResults(step, context).look(event)
         return UngovernedStep(context, self.names, step.answer if step is not None else None).look(event)
 
     def runs_dbt(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
@@ -175,43 +187,33 @@ class Gate:
         with contextlib.suppress(Exception):
             _lower_outcome(context, _outcome_of(error))
         step = self._entry(context).step
+        if isinstance(error, GovernanceFailure):
+            shorten_trace(error)
         with contextlib.suppress(Exception):
-            if step is not None:
-                said: Any = error.metadata[CAUSES].value if isinstance(error, GovernanceFailure) else ()
-                say_failed(self.client(), step.answer, context.run_id, [str(each["code"]) for each in said])
-        if not isinstance(error, GovernanceFailure):
-            if step is not None and step.dbt is not None:
-                with contextlib.suppress(Exception):
-                    self._say_problems(context, step.dbt)
-            if step is not None and step.reads:
-                with contextlib.suppress(Exception):
-                    say_withheld(self.client(), context, step, error)
-            return
-        shorten_trace(error)
-        if not error.local:
-            return
-        causes: Any = error.metadata[CAUSES].value
-        form = RefusalForm(
-            run=context.run_id,
-            step=context.step.key,
-            assets=sorted(assets_concerned(context)[0]),
-            message=error.description or "",
-            codes=[str(cause["code"]) for cause in causes],
-        )
-        # An earlier release of the node has no use for it.
-        with contextlib.suppress(NodeError, ConfigError):
-            self.client().refused(form)
+            self._tell_node(context, step, error)
 
-    def _say_problems(self, context: StepExecutionContext, models: DbtModels) -> None:
-        """Tell the node which dbt models could not be held to their permit."""
-        for name, problem in models.problems().items():
-            form = RefusalForm(context.run_id, context.step.key, [name], problem.message, [problem.code])
-            self.client().refused(form)
+    def _tell_node(
+        self, context: StepExecutionContext, step: GovernedStep | None, error: BaseException
+    ) -> None:
+        codes = codes_of(error) if isinstance(error, GovernanceFailure) else []
+        run, key = context.run_id, context.step.key
+        if step is not None:
+            step.say_failed(codes)
+        if isinstance(error, GovernanceFailure):
+            if error.local:
+                made = sorted(assets_concerned(context)[0])
+                say_refused(self.client(), RefusalForm(run, key, made, error.description or "", codes))
+        elif step is not None:
+            problems = step.dbt.problems() if step.dbt is not None else {}
+            for model, problem in problems.items():
+                say_refused(self.client(), RefusalForm(run, key, [model], problem.message, [problem.code]))
+            step.explain(error, key, partial(columns_withheld, context))
 
     def stated(self, context: StepExecutionContext) -> frozenset[str]:
         """The inputs that the step's form named. The node has said nothing about other inputs."""
         return self._entry(context).stated
 
+    @as_failures()
     def step(self, context: StepExecutionContext) -> GovernedStep | None:
         """The step with its permit; None if no policy covers it.
 
@@ -294,8 +296,7 @@ class Gate:
         for name, writer in () if made else written_in_place(context):
             why = f"{writer} keeps {name} where production's is, so it"
         if why:
-            raise refused_locally(
-                StepRefused,
+            raise StepRefused(
                 f"step {context.step.key} runs in {preview}, and {why} would replace production's data: let a policy"
                 " cover it, or give previews stores of their own, and say so with"
                 " govern(defs, preview_writes='allow')",
@@ -316,7 +317,7 @@ class Gate:
                 if not self._may_govern(concerned, made):
                     return None
             cause = TermForm("facts_invalid", message=str(exc))
-            raise refused_locally(StepRefused, str(exc), [cause]) from exc
+            raise StepRefused(str(exc), [cause]) from exc
 
     def _ask(self, context: StepExecutionContext, facts: StepFacts) -> GovernedStep | None:
         where, began = context.step.key, self._clock()
@@ -342,25 +343,29 @@ class Gate:
         except NodeError as exc:
             if not isinstance(exc, DENIED) and self._is_observed(facts):
                 return None
-            what = f"step {where} cannot be asked for"
-            if exc.code == NOT_MADE:
-                raise not_made_yet(what, exc) from exc
-            raise unanswered(StepRefused, what, exc) from exc
+            raise not_asked(where, exc) from exc
         if answer.outcome == "ungoverned" and not answer.governed_inputs:
             return None
-        if answer.outcome in ("execute", "restrict", "ungoverned"):
+        if answer.outcome in GOES_AHEAD:
             if answer.outcome == "restrict":
                 _lower_outcome(context, answer.outcome)
             # If no output is judged, only the governed inputs are verified.
             own = self.options
             return GovernedStep(
-                client, form, facts, answer, own.unbound, self._may_govern, data=own.data, code=own.code
+                client,
+                form,
+                answer,
+                own.code,
+                facts=facts,
+                unbound=own.unbound,
+                may_govern=self._may_govern,
+                data=own.data,
             )
         if answer.outcome == "refuse":
             # The step's retry policy sees the failure. The run's retry policy reads the tags.
             tags = no_retry_tags(context.dagster_run, RETRY_ON_FAILURE_TAG, "false")
             context.instance.add_run_tags(context.run_id, tags)
-        raise not_permitted(where, answer, self._clock() - began)
+        raise not_permitted(where, answer, self._clock() - began, _RUN_AGAIN)
 
     def _may_govern(self, assets: frozenset[str], made: frozenset[str] = frozenset()) -> bool:
         """Whether a policy may cover any of these. Only the node's own list can rule that out."""

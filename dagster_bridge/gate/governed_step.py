@@ -1,9 +1,8 @@
-"""A step under its permit: the outputs that it may write, the inputs that it read, and the metadata in Dagster."""
+"""The course of a step of Dagster: its outputs by their stores, its checks, and the metadata of what it makes."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -11,7 +10,6 @@ from typing import Any, Final
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import (
-    ComputeWatch,
     StepExecutionContext,
     reports_values,
 )
@@ -29,13 +27,7 @@ from comity.dagster_bridge.gate.failures import (
     INTENT,
     OUTCOME,
     Metadata,
-    ReadRefused,
-    StepRefused,
-    WriteRefused,
-    missing,
-    refused_locally,
     term_values,
-    unanswered,
 )
 from comity.dagster_bridge.gate.kept_content import place_of
 from comity.dagster_bridge.gate.output_stores import (
@@ -46,26 +38,26 @@ from comity.dagster_bridge.gate.output_stores import (
 )
 from comity.dagster_bridge.gate.preview_writes import written_in_place
 from comity.dagster_bridge.gate.subject_columns import require_tables
-from comity.dagster_bridge.gate.verified_read import Reader
-from comity.dagster_bridge.gate.watched_results import WatchedResults, value_of
 from comity.dagster_bridge.gate.withheld_metadata import without_metadata
 from comity.node.client import (
     PermittedOutput,
-    StepAnswer,
-    StepForm,
     TermForm,
 )
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import asset_spelled
-from comity.steps.evidence.loaded_files import LoadedFiles, require_unchanged
-from comity.steps.evidence.measurement import CodeMeasurement
-from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.node_access.permitted_work import BegunOutput, NotBegunError, begin_work
+from comity.steps.course.course import PERMITTED, Course
+from comity.steps.course.errors import (
+    ReadRefused,
+    StepRefused,
+    WriteRefused,
+    missing,
+)
+from comity.steps.course.versions import NewVersion
 from comity.steps.permits.obligations import withholds
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import DATA, DataPlace, KeptInput, declared_content
+from comity.steps.storage.port import Slot
 from comity.steps.storage.unpromoted import kept_in
-from comity.steps.tables.formats import UnwritableError
 
 CONTENT: Final = "comity/content"
 BOUND: Final = "bound"
@@ -88,27 +80,16 @@ INPUTS_NOT_BOUND: Final = "comity/inputs_not_bound"
 METADATA_WITHHELD: Final = "comity/metadata_withheld"
 
 
-@dataclass(slots=True)
-class GovernedStep:
-    """A step that a policy covers, with the node's answer.
+@dataclass(slots=True, kw_only=True)
+class GovernedStep(Course):
+    """A step of Dagster that a policy covers, with the node's answer."""
 
-    `reads` maps each input that was verified, as (asset, partition), to the actuation that vouches for it.
-    """
-
-    client: PatientClient
-    form: StepForm
     facts: StepFacts
-    answer: StepAnswer
     unbound: Unbound
     may_govern: Callable[[frozenset[str]], bool]
     """Whether a policy may cover any of these assets."""
     data: Mapping[str, DataPlace] = field(default_factory=dict[str, "DataPlace"])
     """The places of data that functions store by themselves, by a pattern of asset names."""
-    reads: dict[tuple[str, str], str] = field(default_factory=dict[tuple[str, str], str])
-    partner_reads: set[str] = field(default_factory=set[str])
-    """The assets of partners in `reads`. They are named with their member, own assets without it."""
-    code: CodeMeasurement | None = None
-    """The code that the step asked with; None if it is not measured again."""
     not_verified: frozenset[str] = frozenset()
     """Governed inputs whose data were not compared with their records."""
     metadata_withheld: int = 0
@@ -116,14 +97,8 @@ class GovernedStep:
     dbt: DbtModels | None = None
     """The models that the step makes with dbt; None if it does not use dbt."""
     checks: CheckReports = field(init=False)
-    _begun: dict[tuple[str, str], BegunOutput] = field(default_factory=dict[tuple[str, str], BegunOutput])
-    _begun_at: float | None = None
-    """When the step's function was called, by the monotonic clock."""
-    _loaded: LoadedFiles | None = None
     _held_more: bool = False
     """Whether a result has had columns that its permit does not list."""
-    _slots: tuple[StepAnswer | None, dict[tuple[str, str], PermittedOutput]] = (None, {})
-    """An answer, and its outputs by asset and partition."""
     _keys: dict[str, dg.AssetKey] | None = None
     """The result of `outputs_of`."""
     _places: dict[str, str] = field(default_factory=dict[str, str])
@@ -138,20 +113,6 @@ class GovernedStep:
         self._made_from = {each.asset: each.reads for each in self.facts.outputs}
 
     @property
-    def judged(self) -> bool:
-        """Whether the step has outputs under a permit; otherwise only its reads are governed."""
-        return self.answer.outcome in ("execute", "restrict")
-
-    @property
-    def only_checks(self) -> bool:
-        """Whether the step only evaluates checks, and makes nothing under a permit."""
-        return bool(self.facts.checks) and not self.facts.outputs and not self.judged
-
-    @property
-    def name(self) -> str:
-        return self.facts.unit
-
-    @property
     def withholds(self) -> bool:
         """Whether the step's functions see values that its outputs may not have."""
         return (
@@ -160,118 +121,27 @@ class GovernedStep:
             or any(output.mode == "restrict" or output.obligations for output in self.answer.outputs)
         )
 
-    def verifies(self, asset: str) -> bool:
-        """Whether the bytes of a stated input are to be verified before use.
-
-        The node names governed inputs by their whole ids. If such an id is not among the stated inputs, it is an own
-        asset, which they name without the member.
-        """
-        governed = self.answer.governed_inputs
-        if governed is None or asset in governed:
-            return True
-        stated = {each.asset for each in self.facts.inputs}
-        return any(name.partition("/")[2] == asset for name in governed if name not in stated)
-
-    def permitted(self, asset: str, partition: str) -> PermittedOutput:
-        """The permitted part of an output.
-
-        Raises:
-            StepRefused: the permit does not list it, or lists it as refused or deferred.
-        """
-        output = self._listed(asset, partition)
-        if output is not None and output.mode in ("execute", "restrict"):
-            return output
-        if output is not None:
-            raise refused_locally(
-                StepRefused,
-                f"the permit of step {self.name} excludes {output.asset} {partition}".rstrip(),
-                [*self.answer.causes, TermForm("output_excluded", {"asset": output.asset})],
-                self.answer,
-            )
-        raise refused_locally(
-            StepRefused,
-            f"the permit of step {self.name} does not list {asset} {partition}".rstrip(),
-            [TermForm("output_not_listed", {"asset": asset, "partition": partition})],
-            self.answer,
-        )
-
-    def _listed(self, asset: str, partition: str) -> PermittedOutput | None:
-        """An output of the newest answer, or None. A step can have many partitions, so they are not searched."""
-        answer, listed = self._slots
-        if answer is not self.answer:
-            listed = {(each.asset.partition("/")[2], each.partition): each for each in self.answer.outputs}
-            self._slots = self.answer, listed
-        return listed.get((asset_spelled(asset), partition))
-
-    def begun(self, output: PermittedOutput) -> BegunOutput:
-        """An output whose start was recorded before the step's function was called.
-
-        Raises:
-            StepRefused: there is none.
-        """
-        begun = self._begun.get((output.asset, output.partition))
-        if begun is None:
-            what = f"the work on {output.asset} {output.partition}".rstrip()
-            raise refused_locally(
-                StepRefused,
-                f"{what} was not begun",
-                [TermForm("output_not_listed", {"asset": output.asset, "partition": output.partition})],
-                self.answer,
-            )
-        return begun
-
-    def worked_ms(self) -> int:
-        """Milliseconds since the step's function was called."""
-        return int((time.monotonic() - self._begun_at) * 1_000) if self._begun_at is not None else 0
-
-    def require_same_code(self) -> None:
-        """Check that the permitted code is the code that will run or, once the work has begun, the code that ran.
-
-        Raises:
-            UnwritableError: files of the code location have changed.
-        """
-        if self.code is not None:
-            require_unchanged(self.code, self._loaded)
-
-    def _check_code(self) -> None:
-        """Refuse a step before its work if its result could not be written.
-
-        Raises:
-            StepRefused: files that the step may run have changed.
-        """
-        try:
-            self.require_same_code()
-        except UnwritableError as exc:
-            text = f"step {self.name} does not begin: {exc}. Start the run again, with the new code"
-            raise refused_locally(StepRefused, text, [exc.cause], self.answer) from exc
-
-    def begin(self, context: StepExecutionContext) -> ComputeWatch | None:
+    def begin(self, context: StepExecutionContext) -> None:
         """Begin the work. The step's inputs are loaded. The starts of its outputs are on disk when this returns.
 
         Raises:
-            GovernanceFailure: an input was not verified, an output could not be held to its permit, or the work may not
-                begin.
+            StepError: an input was not verified, an output could not be held to its permit, or the work may not begin.
         """
-        if self._begun_at is None:
-            # A step without outputs under a permit, such as a check, has governed inputs too.
-            self._look_at_inputs(context)
-        if not self.judged:
-            self.client.work_begins(context.log.warning)
-            return None
-        if self._begun_at is None:
-            self._check_code()
+        if self.has_started:
+            return
+        # A step without outputs under a permit, such as a check, has governed inputs too.
+        self._look_at_inputs(context)
+        if self.judged:
             if self.withholds:
                 self._check_types(context)
             self._begin_outputs(context)
-            self._begun_at, self._loaded = time.monotonic(), LoadedFiles()
-            self.client.work_begins(context.log.warning)
-        return self.watch(context)
+        self.client.work_begins(context.log.warning)
 
-    def watch(self, context: StepExecutionContext) -> ComputeWatch:
-        """Inspects the results that the step's functions return, yield or report."""
-        # pyright knows this module by two names.
-        own: Any = self
-        return WatchedResults(own, context)
+    def require_promotable(self, slot: Slot) -> None:
+        self.checks.require_none_bars(asset_spelled(slot.name))
+
+    def recorded(self, version: NewVersion) -> None:
+        self.checks.promoted(asset_spelled(version.slot.name), version.slot.partition, version.actuation)
 
     def require_storable(
         self, context: StepExecutionContext, output_name: str, key: dg.AssetKey, *, has_value: bool
@@ -303,8 +173,7 @@ class GovernedStep:
             WriteRefused: it may not, and its writer does not know another place.
         """
         if self.answer.way != "staged":
-            raise refused_locally(
-                WriteRefused,
+            raise WriteRefused(
                 f"{asset} is to be kept apart ({self.answer.way}), and {writer} cannot do that",
                 [TermForm("not_kept_apart", {"way": self.answer.way})],
                 self.answer,
@@ -321,8 +190,7 @@ class GovernedStep:
             WriteRefused: it does, and the definitions do not say that previews have stores of their own.
         """
         if self.answer.apart and self.unbound.previews == "refuse":
-            raise refused_locally(
-                WriteRefused,
+            raise WriteRefused(
                 f"{asset} is made in {self.answer.apart}, and {writer} would put it in the place of production's data:"
                 " give previews a store of their own, and say so with govern(defs, preview_writes='allow')",
                 [TermForm("preview_not_apart", {"realm": self.answer.apart})],
@@ -343,8 +211,7 @@ class GovernedStep:
         if writes == "allow" or (writes == "recorded" and self.answer.records_unbound):
             return
         if self.may_govern(self.facts.origins | {output.asset.partition("/")[2]}):
-            raise refused_locally(
-                WriteRefused,
+            raise WriteRefused(
                 f"{output.asset} is governed, and {writer_of(context, output_name)} does not say where the data lie, so"
                 f" nobody could verify them: name the place in the asset's metadata ({DATA}), or allow it with"
                 " govern(defs, unbound_writes='allow')",
@@ -364,7 +231,7 @@ class GovernedStep:
             return place_of("/".join(key.path), metadata, self.data)
         except ConfigError as exc:
             cause = TermForm("facts_invalid", message=str(exc))
-            raise refused_locally(StepRefused, str(exc), [cause], self.answer) from exc
+            raise StepRefused(str(exc), [cause], self.answer) from exc
 
     def passed_on(self, result: object) -> object:
         """The part of a result that Dagster may see: no metadata beside those of outputs, if something is withheld."""
@@ -441,15 +308,15 @@ class GovernedStep:
             return False
         from comity.steps.tables.seen_tables import columns_in
 
-        carries = isinstance(result, (dg.Output, dg.MaterializeResult))
-        return not declared.issuperset(columns_in(value_of(result) if carries else result) or ())
+        given: Any = result
+        value = given.value if isinstance(result, (dg.Output, dg.MaterializeResult)) else given
+        return not declared.issuperset(columns_in(value) or ())
 
     def _check_types(self, context: StepExecutionContext) -> None:
         """Refuse outputs whose type's check would tell Dagster of values that the permit withholds."""
         for output in context.op_def.output_defs:
             if reports_values(output.dagster_type):
-                raise refused_locally(
-                    WriteRefused,
+                raise WriteRefused(
                     f"what step {self.name} makes may be written only in part, and the check of its type"
                     f" {output.dagster_type.display_name} would report on the whole: annotate the output as"
                     " a plain pandas.DataFrame or pyarrow.Table",
@@ -482,13 +349,14 @@ class GovernedStep:
             begins += outputs
         if not own:
             # An op within a graph: its results become a part of what the graph makes.
-            begins = [each for each in self.answer.outputs if each.mode in ("execute", "restrict")]
+            begins = [each for each in self.answer.outputs if each.mode in PERMITTED]
         elif not begins:
             _, key = own[0]
             self.permitted(name_in(context, key), partitions_of(context, key)[0])
         # The ops of a graph are steps with one intent, and may run in separate processes.
         goes_on = context.node_handle.parent is not None and context.previous_attempt_count == 0
-        self._start(begins, goes_on=goes_on)
+        has_read = any(self.verifies(each.asset) for each in self.facts.inputs)
+        self.start(begins, has_read=has_read, goes_on=goes_on)
 
     def _note_place(
         self, context: StepExecutionContext, output_name: str, key: dg.AssetKey, manager: object
@@ -500,8 +368,7 @@ class GovernedStep:
         """
         asset, place = name_in(context, key), place_of_output(context, output_name, manager)
         if place and self.answer.apart and newest_value(context, key, PLACE, without=REALM) == place:
-            raise refused_locally(
-                WriteRefused,
+            raise WriteRefused(
                 f"{asset} is made in {self.answer.apart}, and {writer_of(context, output_name)} keeps it where"
                 " production's version lies: configure another folder or database for this preview",
                 [TermForm("preview_not_apart", {"realm": self.answer.apart})],
@@ -527,26 +394,8 @@ class GovernedStep:
 
     def _permitted_of(self, context: StepExecutionContext, key: dg.AssetKey) -> list[PermittedOutput]:
         """The permitted partitions of an asset. If the function writes others, they are refused."""
-        found = (self._listed(name_in(context, key), partition) for partition in partitions_of(context, key))
-        return [each for each in found if each is not None and each.mode in ("execute", "restrict")]
-
-    def _start(self, outputs: Sequence[PermittedOutput], *, goes_on: bool) -> None:
-        """Begin the work on outputs.
-
-        Raises:
-            StepRefused: the permit does not allow it.
-            NodeUnavailable: the node gives no answer.
-        """
-        reads = any(self.verifies(each.asset) for each in self.facts.inputs)
-        try:
-            self.answer, self._begun = begin_work(
-                self.client, self.form, self.answer, outputs, reads=reads, goes_on=goes_on
-            )
-        except NotBegunError as exc:
-            if exc.differs:
-                lapse = TermForm(exc.error.code)
-                raise refused_locally(StepRefused, str(exc), [lapse], exc.answer) from exc
-            raise unanswered(StepRefused, str(exc), exc.error, exc.answer) from exc
+        found = (self.listed(name_in(context, key), partition) for partition in partitions_of(context, key))
+        return [each for each in found if each is not None and each.mode in PERMITTED]
 
     def _look_at_inputs(self, context: StepExecutionContext) -> None:
         """Verify the governed inputs that Dagster does not load, if their data can be found.
@@ -563,21 +412,17 @@ class GovernedStep:
         places = {name: self.data_place(context, key) for name, key in named.items() if self.verifies(name)}
         for name, place in places.items():
             if place is not None and self.unbound.reads != "allow":
-                # pyright knows this module by two names.
-                own: Any = self
-                reader = Reader(gate=None, step=own, home=None)
                 try:
                     for partition in sorted(
                         each.partition for each in self.facts.inputs if each.asset == name
                     ):
-                        reader.admitted(KeptInput(name, partial(declared_content, place)), partition)
+                        self.read(KeptInput(name, partial(declared_content, place)), partition)
                 except FileNotFoundError as exc:
                     raise missing(f"{name} is not in its declared place: {exc}", name) from exc
         self.not_verified = frozenset(places) - {asset for asset, _ in self.reads}
         if self.not_verified and self.unbound.reads == "refuse":
             names = sorted(self.not_verified)
-            raise refused_locally(
-                ReadRefused,
+            raise ReadRefused(
                 f"step {self.name} reads {', '.join(names)} without verification: load it as an input, or allow it"
                 " with govern(defs, unbound_reads='declared')",
                 [TermForm("input_not_bound", {"asset": name}) for name in names],

@@ -8,11 +8,13 @@ from comity.dagster_bridge.dagster_facts.internals import (
     keeps_by_run,
 )
 from comity.dagster_bridge.dagster_facts.project_managers import folder_of_values
-from comity.dagster_bridge.gate.failures import StepRefused, refused_locally
 from comity.dagster_bridge.gate.output_stores import PreviewWrites, manager_of
 from comity.dagster_bridge.gate.preview_writes import stores_by_itself
 from comity.node.client import TermForm
 from comity.node.client.local_node import REALM, LocalNode, answers
+from comity.steps.course.errors import (
+    StepRefused,
+)
 
 
 def begin_locally(context: StepExecutionContext, node: LocalNode, writes: PreviewWrites) -> None:
@@ -28,8 +30,7 @@ def begin_locally(context: StepExecutionContext, node: LocalNode, writes: Previe
         return
     writer = _writer_elsewhere(context, node)
     if writer:
-        raise refused_locally(
-            StepRefused,
+        raise StepRefused(
             f"step {context.step.key} runs on a developer's machine, and {writer} could replace production's data: give"
             " previews stores of their own, and say so with govern(defs, preview_writes='allow')",
             [TermForm("preview_not_apart", {"realm": REALM})],

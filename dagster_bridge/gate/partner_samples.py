@@ -13,9 +13,14 @@ import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, SET_APART, asset_name, is_partners
 from comity.dagster_bridge.dagster_facts.internals import assets_defs_of
-from comity.dagster_bridge.gate.failures import InputMissing, refused_locally
+from comity.dagster_bridge.gate.failures import (
+    as_failures,
+)
 from comity.node.client import TermForm
 from comity.node.client.local_node import OUTSIDE
+from comity.steps.course.errors import (
+    InputMissing,
+)
 from comity.steps.tables.formats import FORMATS, Format, UnwritableError
 
 SAMPLES: Final = "comity_samples"
@@ -37,6 +42,7 @@ class Samples(dg.IOManager):
     def handle_output(self, context: dg.OutputContext, obj: object) -> None:
         raise NotImplementedError
 
+    @as_failures()
     def load_input(self, context: dg.InputContext) -> object:
         """Read the sample, as the kind of table that the input asks for.
 
@@ -51,8 +57,7 @@ class Samples(dg.IOManager):
         files: dict[Format, Path] = {form: self._folder / f"{name}.{form}" for form in FORMATS.values()}
         form: Format | None = next((each for each in files if files[each].is_file()), None)
         if form is None or self._lacking:
-            raise refused_locally(
-                InputMissing,
+            raise InputMissing(
                 f"{name} is a partner's asset, and only your organization's node can admit it. To develop without"
                 f" that node, {self._lacking}put made-up rows into {files['csv']} or .parquet",
                 [TermForm("file_missing", {"asset": name})],
@@ -61,7 +66,7 @@ class Samples(dg.IOManager):
             table = parse_table(files[form].read_bytes(), form, as_arrow=form == "parquet")
         except (OSError, UnwritableError) as exc:
             cause = TermForm("file_unusable", message=str(exc))
-            raise refused_locally(InputMissing, f"{files[form]} is not read: {exc}", [cause]) from exc
+            raise InputMissing(f"{files[form]} is not read: {exc}", [cause]) from exc
         context.log.info("Comity: %s is a partner's asset. The step reads the sample %s", name, files[form])
         wanted = Wanted.of(
             context.dagster_type.typing_type, (context.definition_metadata or {}).get("columns")

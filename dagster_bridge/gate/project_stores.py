@@ -7,7 +7,7 @@ If the node records nothing, the data stay in the store, but no governed step ac
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -36,28 +36,25 @@ from comity.dagster_bridge.gate.dbt_models import content_of, restriction_of, sa
 from comity.dagster_bridge.gate.enforceable import refused_late
 from comity.dagster_bridge.gate.failures import (
     Metadata,
-    ReadRefused,
-    WriteRefused,
-    codes_of,
-    refused_locally,
-    unanswered,
+    as_failures,
 )
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import CONTENT, NOT_BOUND, GovernedStep
 from comity.dagster_bridge.gate.kept_content import kept_by
 from comity.dagster_bridge.gate.output_stores import BindsContent, manager_of
 from comity.dagster_bridge.gate.subject_columns import require_no_subjects, say_not_indexed, subjects_of
-from comity.dagster_bridge.gate.verified_read import Reader
 from comity.dagster_bridge.gate.watched_results import RESERVED
 from comity.dagster_bridge.gate.withheld_metadata import bare_output
-from comity.dagster_bridge.gate.written import Written, say_left_out, written_metadata
-from comity.node.client import NodeError, PermittedOutput
-from comity.steps.node_access.permitted_work import record_kept
+from comity.dagster_bridge.gate.written import say_left_out, written_metadata
+from comity.steps.course.errors import (
+    ReadRefused,
+    WriteRefused,
+)
 from comity.steps.permits.obligations import NOT_ENFORCEABLE
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput, data_at, declared_content
 from comity.steps.storage.loaded_content import UNBOUND, with_older_rows
-from comity.steps.storage.port import Measured, WrittenFile
+from comity.steps.storage.port import Measured, Slot, WrittenFile
 from comity.steps.tables.formats import UnhashableError, UnwritableError
 
 if TYPE_CHECKING:
@@ -91,6 +88,7 @@ class ProjectStores:
                 held.rules(),
             )
 
+    @as_failures()
     def load(self, gate: ComputeGate, manager: Any, context: dg.InputContext) -> object:
         """Load an input. Its record must vouch for what the IO manager loads.
 
@@ -120,19 +118,19 @@ class ProjectStores:
                 empty.add(partition)
             return found, value
 
-        reader, kept = Reader(gate=None, step=step, home=None), KeptInput(name, content)
+        kept = KeptInput(name, content)
         is_in_files = files_of(manager, context) is not None
         values: list[object] = []
         for partition in partitions_in(context):
             try:
-                values.append(reader.admitted(kept, partition).content)
+                values.append(step.read(kept, partition).content)
             except FileNotFoundError:
                 # The IO manager says what it does about a missing file: some inputs may lack partitions.
                 if not is_in_files:
                     raise
             except ReadRefused as exc:
                 # A database has no rows of a partition that was never made.
-                if partition not in empty or codes_of(exc) != ["lineage_missing"]:
+                if partition not in empty or exc.codes != ["lineage_missing"]:
                     raise
         if len(values) == 1 and values[0] is not UNREAD and not context.definition_metadata:
             return values[0]
@@ -148,6 +146,7 @@ class ProjectStores:
         step.metadata_withheld += taken + sum(not key.startswith(RESERVED) for key in drop_attached(context))
         return bare
 
+    @as_failures()
     def before_storing(
         self, gate: ComputeGate, context: StepExecutionContext, output: dg.Output[Any]
     ) -> dg.Output[Any]:
@@ -192,7 +191,7 @@ class ProjectStores:
             if exc.cause.code == NOT_ENFORCEABLE:
                 raise refused_late(held, f"{name} is not written: {exc}", output.value, exc.cause) from exc
             text = f"{name} is not written: {exc}; what was there before stays"
-            raise refused_locally(WriteRefused, text, [exc.cause], step.answer) from exc
+            raise WriteRefused(text, [exc.cause], step.answer) from exc
         replace_at_once(manager)
         self._given[at] = held, given
         if value is output.value:
@@ -201,6 +200,7 @@ class ProjectStores:
             value, output.output_name, output.metadata, data_version=output.data_version, tags=output.tags
         )
 
+    @as_failures()
     def stored(self, gate: ComputeGate, context: dg.OutputContext, output: dg.Output[Any]) -> None:
         """Have the node record what was stored, before Dagster says that it was made.
 
@@ -247,7 +247,7 @@ class ProjectStores:
             if manager is None or held.place is not None:
                 raise refused_late(held, text, cause=exc.cause) from exc
             text += f". The data stay in the store of {type(manager).__name__}"
-            raise refused_locally(WriteRefused, text, [exc.cause], step.answer) from exc
+            raise WriteRefused(text, [exc.cause], step.answer) from exc
         if subjects := self._subjects.get((step_context.run_id, step_context.step.key)):
             found = [replace(each, subjects=subjects[p]) for p, each in zip(partitions, found, strict=True)]
         # Other processes must not wait for the database while the node is asked.
@@ -260,36 +260,26 @@ class ProjectStores:
             unrecorded: Metadata = {CONTENT: dg.MetadataValue.text(NOT_BOUND)}
             said = {each: {**step.output_metadata(permitted[each]), **unrecorded} for each in partitions}
         else:
-            said = self._recorded(step, context, permitted, found, restricted)
+            said = _recorded(step, context, dict(zip(partitions, found, strict=True)), restricted)
         say_of_partitions(step_context, key, said)
 
-    def _recorded(
-        self,
-        step: GovernedStep,
-        context: dg.OutputContext,
-        permitted: Mapping[str, PermittedOutput],
-        found: Sequence[Measured],
-        restricted: Restricted | None,
-    ) -> dict[str, dict[str, Any]]:
-        """Record each partition. Returns what its materialization says."""
-        name = context.asset_key.to_user_string()
-        begun = [step.begun(output) for output in permitted.values()]
-        withheld = restricted.withheld if restricted is not None else ()
-        try:
-            actuations = record_kept(begun, found, step.worked_ms(), withheld)
-        except NodeError as exc:
-            what = f"{name} was stored and is not recorded, so no governed step accepts it until it is made again"
-            raise unanswered(WriteRefused, what, exc, step.answer) from exc
-        said: dict[str, dict[str, Any]] = {}
-        for (partition, output), content, actuation in zip(permitted.items(), found, actuations, strict=True):
-            step.checks.promoted(name, partition, actuation)
-            written = Written(output, restricted, actuation)
-            if not said:
-                say_left_out(context.log, name, [written])
-            said[partition] = written_metadata(step, {partition: written})
-            if content.bound_by == "nothing":
-                said[partition][CONTENT] = dg.MetadataValue.text(NOT_BOUND)
-        return said
+
+def _recorded(
+    step: GovernedStep,
+    context: dg.OutputContext,
+    found: Mapping[str, Measured],
+    restricted: Restricted | None,
+) -> dict[str, dict[str, Any]]:
+    """Record each partition. Returns what its materialization says."""
+    key = context.asset_key
+    contents = {Slot(tuple(key.path), partition): content for partition, content in found.items()}
+    versions = step.record_kept(contents, restricted)
+    say_left_out(context.log, key.to_user_string(), versions[:1])
+    said = {version.slot.partition: written_metadata(step, [version]) for version in versions}
+    for partition, content in found.items():
+        if content.bound_by == "nothing":
+            said[partition][CONTENT] = dg.MetadataValue.text(NOT_BOUND)
+    return said
 
 
 def _content(

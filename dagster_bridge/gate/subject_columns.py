@@ -14,10 +14,12 @@ from comity.dagster_bridge.dagster_facts.asset_facts import SUBJECT, declared_of
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
 from comity.dagster_bridge.dagster_facts.step_facts import name_in, partitions_of
-from comity.dagster_bridge.gate.failures import WriteRefused, refused_locally
 from comity.dagster_bridge.gate.output_stores import manager_of
 from comity.node.client import StepAnswer, TermForm
 from comity.node.client.subject_index import Subjects
+from comity.steps.course.errors import (
+    WriteRefused,
+)
 from comity.steps.tables.formats import is_spark
 
 
@@ -50,7 +52,7 @@ def require_no_subjects(context: StepExecutionContext, key: dg.AssetKey, answer:
             f"{name_in(context, key)} names a column of subjects, and Comity does not see its rows: name the column"
             " in an asset whose function returns the table"
         )
-        raise refused_locally(WriteRefused, text, [TermForm("subjects_not_indexed", message=text)], answer)
+        raise WriteRefused(text, [TermForm("subjects_not_indexed", message=text)], answer)
 
 
 def say_not_indexed(context: StepExecutionContext, output_name: str) -> None:

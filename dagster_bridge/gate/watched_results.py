@@ -4,20 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
 from comity.dagster_bridge.dagster_facts.step_facts import name_in
 from comity.dagster_bridge.gate.check_reports import CheckReports
-from comity.dagster_bridge.gate.failures import WriteRefused, refused_locally
+from comity.dagster_bridge.gate.failures import (
+    as_failures,
+)
+from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.node.client import StepAnswer, TermForm
 from comity.protocol.errors import ConfigError
-
-if TYPE_CHECKING:
-    from comity.dagster_bridge.gate.governed_step import GovernedStep
-
+from comity.steps.course.errors import (
+    WriteRefused,
+)
 
 RESERVED: Final = "comity/"
 """Prefix of the metadata by which a materialization names its decision. Only the bridge may set them."""
@@ -30,6 +32,7 @@ class WatchedResults:
     step: GovernedStep
     context: StepExecutionContext
 
+    @as_failures()
     def look(self, result: object) -> object:
         """The part of a result that Dagster may see.
 
@@ -48,8 +51,7 @@ class WatchedResults:
     def _look_at_materialization(self, event: dg.AssetMaterialization) -> None:
         keys = {key for _, key in self.step.outputs_of(self.context)}
         name = name_in(self.context, event.asset_key)
-        raise refused_locally(
-            WriteRefused,
+        raise WriteRefused(
             f"step {self.step.name} reports a materialization of {name} by itself;"
             + (
                 " return its value, or a MaterializeResult"
@@ -59,10 +61,6 @@ class WatchedResults:
             [TermForm("materialization_not_an_output", {"asset": name})],
             self.step.answer,
         )
-
-
-def value_of(result: Any) -> object:
-    return result.value
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +76,7 @@ class UngovernedStep:
     checks: CheckReports | None = None
     """Reports the results of its checks, if the step reads governed assets."""
 
+    @as_failures()
     def look(self, result: object) -> object:
         """The part of a result that Dagster may see.
 
@@ -91,8 +90,7 @@ class UngovernedStep:
         if isinstance(result, dg.AssetMaterialization):
             name = name_in(self.context, result.asset_key)
             if self._is_governed(name):
-                raise refused_locally(
-                    WriteRefused,
+                raise WriteRefused(
                     f"step {self.context.step.key} reports a materialization of {name}, which is governed and"
                     " not its output: an asset's own step makes it, under a permit",
                     [TermForm("materialization_not_an_output", {"asset": name})],
@@ -120,8 +118,7 @@ def _require_no_claim(context: StepExecutionContext, result: object, answer: Ste
     metadata = cast("Mapping[str, object]", cast("Any", given).metadata or {})
     claimed = sorted(key for key in metadata if key.startswith(RESERVED))
     if claimed:
-        raise refused_locally(
-            WriteRefused,
+        raise WriteRefused(
             f"step {context.step.key} sets the metadata {claimed[0]} by itself: what begins with {RESERVED} is"
             " said by the bridge alone. Use another name",
             [TermForm("metadata_reserved", {"key": claimed[0]})],

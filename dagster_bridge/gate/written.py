@@ -1,81 +1,45 @@
-"""The metadata of a governed output in Dagster: its record, and the parts that the permit withheld."""
+"""The metadata of a governed output in Dagster: its record, the parts that were withheld, and its copies."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Sequence
+from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.failures import Metadata
+from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
+from comity.dagster_bridge.dagster_facts.step_facts import name_in, named_inputs
+from comity.dagster_bridge.gate.failures import Metadata, term_values
 from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT, GovernedStep
-from comity.node.client import PermittedOutput
-from comity.protocol.values import REPLACEMENTS
-
-if TYPE_CHECKING:
-    from comity.steps.permits.restriction import Restricted
+from comity.node.client import RefusalForm
+from comity.steps.course.left_out import left_out
+from comity.steps.course.versions import NewVersion
+from comity.steps.storage.partner_copies import tell_not_copied
 
 RECORD: Final = "comity/record"
 COLUMNS_WITHHELD: Final = "comity/columns_withheld"
 ROWS_WITHHELD: Final = "comity/rows_withheld"
+WILDCARD: Final = "comity/published_by_wildcard"
+DATA_CLASSES: Final = "comity/published_data_classes"
+NOT_COPIED: Final = "comity/not_copied"
+"""Metadata of a materialization: why partners get no copy of it."""
 
 
-@dataclass(frozen=True, slots=True)
-class Written:
-    """One partition that was written, and the actuation that says so."""
-
-    permitted: PermittedOutput
-    restricted: Restricted | None
-    """The table without the withheld parts; None if nothing was taken out of what the function made."""
-    actuation: str
+def say_left_out(log: dg.DagsterLogManager, name: str, written: Sequence[NewVersion]) -> None:
+    """Name the columns and count the rows that are not written, in the log of the run."""
+    for level, sentence in left_out(name, written):
+        log.log(level, "Comity: %s", sentence)
 
 
-def say_left_out(log: dg.DagsterLogManager, name: str, written: Iterable[Written]) -> None:
-    """Name the columns and count the rows that are not written, so that nobody has to find out by what is missing."""
-    unnamed, withheld = set[str](), set[str]()
-    rows = 0
-    changes: dict[str, None] = {}
-    for each in written:
-        changes |= {term.message: None for term in each.permitted.obligations if term.code in REPLACEMENTS}
-        if each.restricted is not None:
-            rows += each.restricted.rows_withheld
-            (unnamed if each.permitted.all_columns else withheld).update(each.restricted.columns_withheld)
-    for said in changes:
-        log.info("Comity: the permit of %s asks to %s. `comity why %s` names the rule.", name, said, name)
-    if unnamed:
-        log.warning(
-            "Comity: %s is written without %s. Neither the asset's definition nor the policy lists them, so the permit"
-            " does not cover them. To keep them, add them to `columns` of the asset in the policy.",
-            name,
-            ", ".join(sorted(unnamed)),
-        )
-    if withheld:
-        log.info(
-            "Comity: %s is written without %s, because the permit does not include them. `comity why %s` names the"
-            " rule. If no rule names a column, add it to `columns` of the asset in the policy.",
-            name,
-            ", ".join(sorted(withheld)),
-            name,
-        )
-    if rows:
-        log.info(
-            "Comity: %s is written without %s, under an obligation of its permit. `comity withheld %s` says more.",
-            name,
-            "1 row" if rows == 1 else f"{rows} rows",
-            name,
-        )
-
-
-def written_metadata(step: GovernedStep, written: Mapping[str, Written]) -> dict[str, Any]:
+def written_metadata(step: GovernedStep, written: Sequence[NewVersion]) -> dict[str, Any]:
     """The metadata of the materialization. It never contains withheld values, which stay with the node."""
-    first = next(iter(written.values()))
+    first = written[0]
     metadata: Metadata = {
         **step.output_metadata(first.permitted),
         CONTENT: dg.MetadataValue.text(BOUND),
         **({RECORD: dg.MetadataValue.text(first.actuation)} if len(written) == 1 else records_of(written)),
     }
-    restricted = [made.restricted for made in written.values() if made.restricted is not None]
+    restricted = [made.restricted for made in written if made.restricted is not None]
     columns = sorted({column for each in restricted for column in each.columns_withheld})
     rows = sum(each.rows_withheld for each in restricted)
     if columns:
@@ -85,6 +49,39 @@ def written_metadata(step: GovernedStep, written: Mapping[str, Written]) -> dict
     return dict(metadata)
 
 
-def records_of(written: Mapping[str, Written]) -> Metadata:
+def records_of(written: Sequence[NewVersion]) -> Metadata:
     """The metadata that name the records of some partitions."""
-    return {RECORD: dg.MetadataValue.json({partition: made.actuation for partition, made in written.items()})}
+    return {RECORD: dg.MetadataValue.json({made.slot.partition: made.actuation for made in written})}
+
+
+def copies_metadata(
+    step: GovernedStep, context: dg.OutputContext, name: str, written: Sequence[NewVersion]
+) -> Metadata:
+    """Warn if a wildcard has published an asset, or if partners get no copy. Returns the same as metadata."""
+    metadata: Metadata = {}
+    copies = [version.copied for version in written]
+    given = next((copied.given for copied in copies if copied.given is not None), None)
+    if given is not None:
+        context.log.warning("Comity: %s", given.in_words())
+        metadata[WILDCARD] = dg.MetadataValue.text(given.publication.pattern)
+        metadata[DATA_CLASSES] = dg.MetadataValue.json(list(given.data_classes))
+    form = RefusalForm(context.run_id, context.step_context.step.key, [name], "")
+    message, causes = tell_not_copied(step.client, form, copies)
+    if causes:
+        context.log.warning("Comity: %s", message)
+        metadata[NOT_COPIED] = dg.MetadataValue.json(term_values(causes))
+    return metadata
+
+
+def columns_withheld(context: StepExecutionContext, asset: str, partition: str, actuation: str) -> list[str]:
+    """The columns that Dagster's log names as withheld from a version of an input; none if it has another version."""
+    key = next((key for key in named_inputs(context) if name_in(context, key) == asset), None)
+    if key is None:
+        return []
+    wanted = dg.AssetRecordsFilter(key, asset_partitions=[partition] if partition else None)
+    for record in context.instance.fetch_materializations(wanted, limit=1).records:
+        made = record.asset_materialization
+        metadata: dict[str, Any] = {n: value.value for n, value in made.metadata.items()} if made else {}
+        if actuation in str(metadata.get(RECORD)):
+            return list(metadata.get(COLUMNS_WITHHELD, ()))
+    return []

@@ -19,8 +19,9 @@ from benches.figures import figure, lines, machine
 from benches.past import add_past, store_of
 from comity.node.client import ContextForm, NodeClient, OutputForm, StepForm
 from comity.protocol.identifiers import sha256
+from comity.steps.course.starts import begin_work
+from comity.steps.course.versions import record_kept
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.node_access.permitted_work import begin_work, record_kept
 from comity.steps.storage.port import Measured
 from houses import short_folder
 

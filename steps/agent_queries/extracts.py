@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import hashlib
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, cast
 
 from comity.node.client import PermittedOutput, ReadAnswer, ReadForm, TermForm
 from comity.node.client.earlier_values import Replaced
@@ -20,23 +19,19 @@ from comity.steps.agent_queries import extract_values
 from comity.steps.agent_queries.column_types import ColumnTypes, result_in
 from comity.steps.agent_queries.extract_values import Result, Served, served, still_to_meet
 from comity.steps.agent_queries.sources import Source, Wanted
+from comity.steps.course.asking import listed
+from comity.steps.course.course import Course
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.node_access.permitted_work import BegunOutput, begin_work, listed
 from comity.steps.permits.names import any_case, as_permitted
 from comity.steps.permits.restriction import restricted
-from comity.steps.storage.declared import NOTHING
-from comity.steps.storage.files import AssetFolder, read_own
-from comity.steps.storage.files_input import FileInput
-from comity.steps.storage.files_storage import FilesStorage
-from comity.steps.storage.input_asset import decoded_sidecar, finish_recorded
+from comity.steps.storage.files import read_own
+from comity.steps.storage.files_store import Files
 from comity.steps.storage.port import Measured, Slot
-from comity.steps.storage.unpromoted import is_kept_apart, kept_in
+from comity.steps.storage.unpromoted import kept_in
 from comity.steps.tables.arrow import arrow_table, pa, pq
-from comity.steps.tables.formats import MEDIA_TYPES, UnwritableError, unwritable
+from comity.steps.tables.data_frames import PANDAS
+from comity.steps.tables.formats import MEDIA_TYPES, unwritable
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet
-
-VERSIONS: Final = 2
-"""Earlier versions that are kept of a table that an agent makes."""
 
 
 class UnreadError(ComityError):
@@ -61,7 +56,9 @@ class Extract:
 class Making:
     """The work on a version that is made from an extract."""
 
-    output: BegunOutput
+    course: Course
+    store: Files
+    slot: Slot
     result: Result
 
 
@@ -77,14 +74,14 @@ def fill(
     Raises:
         ComityError: the work may not begin, a version cannot be read, or it cannot be held to the permit.
     """
-    answer, begun = begin_work(client, permit.form, permit.answer, permit.answer.outputs, reads=True)
-    outputs = {source_of(asset): output for (asset, _), output in begun.items()}
+    course = Course(client, permit.form, permit.answer)
+    course.start(permit.answer.outputs, has_read=True)
+    outputs = {source_of(output.asset): course.begun(output) for output in permit.answer.outputs}
     for table in tables:
         output, files = outputs[table.asset], extract.files.setdefault(table.asset, [])
         types = ColumnTypes(output.permitted)
         values: Iterator[object] = (
-            types.taken(_read(extract, client, answer.intent, kept_in(answer), table, each, sources))
-            for each in table.partitions
+            types.taken(_read(extract, course, table, each, sources)) for each in table.partitions
         )
         if output.permitted.obligations and len(table.partitions) > 1:
             # Groups of rows reach across partitions.
@@ -113,26 +110,20 @@ def compared(extract: Extract, assets: Iterable[str]) -> str:
 
 
 def _read(
-    extract: Extract,
-    client: PatientClient,
-    intent: str,
-    way: str,
-    table: Opened,
-    partition: str,
-    sources: Sequence[Source],
+    extract: Extract, course: Course, table: Opened, partition: str, sources: Sequence[Source]
 ) -> object:
     asked: list[ReadForm] = []
     problems: list[str] = []
 
     def check(digest: str, size: int) -> ReadAnswer:
-        asked.append(ReadForm(intent, table.asset, digest, size, partition))
-        answer = client.read(asked[-1])
+        asked.append(ReadForm(course.answer.intent, table.asset, digest, size, partition))
+        answer = course.client.read(asked[-1])
         problems.extend([] if answer.admitted else [listed(answer.causes)])
         return replace(answer, admitted=answer.admitted and answer.bound)
 
     for source in sources:
         try:
-            value = source.read(Wanted(table, partition, way, check))
+            value = source.read(Wanted(table, partition, kept_in(course.answer), check))
         except (Exception, SystemExit) as exc:  # noqa: BLE001  # the project's own code may raise anything
             problems.append(f"{type(exc).__name__}: {exc}")
             continue
@@ -180,8 +171,8 @@ def _measured(files: Sequence[str]) -> Measured:
     return Measured(digest.hexdigest(), size, MEDIA_TYPES["parquet"], rows)
 
 
-def begin_version(extract: Extract, client: PatientClient, permit: Permitted) -> Making:
-    """Begin the work on a version that is made from an extract.
+def begin_version(extract: Extract, client: PatientClient, permit: Permitted, results: Path) -> Making:
+    """Begin the work on a version that is made from an extract, and is kept below the folder `results`.
 
     Raises:
         ComityError: the permit rests on other versions than the extract, a column would keep values that it replaces,
@@ -195,48 +186,36 @@ def begin_version(extract: Extract, client: PatientClient, permit: Permitted) ->
         answer = client.read(replace(read, intent=permit.answer.intent))
         if not answer.admitted:
             raise UnreadError(assets_as_written(read.asset), listed(answer.causes))
-    (output,) = begin_work(client, permit.form, permit.answer, permit.answer.outputs, reads=True)[1].values()
-    return Making(output, result)
+    (output,) = permit.answer.outputs
+    course, store = Course(client, permit.form, permit.answer), Files(results)
+    slot = Slot(tuple(assets_as_written(output.asset).split("/")[1:]))
+    course.settle(store, [slot])
+    course.start([output], has_read=True)
+    return Making(course, store, slot, result)
 
 
-def settle(client: PatientClient, results: Path, name: str, realm: str) -> None:
-    """Put a recorded version in place, if an earlier runner ended before it did so."""
-    place = AssetFolder(results, shared=False, versions=VERSIONS)
-    place = place.apart(realm) if is_kept_apart(realm or "staged") else place
-    finish_recorded(client, FileInput(name, place, name.split("/"), ("parquet",)), "", realm)
-
-
-def keep(making: Making, result: Path, results: Path, began: float) -> Done:
-    """Hold the result of a query to its permit, have it recorded, and put it in place as Comity's IO manager does.
+def keep(making: Making, result: Path) -> Done:
+    """Hold the result of a query to its permit, have it recorded, and put it in place.
 
     Raises:
         ComityError: it is beyond the permit, the node refuses the record, or the disk refuses.
     """
+    course, store, slot = making.course, making.store, making.slot
     # First, because it refuses a link that the sandbox has put in the file's place.
     file: Any = read_own(result)
-    permitted, keys, is_listed = making.result.held(str(result), making.output.permitted)
-    output = replace(making.output, keys=keys)
-    way, place = kept_in(output.answer), AssetFolder(results, shared=False, versions=VERSIONS)
-    storage = FilesStorage(place.apart(way) if is_kept_apart(way) else place, "parquet")
-    slot = Slot(tuple(assets_as_written(output.permitted.asset).split("/")[1:]))
-    kept = restricted(result_in(ParquetTable(getattr(file, "opened", None) or file.data)), permitted)
-    if output.start.put_back:
-        storage.put_back(slot, output.start.put_back)
-    staged = storage.stage(slot, storage.prepare(kept.table))
-    try:
-        found: Measured | UnwritableError
-        try:
-            found = storage.verify(staged, output.permitted, NOTHING)
-        except UnwritableError as exc:
-            found = exc
-        said = output.record(storage, staged, found, int((time.monotonic() - began) * 1_000), kept.withheld)
-        storage.promote(slot, staged, decoded_sidecar(said.sidecar))
-    finally:
-        storage.leave(staged)
-    measured: Any = found
+    permitted = course.begun(course.permitted(slot.name, slot.partition)).permitted
+    to_apply, keys, is_listed = making.result.held(str(result), permitted)
+    table = result_in(ParquetTable(getattr(file, "opened", None) or file.data))
+    version = course.prepare(store, slot, table, to_apply=to_apply, kind=PANDAS)
+    version.output = replace(version.output, keys=keys)
+    with course.holding(store, [version]):
+        course.stage(store, [version])
+        course.verify(store, [version])
+        course.record(store, [version])
+    measured = cast("Measured", version.measured)
     return Done(
-        version=said.actuation,
+        version=version.actuation,
         rows_made=0 if is_listed else measured.rows,
-        cut="`rows_made` is not told, because it could show who is in a list" * is_listed,
+        cut="`rows_made` is not told, because it could show who is in a list" if is_listed else "",
         columns=[(name, "") for name in measured.columns],
     )

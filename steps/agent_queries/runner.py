@@ -43,15 +43,14 @@ from comity.node.client.runner_forms import (
 )
 from comity.node.client.subject_client import permit_values
 from comity.protocol.errors import ComityError
-from comity.protocol.spelling import assets_as_written
 from comity.steps.agent_queries import extracts
 from comity.steps.agent_queries.described import types_of
 from comity.steps.agent_queries.extracts import Extract, UnreadError
 from comity.steps.agent_queries.projects import Project
 from comity.steps.agent_queries.sources import Source, Wanted, sources_at
+from comity.steps.course.errors import StepError
 from comity.steps.evidence.measurement import measure_code, measure_context
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.node_access.permitted_work import NotBegunError
 from comity.steps.tables.formats import UnwritableError
 
 IDLE_S: Final = 600.0
@@ -134,9 +133,11 @@ class Runner:
             return Done("data_unreadable", str(exc), private=exc.private, worn=was_loaded)
         except UnwritableError as exc:
             return Done(exc.cause.code, exc.cause.in_words())
-        except (NotBegunError, NodeError) as exc:
-            error = exc.error if isinstance(exc, NotBegunError) else exc
-            return Done(error.code, error.message)
+        except StepError as exc:
+            error = exc.node_error
+            return Done(error.code, error.message) if error else Done(exc.codes[0], exc.causes[0].in_words())
+        except NodeError as exc:
+            return Done(exc.code, exc.message)
         except (ComityError, OSError) as exc:
             return Done("runner_failed", "the extract or the result cannot be written", private=str(exc))
 
@@ -193,19 +194,12 @@ class Runner:
         views = [(parts, extract.files[asset]) for parts, asset in job.names]
         if job.make is None:
             return self._ask(sql=job.sql, views=views, rows=job.rows, size=job.rows_bytes)
-        results, answer = Path(self._settings.results), job.make.answer
-        name = assets_as_written(answer.outputs[0].asset.partition("/")[2])
-        extracts.settle(self._client, results, name, answer.apart)
-        output, began = extracts.begin_version(extract, self._client, job.make), time.monotonic()
+        making = extracts.begin_version(extract, self._client, job.make, Path(self._settings.results))
         try:
             done = self._ask(sql=job.sql, views=views, keep=True)
             # Nothing changes the file while it is read.
             self.sandbox.close()
-            return (
-                done
-                if done.code
-                else extracts.keep(output, self._folder / "work" / "result.parquet", results, began)
-            )
+            return done if done.code else extracts.keep(making, self._folder / "work" / "result.parquet")
         finally:
             self._tidy()
 

@@ -17,9 +17,9 @@ import msgspec
 from comity.node.client import TermForm
 from comity.protocol.execution import Actuation
 from comity.protocol.identifiers import AssetId
-from comity.protocol.spelling import asset_spelled
+from comity.protocol.spelling import asset_spelled, is_whole
 from comity.protocol.toml_document import Key, TomlDocument
-from comity.steps.exec.plan import PlannedInput, PlannedOutput, ProcessPlan, is_whole
+from comity.steps.exec.plan import PlannedInput, PlannedOutput, ProcessPlan
 from comity.steps.node_access.governed_assets import GovernedAssets, read_governed_assets
 from comity.steps.node_access.node_place import node_place
 from comity.steps.storage.files import (

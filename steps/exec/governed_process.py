@@ -11,7 +11,6 @@ import hashlib
 import json
 import os
 import sys
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -30,43 +29,27 @@ from comity.node.client import (
 )
 from comity.node.client.version_answers import ExecReport, OutputState
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import asset_spelled
 from comity.protocol.toml_document import TomlDocument
+from comity.steps.course.asking import GOES_AHEAD, WAIT_SLICE_S, decided
+from comity.steps.course.course import Course
+from comity.steps.course.errors import StepError
+from comity.steps.course.versions import NewVersion
 from comity.steps.evidence.measurement import measure_distributions, own_distributions
 from comity.steps.exec.assets import not_ours, require_assets
 from comity.steps.exec.changes import changes_of
 from comity.steps.exec.command import run_command
-from comity.steps.exec.files import (
-    WorkFolder,
-    file_apart,
-    finish_recorded,
-    media_type_of,
-    read_input,
-    require_whole,
-    storage_of,
-    work_folder,
-)
 from comity.steps.exec.measurement import ProcessMeasurement, measure_process
 from comity.steps.exec.plan import PlannedOutput, ProcessPlan, read_plan
+from comity.steps.exec.work_folder import WorkFolder, work_folder
 from comity.steps.node_access.node_place import client_of, node_place
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.node_access.permitted_work import (
-    DENIED,
-    WAIT_SLICE_S,
-    BegunOutput,
-    NotBegunError,
-    begin_work,
-    decided,
-    say_failed,
-)
-from comity.steps.node_access.preview_choice import authority, is_branch_deployment, preview_of
+from comity.steps.node_access.preview_choice import authority, preview_of
 from comity.steps.permits.obligations import require_met_by_work
-from comity.steps.storage.declared import NOTHING
-from comity.steps.storage.files import AssetFolder, FileError, read_file
-from comity.steps.storage.files_storage import FilesStorage, PreparedFile
-from comity.steps.storage.input_asset import NotAdmittedError, decoded_sidecar
+from comity.steps.storage.files import AssetFolder, FileError, FileMissingError, read_file
+from comity.steps.storage.input_asset import finish_recorded
+from comity.steps.storage.named_file import NamedFile, file_apart, require_whole
 from comity.steps.storage.port import Measured, Slot
-from comity.steps.storage.unpromoted import is_kept_apart, kept_in, sample_of
+from comity.steps.storage.unpromoted import IN_PLACE, kept_in
 from comity.steps.tables.formats import UnwritableError
 
 NODE_WAIT_S_MIN: Final = 60.0
@@ -125,6 +108,28 @@ def run_process(intent: TomlDocument, say: Say) -> ExecReport:
     return report
 
 
+@dataclass(slots=True, kw_only=True)
+class _CommandCourse(Course):
+    """The course of a command. Its code is the command with the files that the plan names."""
+
+    plan: ProcessPlan
+    measured: ProcessMeasurement
+    _is_same: bool | None = None
+
+    def require_same_code(self) -> None:
+        """Check once that code and packages are as in the intent. Code that cannot be measured counts as changed."""
+        if self._is_same is None:
+            self._is_same = False
+            with contextlib.suppress(ConfigError):
+                again = measure_process(self.plan.command, Path(self.plan.folder), self.plan.code)
+                self._is_same = again.digest == self.measured.digest and (
+                    self.measured.context is None or measure_distributions(sys.path) == own_distributions()
+                )
+        if not self._is_same:
+            message = "files of the code were changed while it ran, or its packages"
+            raise UnwritableError(TermForm("context_drifted", message=message))
+
+
 @dataclass(slots=True)
 class _Process:
     """One process, from its intent to its outputs."""
@@ -139,74 +144,60 @@ class _Process:
             return self._report(StepAnswer(intent="", outcome="refuse", causes=causes))
         measured = measure_process(plan.command, Path(plan.folder), plan.code)
         for output in plan.outputs.values():
-            finish_recorded(self.client, output.asset, output.partition, plan.path(output.file))
+            store = plan.store(output)
+            store.storage(IN_PLACE).place.finish(store.file)
+            finish_recorded(self.client, store.input(output.asset, (output.asset,)), output.partition)
         form = self._form(measured)
         answer = decided(self.client, form, plan.wait_s, self._tell)
         report = self._report(answer)
-        if answer.outcome not in ("execute", "restrict", "ungoverned"):
+        if answer.outcome not in GOES_AHEAD:
             return report
+        course = _CommandCourse(self.client, form, answer, plan=plan, measured=measured)
         try:
-            permitted = self._all_permitted(answer)
+            self._work(course, report)
         except UnwritableError as exc:
-            return _refused(report, [exc.cause])
+            report.outcome, report.causes = "refuse", [exc.cause]
+        except StepError as exc:
+            if exc.node_error is not None:
+                raise exc.node_error from exc
+            # This machine does not start the command, although the members permit something.
+            report.outcome, report.causes = "refuse", exc.causes
+        return report
+
+    def _work(self, course: Course, report: ProcessReport) -> None:
+        """Run the command, and settle its outputs.
+
+        Raises:
+            StepError, UnwritableError: the command is not started.
+        """
+        plan, permitted = self.plan, self._all_permitted(course)
         with work_folder(plan.path(next(iter(plan.outputs.values())).file)) as folder:
-            try:
-                variables = self._inputs(folder, answer, report)
-            except NotAdmittedError as exc:
-                return _refused(report, exc.causes)
+            variables = self._inputs(folder, course, report)
             places = {name: folder.output(name, plan.path(each.file)) for name, each in plan.outputs.items()}
             variables |= {_variable_of(name): str(place) for name, place in places.items()}
-            try:
-                answer, begun = begin_work(
-                    self.client, form, answer, list(permitted.values()), reads=bool(report.inputs)
-                )
-            except NotBegunError as exc:
-                raise exc.error from exc
-            report.intent, report.permit = answer.intent, answer.permit
+            course.start(list(permitted.values()), has_read=bool(report.inputs))
+            report.intent, report.permit = course.answer.intent, course.answer.permit
             self.client.work_begins(self.say)
-            began = time.monotonic()
+            variables |= self._words(course.answer, permitted)
             descriptor = sys.stderr.fileno() if plan.quiet_output else None
-            ended = run_command(
-                plan.command, variables | self._words(answer, permitted), self.say, descriptor
-            )
+            ended = run_command(plan.command, variables, self.say, descriptor)
             report.status = ended.status
             if report.status != 0:
-                say_failed(self.client, answer, form.run)
-                return report
-            duration_ms = int((time.monotonic() - began) * 1_000)
-            same = self._same_code(measured)
+                course.say_failed()
+                return
             for name, place in places.items():
-                planned = plan.outputs[name]
-                work = _Output(
-                    name,
-                    kept_in(answer),
-                    planned,
-                    plan.path(planned.file),
-                    duration_ms,
-                    same,
-                    ended.left,
-                )
-                made = report.outputs[name]
+                planned, made = plan.outputs[name], report.outputs[name]
+                output = _Output(name, planned, plan.store(planned), place, ended.left)
                 try:
                     if name in permitted:
-                        work.settle(place, begun[permitted[name].asset, permitted[name].partition], made)
+                        output.settle(course, made)
                     else:
-                        work.put_plain(place, made)
-                except (FileError, NodeError) as exc:
+                        output.put_plain(made)
+                except FileError as exc:
                     # The other outputs are still settled and reported.
                     made.causes.append(_cause_of(exc))
         if codes := [cause.code for made in report.outputs.values() for cause in made.causes]:
-            say_failed(self.client, answer, form.run, codes)
-        return report
-
-    def _same_code(self, measured: ProcessMeasurement) -> bool:
-        """Whether code and packages are as in the intent. Code that can no longer be measured counts as changed."""
-        try:
-            again = measure_process(self.plan.command, Path(self.plan.folder), self.plan.code)
-            installed = measured.context is None or measure_distributions(sys.path) == own_distributions()
-        except ConfigError:
-            return False
-        return again.digest == measured.digest and installed
+            course.say_failed(codes)
 
     def _report(self, answer: StepAnswer) -> ProcessReport:
         """The report before the command is started."""
@@ -240,7 +231,7 @@ class _Process:
                     each.asset,
                     each.partition,
                     list(each.columns) if each.columns is not None else None,
-                    media_type_of(each),
+                    each.stated_type,
                     reversible=each.versions > 0,
                     isolates=True,
                     samples=each.format != "file",
@@ -263,50 +254,36 @@ class _Process:
         needs = needs if answer.outcome == "defer" else "a quorum in reach"
         self.say(f"intent {answer.intent[:16]} waits for {needs}")
 
-    def _all_permitted(self, answer: StepAnswer) -> dict[str, PermittedOutput]:
-        """The permitted part of each output. A command cannot leave out outputs, so it needs a permit for all.
+    def _all_permitted(self, course: Course) -> dict[str, PermittedOutput]:
+        """The permitted part of each output, by its name in the plan.
 
         Raises:
-            UnwritableError: one of them may not be made.
+            StepRefused: one of them may not be made.
+            UnwritableError: one of them could not be held to its permit.
         """
-        if answer.outcome == "ungoverned":
-            preview = preview_of(os.environ)
-            if preview and not is_branch_deployment(os.environ):
-                said = (
-                    f"no policy covers these files, so {preview} would put them in the place of production's"
-                )
-                raise UnwritableError(TermForm("preview_not_apart", {"realm": preview}, message=said))
-            return {}
-        found: dict[str, PermittedOutput] = {}
-        for name, output in self.plan.outputs.items():
-            for each in answer.outputs:
-                if each.partition == output.partition and _is(each.asset, output.asset):
-                    found[name] = each
-            if name not in found:
-                term = TermForm("output_not_listed", {"asset": output.asset, "partition": output.partition})
-                raise UnwritableError(term)
-            if found[name].mode not in ("execute", "restrict"):
-                raise UnwritableError(TermForm("output_excluded", {"asset": found[name].asset}))
-            if output.format == "file":
-                require_whole(found[name])
-            elif not output.narrows:
-                require_met_by_work(found[name])
-        return found
+        permitted = dict(zip(self.plan.outputs, course.all_permitted(), strict=False))
+        for name, output in permitted.items():
+            if self.plan.outputs[name].format == "file":
+                require_whole(output)
+            elif not self.plan.outputs[name].narrows:
+                require_met_by_work(output)
+        return permitted
 
-    def _inputs(self, folder: WorkFolder, answer: StepAnswer, report: ProcessReport) -> dict[str, str]:
+    def _inputs(self, folder: WorkFolder, course: Course, report: ProcessReport) -> dict[str, str]:
         """Verify the inputs, and copy them for the process. Returns the environment variables with their paths."""
-        found: dict[str, str] = {}
-        for name, each in self.plan.inputs.items():
-            governed = answer.governed_inputs
-            verified = each.partners or governed is None or any(_is(name, each.asset) for name in governed)
-            file = self.plan.path(each.file)
-            read, actuation = read_input(
-                self.client, answer.intent, each, file, verified=verified, way=kept_in(answer)
-            )
-            found[f"COMITY_INPUT_{name.upper()}"] = str(folder.put_input(name, file, read))
-            if actuation:
-                report.inputs[name] = actuation
-        return found
+        variables: dict[str, str] = {}
+        for name, planned in self.plan.inputs.items():
+            store = self.plan.store(planned)
+            if planned.partners or course.verifies(planned.asset):
+                asset = store.input(planned.asset, (planned.asset,), partners=planned.partners)
+                found = course.read(asset, planned.partition)
+                report.inputs[name], read = found.actuation, found.content.file
+            elif (plain := read_file(store.file)) is not None:
+                read = plain
+            else:
+                raise FileMissingError(f"{store.file}: there is no such file: an input of the process")
+            variables[f"COMITY_INPUT_{name.upper()}"] = str(folder.put_input(name, store.file, read))
+        return variables
 
     def _words(self, answer: StepAnswer, permitted: Mapping[str, PermittedOutput]) -> dict[str, str]:
         """The environment variables that describe the permit."""
@@ -330,93 +307,75 @@ class _Process:
 
 @dataclass(frozen=True, slots=True)
 class _Output:
-    """One output of the command.
-
-    `same`: whether the code is unchanged since the intent. `left`: whether processes of the command may still write.
-    """
+    """One output, which the command was to write to `place`. `left`: whether its processes may still write."""
 
     name: str
-    way: str
     planned: PlannedOutput
-    file: Path
-    duration_ms: int
-    same: bool
+    store: NamedFile
+    place: Path
     left: bool
 
-    def put_plain(self, place: Path, made: MadeOutput) -> None:
+    def put_plain(self, made: MadeOutput) -> None:
         """Put an output in place that no policy covers. It gets no record.
 
         Raises:
             FileError: a process may still write it, or the disk refuses.
         """
         self._require_finished()
-        found = read_file(place)
+        found = read_file(self.place)
         if found is None:
             made.causes.append(self._not_written(self.planned.asset))
             return
-        AssetFolder(self.file.parent, shared=False).write(self.file, found.data)
+        AssetFolder(self.store.file.parent, shared=False).write(self.store.file, found.data)
         made.became = "ungoverned"
 
-    def settle(self, place: Path, output: BegunOutput, made: MadeOutput) -> None:
-        """Stage an output and read it back. Then promote, take away or discard it, according to the way and the permit.
-
-        `made` has the result so far, even if this raises an error.
+    def settle(self, course: Course, made: MadeOutput) -> None:
+        """Take an output through the rest of the course, and say in `made` what became of it, also after an error.
 
         Raises:
             FileError: the disk refuses.
-            NodeError: the node gives no answer.
         """
-        permitted, put_back = output.permitted, output.start.put_back
-        storage = storage_of(self.planned, self.file, self.way)
-        slot = Slot(tuple(self.planned.asset.split("/")), self.planned.partition)
-        if not (self.left or os.path.lexists(place)):
+        permitted = course.permitted(self.planned.asset, self.planned.partition)
+        if not (self.left or os.path.lexists(self.place)):
             made.causes.append(self._not_written(permitted.asset))
             return
-        if put_back:
-            # The newest version was rolled back. The new version must follow the one that stands.
-            storage.put_back(slot, put_back)
         try:
-            self._require_finished()
-            staged = storage.stage(slot, self._prepared(storage, place, permitted))
+            version = self._prepared(course)
+            course.stage(self.store, [version])
         except UnwritableError as exc:
             made.causes.append(exc.cause)
             return
         except FileError as exc:
             # A folder, a link, a pipe, or a file that may still grow: it is not copied, and the record names no bytes.
             made.became, made.causes = "discarded", [_cause_of(exc)]
-            nothing = Measured(hashlib.sha256().hexdigest(), 0, media_type_of(self.planned), 0, ())
-            with contextlib.suppress(*DENIED):
-                output.discard(nothing, made.causes[0])
+            nothing = Measured(hashlib.sha256().hexdigest(), 0, self.planned.stated_type, 0, ())
+            with contextlib.suppress(NodeError):
+                course.begun(permitted).discard(nothing, made.causes[0])
             return
-        found: Measured | UnwritableError
         try:
-            found = replace(storage.verify(staged, permitted, NOTHING), dataset=storage.dataset(slot))
-            if not self.same:
-                message = "files of the code were changed while it ran, or its packages"
-                raise UnwritableError(TermForm("context_drifted", message=message))
-            made.became = "not_made" if self.way == "dry_run" else "unanswered"
-        except UnwritableError as exc:
-            found = exc
-            made.became, made.causes = "discarded", [exc.cause]
-        try:
-            kept = staged.prepared.restricted
-            said = output.record(storage, staged, found, self.duration_ms, kept.withheld if kept else ())
-        except UnwritableError:
-            return
-        except DENIED as exc:
-            made.became, made.causes = "not_recorded", [TermForm(exc.code, message=exc.message)]
-            return
-        made.actuation = said.actuation
-        if kept is not None:
-            made.columns_withheld, made.rows_withheld = list(kept.columns_withheld), kept.rows_withheld
-            made.changes = changes_of(kept, permitted, self.planned)
-        if self.way == "dry_run":
-            storage.discard(staged)
-            made.became = "taken_away"
-            return
-        made.became = "not_in_place"
-        storage.promote(slot, staged, decoded_sidecar(said.sidecar))
-        made.became = "kept_apart" if is_kept_apart(self.way) else "promoted"
+            with course.holding(self.store, [version]):
+                course.verify(self.store, [version])
+                course.record(self.store, [version])
+        except StepError as exc:
+            made.causes += [version.problem.cause] if version.problem and exc.node_error else []
+            made.causes += exc.causes[:1]
+        finally:
+            made.became, made.actuation = version.became, version.actuation
+            if version.actuation and (kept := version.restricted) is not None:
+                made.columns_withheld, made.rows_withheld = list(kept.columns_withheld), kept.rows_withheld
+                made.changes = changes_of(kept, permitted, self.planned)
+
+    def _prepared(self, course: Course) -> NewVersion:
+        """The version that the command wrote. Raises: FileError, UnwritableError: as `Course.prepare`."""
+        self._require_finished()
+        slot = Slot(tuple(self.planned.asset.split("/")), self.planned.partition)
+        version = course.prepare(self.store, slot, self.planned.written(self.place))
+        problem = version.prepared.beyond
+        if problem is not None and self.planned.format == "csv" and "`" in str(problem):
+            where = f"Settings belong below [outputs.{self.name}] in the intent file"
+            cause = replace(problem.cause, message=f"{problem}. {where}")
+            version.prepared = replace(version.prepared, beyond=UnwritableError(cause))
+        return version
 
     def _require_finished(self) -> None:
         """Check that no process of the command can still write.
@@ -434,28 +393,9 @@ class _Output:
         """The cause if the command wrote no output. It also helps if the command writes to `file` directly."""
         message = (
             f"the command wrote no {asset}: it is to write to the path in the environment variable"
-            f" {_variable_of(self.name)}, from where it is put in place as {self.file}"
+            f" {_variable_of(self.name)}, from where it is put in place as {self.store.file}"
         )
         return TermForm("file_missing", {"asset": asset}, message=message)
-
-    def _prepared(self, storage: FilesStorage, place: Path, permitted: PermittedOutput) -> PreparedFile:
-        """The output that the command wrote, or a sample of its rows if the way is `sampled`.
-
-        Raises:
-            UnwritableError: a sample is needed, and the output is not a table.
-        """
-        written = storage.adopt(self.planned.written(place), permitted, narrows=self.planned.narrows)
-        problem = written.beyond
-        if problem is not None and self.planned.format == "csv" and "`" in str(problem):
-            where = f"Settings belong below [outputs.{self.name}] in the intent file"
-            cause = replace(problem.cause, message=f"{problem}. {where}")
-            written = replace(written, beyond=UnwritableError(cause))
-        if self.way != "sampled" or written.beyond is not None:
-            return written
-        from comity.steps.tables.arrow import written_table
-
-        sample = sample_of(written_table(written.data, storage.form))
-        return replace(storage.prepare(sample), adopted=True, restricted=written.restricted)
 
 
 def _variable_of(name: str) -> str:
@@ -463,18 +403,5 @@ def _variable_of(name: str) -> str:
     return f"COMITY_OUTPUT_{name.upper()}"
 
 
-def _cause_of(exc: FileError | NodeError) -> TermForm:
-    code = exc.code if isinstance(exc, NodeError) else "file_unusable"
-    return TermForm(code, message=str(exc))
-
-
-def _is(whole: str, named: str) -> bool:
-    """Whether a whole id belongs to a named asset. Own assets may be named without their member."""
-    return asset_spelled(named) in (whole, whole.partition("/")[2])
-
-
-def _refused(report: ProcessReport, causes: list[TermForm]) -> ProcessReport:
-    """The report of a process that this machine does not start, although the members permit something."""
-    report.outcome = "refuse"
-    report.causes = causes
-    return report
+def _cause_of(exc: FileError) -> TermForm:
+    return TermForm("file_unusable", message=str(exc))

@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import os
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final, Literal, TypeAlias
 
 import msgspec
 
 from comity.protocol.errors import ConfigError
+from comity.protocol.spelling import is_whole
 from comity.protocol.toml_document import TomlDocument
 from comity.steps.storage.files import NAME_BYTES_MAX, SIDECAR_ENDING, sidecar_of
 from comity.steps.storage.local_paths import local_path, require_room
+from comity.steps.storage.named_file import NamedFile
 from comity.steps.storage.port import WrittenFile
+from comity.steps.storage.store import VERSIONS_KEPT, VERSIONS_MAX
+from comity.steps.tables.formats import FORMATS, MEDIA_TYPES
 
 FILES_MAX: Final = 64
 """Inputs, or outputs, of one process. Split a process that needs more into several steps."""
 TEXT_MAX: Final = 255
 PATH_MAX: Final = 4_096
 """Bytes of a path, as on Linux."""
-VERSIONS_MAX: Final = 1_000
 COLUMNS_MAX: Final = 2_000
 WAIT_S_MAX: Final = 7 * 24 * 3_600
 """An intent stays open for this time."""
@@ -54,12 +58,6 @@ FileFormat: TypeAlias = Literal["parquet", "csv", "file"]
 """`file`: bytes that Comity does not read as a table. Such an output is made whole or not at all."""
 
 
-def is_whole(asset: str) -> bool:
-    """Whether an asset is named with the member that writes it."""
-    first, slash, _ = asset.partition("/")
-    return bool(slash) and "." in first
-
-
 class PlannedInput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """An input of the process. The asset of a partner is a whole id: `clinic-north.example/released`."""
 
@@ -86,7 +84,7 @@ class PlannedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     format: FileFormat = "parquet"
     media_type: Text = ""
     columns: Annotated[tuple[Named, ...], msgspec.Meta(max_length=COLUMNS_MAX)] | None = None
-    versions: Annotated[int, msgspec.Meta(ge=0, le=VERSIONS_MAX)] = 2
+    versions: Annotated[int, msgspec.Meta(ge=0, le=VERSIONS_MAX)] = VERSIONS_KEPT
     external_effect: bool = False
     beyond_permit: Literal["restrict", "discard"] = "restrict"
     separator: Text = ""
@@ -99,6 +97,12 @@ class PlannedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def narrows(self) -> bool:
         """Whether a table beyond its permit is restricted, instead of discarded."""
         return self.beyond_permit == "restrict" and self.format != "file"
+
+    @property
+    def stated_type(self) -> str:
+        """The media type in the intent."""
+        form = FORMATS.get(self.format)
+        return self.media_type or (MEDIA_TYPES[form] if form is not None else "")
 
     def written(self, path: Path) -> WrittenFile:
         """The file that the command has written, with its settings.
@@ -144,6 +148,17 @@ class ProcessPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def path(self, file: str) -> Path:
         """The path of a file that the intent file names."""
         return Path(self.folder, local_path("file", file))
+
+    def store(self, planned: PlannedInput | PlannedOutput) -> NamedFile:
+        """The store of an input or an output. An input is never parsed, so its format does not matter."""
+        file = self.path(planned.file)
+        store = NamedFile(file.parent, name=file.name)
+        if isinstance(planned, PlannedInput):
+            return store
+        store = replace(store, versions=planned.versions, narrows=planned.narrows)
+        if planned.format == "file":
+            return replace(store, bytes_of=planned.media_type)
+        return replace(store, format=planned.format)
 
 
 def read_plan(document: TomlDocument) -> ProcessPlan:

@@ -21,7 +21,7 @@ from comity.node.client.local_node import LocalNode
 from comity.node.client.observed import EVERYTHING, Observed, read_observed
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import pattern_matches
-from comity.protocol.spelling import asset_spelled
+from comity.protocol.spelling import asset_spelled, is_whole
 from comity.steps.node_access.node_place import NodePlace, client_of
 from comity.steps.node_access.patient_client import PatientClient
 
@@ -68,8 +68,7 @@ class GovernedAssets:
         return bool(assets) and all(map(self._observes, assets))
 
     def _observes(self, asset: str) -> bool:
-        first, slash, _ = asset.partition("/")
-        return self.observed.covers(asset if slash and "." in first else f"{self.member}/{asset}")
+        return self.observed.covers(asset if is_whole(asset) else f"{self.member}/{asset}")
 
 
 def read_governed_assets(home: NodePlace | None) -> GovernedAssets | None:

@@ -8,7 +8,7 @@ puts the version in place.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -36,6 +36,7 @@ much as a disk writes in about a second."""
 
 P = TypeVar("P", bound="Prepared")
 S = TypeVar("S")
+T = TypeVar("T")
 
 
 class Prepared(Protocol):
@@ -208,3 +209,17 @@ class Storage(Protocol[P, S]):
         If the version was neither promoted nor discarded, the next process settles it.
         """
         ...
+
+
+def portions(new: Iterable[T], prepared: Callable[[T], Prepared]) -> Iterator[list[T]]:
+    """Group versions that are written at the cost of one. Groups stay small, because other processes wait meanwhile."""
+    some: list[T] = []
+    size = 0
+    for each in new:
+        some.append(each)
+        size += prepared(each).size
+        if len(some) == TOGETHER_MAX or size >= TOGETHER_BYTES:
+            yield some
+            some, size = [], 0
+    if some:
+        yield some

@@ -21,10 +21,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from comity.dagster_bridge.gate.check_reports import CheckReports
-from comity.dagster_bridge.io_managers.governed_write import NewVersion, write_versions
 from comity.node.client import NodeClient, PermittedOutput, StartForm, StepAnswer
-from comity.steps.node_access.permitted_work import BegunOutput
+from comity.steps.course.starts import BegunOutput
+from comity.steps.course.versions import NewVersion, record, stage, verify
 from comity.steps.storage import duckdb_connection, duckdb_storage
 from comity.steps.storage.port import Slot
 from comity.steps.tables import digest as table_digest
@@ -110,21 +109,18 @@ def do(path: Path, home: str, request: dict[str, Any]) -> None:
         form = StartForm(answer.intent, output.asset, output.partition)
         return BegunOutput(dying, answer, output, client.start(form))
 
-    step: Any = SimpleNamespace(
-        begun=begun,
-        worked_ms=lambda: 0,
-        answer=answer,
-        require_same_code=lambda: None,
-        checks=CheckReports(client, "released", {}),
-    )
     table = pa.table({"n": pa.array([request["number"]] * request["rows"], pa.int64())})
     versions = [
         NewVersion(
-            replace(RELEASED, partition=each), replace(PERMITTED, partition=each), storage.prepare(table)
+            replace(RELEASED, partition=each),
+            begun(replace(PERMITTED, partition=each)),
+            storage.prepare(table),
         )
         for each in request["partitions"]
     ]
-    write_versions(storage, step, versions)
+    stage(storage, versions)
+    verify(storage, versions)
+    record(storage, versions, 0, lambda _: None)
 
 
 def in_child(path: Path, home: str, request: dict[str, Any]) -> int:

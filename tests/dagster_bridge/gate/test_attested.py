@@ -24,7 +24,8 @@ from comity.node.client.evidence_forms import Challenged, ChallengesForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm, StandingsForm
 from comity.node.facts import evidence
 from comity.protocol.records import decode_body
-from comity.steps.node_access import attesting_client, permitted_work
+from comity.steps.course import asking
+from comity.steps.node_access import attesting_client
 from comity.steps.node_access.patient_client import PatientClient
 from command_line import comity
 from dagster_runs import failure
@@ -60,7 +61,7 @@ _NAMES = itertools.count()
 @pytest.fixture
 def here(monkeypatch: pytest.MonkeyPatch) -> Iterator[Studies]:
     # A deferred step is known to be so after this wait.
-    monkeypatch.setattr(permitted_work, "FIRST_WAIT_S", 0.5)
+    monkeypatch.setattr(asking, "FIRST_WAIT_S", 0.5)
     monkeypatch.setattr(attesting_client, "ANSWER_S", 0.5)
     with studies() as running:
         yield running
@@ -233,7 +234,7 @@ def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) 
 def test_a_step_that_waits_keeps_its_evidence_fresh(here: Studies, monkeypatch: Any) -> None:
     north, institute = study(here)
     monkeypatch.setattr(appraisal, "CHALLENGE_AGE_S_MAX", 2)
-    monkeypatch.setattr(permitted_work, "WAIT_SLICE_S", 0.3)
+    monkeypatch.setattr(asking, "WAIT_SLICE_S", 0.3)
     for module in (evidence, step_challenges):
         monkeypatch.setattr(module, "RENEW_S", 1)
     approve, results = officer(institute, "study"), []

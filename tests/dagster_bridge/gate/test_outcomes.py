@@ -13,10 +13,10 @@ import pytest
 import dagster_runs
 from comity.dagster_bridge import govern
 from comity.dagster_bridge.dagster_facts.internals import place_gate
-from comity.dagster_bridge.gate.failures import not_permitted
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
 from comity.node.client.forms import RefusalForm, StartAnswer, StartForm, StepAnswer, StepForm, TermForm
 from comity.protocol.errors import ConfigError
+from comity.steps.course.asking import not_permitted
 from comity.steps.evidence.measurement import measure_code
 from dagster_runs import failure, materialized
 from fake_node import (
@@ -44,9 +44,7 @@ def asset(name: str = "released") -> dg.AssetsDefinition:
 
 def test_a_reason_without_a_sentence_names_its_rule() -> None:
     answer = StepAnswer(intent="", outcome="refuse", causes=[TermForm("marketing", rule="no-ads")])
-    assert "is refused: the rule no-ads says marketing" in str(
-        not_permitted("released", answer, 0).description
-    )
+    assert "is refused: the rule no-ads says marketing" in str(not_permitted("released", answer, 0, ""))
 
 
 def test_a_refusal_states_its_causes_and_votes_and_is_not_retried(node: FakeNode) -> None:

@@ -19,7 +19,7 @@ from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 from api_calls import solo
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.dagster_bridge.gate import project_stores
+from comity.steps.course import versions
 from comity.steps.permits.restriction import Restricted
 from comity.steps.project_stores import kept_content
 from comity.steps.project_stores.kept_content import declared_content, leads_elsewhere
@@ -242,7 +242,7 @@ def test_duckdb_starts_once_for_a_write_and_is_free_when_the_node_is_asked(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen, held = list[object](), list[object]()
-    connect, record = DuckDbClient.connect, project_stores.record_kept
+    connect, record = DuckDbClient.connect, versions.record_kept
 
     @contextlib.contextmanager
     def counted(*given: Any) -> Any:
@@ -253,7 +253,7 @@ def test_duckdb_starts_once_for_a_write_and_is_free_when_the_node_is_asked(
             yield connection
 
     monkeypatch.setattr(DuckDbClient, "connect", staticmethod(counted))
-    monkeypatch.setattr(project_stores, "record_kept", lambda *given: seen.append(held[:]) or record(*given))
+    monkeypatch.setattr(versions, "record_kept", lambda *given: seen.append(held[:]) or record(*given))
     node.otherwise = execute
     resources = {"io_manager": DuckDBPandasIOManager(database=str(tmp_path / "own.duckdb"))}
     assert materialize(node, people("inst", "time"), resources=resources).success

@@ -13,9 +13,8 @@ import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.dagster_bridge.io_managers import governed_io_manager
 from comity.node.client.forms import ActuationAnswer, ActuationForm
-from comity.steps.storage import duckdb_connection, duckdb_versions
+from comity.steps.storage import duckdb_connection, duckdb_versions, port
 from dagster_runs import failure, materialize
 from duckdb_tables import Own
 from fake_node import Decide, FakeNode, Refusal, execute, ungoverned
@@ -175,7 +174,7 @@ def test_code_is_measured_once_before_and_once_after_it_has_run(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, made: Any, times: int
 ) -> None:
     node.otherwise, measured = execute, []
-    monkeypatch.setattr(governed_io_manager, "TOGETHER_MAX", len(DAYS) // 3)
+    monkeypatch.setattr(port, "TOGETHER_MAX", len(DAYS) // 3)
     monkeypatch.setattr(GovernedStep, "require_same_code", lambda step: measured.append(step.name))
 
     @dg.asset(

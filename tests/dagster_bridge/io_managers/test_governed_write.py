@@ -16,7 +16,7 @@ import pandas as pd
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile
-from comity.dagster_bridge.gate.verified_read import Reader
+from comity.dagster_bridge.io_managers.reader import Reader
 from comity.node.client import TermForm
 from comity.steps.storage.files import NEXT_FOLDER, AssetFolder, sidecar_of
 from comity.steps.storage.files_input import FileInput
@@ -218,11 +218,10 @@ import os, signal, sys
 from pathlib import Path
 from types import SimpleNamespace
 import pandas as pd
-from comity.dagster_bridge.gate.check_reports import CheckReports
 from comity.steps.storage.files import AssetFolder
 from comity.steps.storage.files_storage import FilesStorage
-from comity.dagster_bridge.io_managers.governed_write import NewVersion, write_versions
-from comity.steps.node_access.permitted_work import BegunOutput
+from comity.steps.course.versions import NewVersion, record, release, stage, verify
+from comity.steps.course.starts import BegunOutput
 from comity.steps.storage.port import Slot
 from comity.steps.tables.arrow import arrow_table
 from comity.node.client import NodeClient, PermittedOutput, StartForm, StepAnswer
@@ -250,18 +249,18 @@ def write(number, at, after, put_back):
     permitted = PermittedOutput("clinic-north.example/released", "", "execute", [], True)
     answer = StepAnswer("ab" * 32, "execute")
     dying = SimpleNamespace(actuate=mortal(client.actuate), discard=client.discard)
-    step = SimpleNamespace(
-        begun=lambda output: BegunOutput(dying, answer, output, client.start(StartForm(answer.intent, output.asset))),
-        answer=answer, worked_ms=lambda: 0, require_same_code=lambda: None,
-        checks=CheckReports(client, "released", {}),
-    )
     prepared = storage.prepare(arrow_table(pd.DataFrame({"n": [number]})))
     for name in ("open", "fsync", "replace", "link", "unlink", "mkdir"):
         setattr(os, name, mortal(getattr(os, name)))
     if put_back:
         assert storage.put_back(Slot(("released",)), *put_back)
     else:
-        write_versions(storage, step, [NewVersion(Slot(("released",)), permitted, prepared)])
+        output = BegunOutput(dying, answer, permitted, client.start(StartForm(answer.intent, permitted.asset)))
+        versions = [NewVersion(Slot(("released",)), output, prepared)]
+        stage(storage, versions)
+        verify(storage, versions)
+        record(storage, versions, 0, lambda _: None)
+        release(storage, versions)
 
 for line in sys.stdin:
     number, at, when, *put_back = line.split()

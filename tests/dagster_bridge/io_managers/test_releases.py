@@ -15,13 +15,13 @@ import trio
 from api_calls import approver, equip
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.dagster_bridge.gate.failures import WriteRefused
-from comity.dagster_bridge.io_managers.partner_copies import PartnerCopies
 from comity.node.api.app import application
 from comity.node.client import NodeClient
 from comity.node.client.node_errors import problem_of
 from comity.node.client.problems import Problem
 from comity.protocol.governance import Release
 from comity.steps.storage.files import AssetFolder
+from comity.steps.storage.partner_copies import PartnerCopies
 from comity.steps.storage.shared_locations import shared_locations
 from command_line import comity
 from dagster_runs import materialized

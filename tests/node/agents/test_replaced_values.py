@@ -15,13 +15,12 @@ from comity.node.client import NodeError, OutputForm
 from comity.node.client.subject_client import permit_values
 from comity.node.home.data_keys import derived_key, shared_key, shared_place
 from comity.node.home.home import Home
+from comity.steps.course.course import Course
+from comity.steps.course.errors import StepError
+from comity.steps.course.starts import begin_work
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.node_access.permitted_work import NotBegunError, begin_work
-from comity.steps.permits.restriction import restricted
 from comity.steps.storage.declared import Declared
-from comity.steps.storage.files import AssetFolder
-from comity.steps.storage.files_storage import FilesStorage
-from comity.steps.storage.input_asset import decoded_sidecar
+from comity.steps.storage.files_store import Files
 from comity.steps.storage.port import Slot
 from comity.steps.tables.formats import UnwritableError
 from patient_values import pseudonym
@@ -70,21 +69,18 @@ def made(
     form = member.form([OutputForm(asset, columns=list(columns))], *inputs, **changes)
     client = PatientClient(member.bridge, 0.0, say=said)
     answer = client.submit_step(form)
-    (output,) = begin_work(client, form, answer, answer.outputs, reads=False)[1].values()
-    table = restricted(pa.table(columns), output.permitted).table
-    folder = member.home / ("previews" if "credential" in changes else "data")
-    storage, slot = FilesStorage(AssetFolder(folder, shared=False), "parquet"), Slot(tuple(asset.split("/")))
-    staged = storage.stage(slot, storage.prepare(table))
-    found = output.indexed(storage.verify(staged, output.permitted, Declared(subject=subject)))
-    storage.promote(slot, staged, decoded_sidecar(output.record(storage, staged, found, 1).sidecar))
-    storage.leave(staged)
-    return table.to_pydict()
+    course = Course(client, form, answer)
+    course.start(answer.outputs, has_read=False)
+    store = Files(member.home / ("previews" if "credential" in changes else "data"), versions=0)
+    tables = {Slot(tuple(asset.split("/"))): pa.table(columns)}
+    (version,) = course.write(store, tables, lambda _: Declared(subject=subject))
+    return version.restricted.table.to_pydict()
 
 
 def refusal(*arguments: Any, **more: Any) -> str:
-    with pytest.raises((NotBegunError, UnwritableError)) as caught:
+    with pytest.raises((StepError, UnwritableError)) as caught:
         made(*arguments, **more)
-    return str(getattr(caught.value, "error", caught.value))
+    return str(getattr(caught.value, "node_error", None) or caught.value)
 
 
 def warning(*arguments: Any) -> str:

@@ -3,24 +3,33 @@
 A copy that was refused, or interrupted, is due: the next read of the asset tries it again. A note beside the own file
 says so. For object stores the note also holds the digest of the sidecar that was copied last, so that reading an own
 asset asks no network.
+
+The node is told before a copy is made, and keeps a note of it. From this note, `comity node doctor` names the assets
+that only a wildcard in `publish` gives away.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
+import logging
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
-import dagster as dg
-
-from comity.dagster_bridge.gate.failures import Metadata, term_values
-from comity.dagster_bridge.io_managers.given_away import GivenAway, Publication, tell_published
-from comity.node.client import NodeClient, NodeError, NotFoundError, RefusalForm, ReleaseForm, TermForm
+from comity.node.client import (
+    NodeClient,
+    NodeError,
+    NotFoundError,
+    PublishedForm,
+    RefusalForm,
+    ReleaseForm,
+    TermForm,
+)
 from comity.protocol.errors import DecodeError
+from comity.protocol.identifiers import pattern_matches
 from comity.protocol.sidecar import decode_sidecar
 from comity.steps.storage.exchange import EVERYBODY, Exchange, FolderExchange, in_turn
 from comity.steps.storage.files import NEXT_FOLDER, AssetFolder, FileError, read_file
@@ -28,10 +37,44 @@ from comity.steps.storage.input_asset import decoded_sidecar
 from comity.steps.storage.large_files import Written
 from comity.steps.storage.shared_locations import Shared
 
-NOT_COPIED: Final = "comity/not_copied"
-"""Metadata of a materialization: why partners get no copy of it."""
 NOTE_BYTES_MAX: Final = 64
 _NOTE_ENDING: Final = ".copied"
+
+log = logging.getLogger("comity")
+
+
+@dataclass(frozen=True, slots=True)
+class Publication:
+    """The way in which partners get copies of an asset.
+
+    Attributes:
+        pattern: the entry of `publish` that matches the asset: its name, if `publish` lists the name.
+        copy: the file that partners read, or the folder of its partitions.
+        exchange: the location that is shared with partners.
+    """
+
+    pattern: str
+    copy: str
+    exchange: str
+
+
+@dataclass(frozen=True, slots=True)
+class GivenAway:
+    """An asset that partners can read because of a wildcard."""
+
+    asset: str
+    publication: Publication
+    data_classes: Sequence[str]
+
+    def in_words(self) -> str:
+        """The warning for the people who run the work."""
+        publication = self.publication
+        classes = f" of data class {', '.join(self.data_classes)}" if self.data_classes else ""
+        return (
+            f"partners can read {self.asset}{classes}, because `publish` has the wildcard {publication.pattern!r}."
+            " If they may, name the asset in `publish`."
+            f" If they may not, take the wildcard out of `publish` and remove {publication.copy}"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +135,7 @@ class PartnerCopies:
             if lacking:
                 refused += lacking
                 continue
-            given = given or tell_published(client, self.asset, actuation, self._publication(exchange))
+            given = given or _tell_published(client, self.asset, actuation, self._publication(exchange))
             with in_turn(self.own, sidecar, data) as content:
                 if content is not None:
                     self._write(exchange, content, beside or sidecar)
@@ -142,6 +185,28 @@ class PartnerCopies:
         AssetFolder(self.own.parent, shared=False).write(path, said)
 
 
+def published_by(patterns: Sequence[str], name: str) -> str | None:
+    """The entry of `publish` that matches an asset's path: the name itself if it is listed. None if nothing matches."""
+    if name in patterns:
+        return name
+    return next((each for each in patterns if pattern_matches(f"*/{each}", f"*/{name}")), None)
+
+
+def _tell_published(
+    client: NodeClient, asset: str, actuation: str, publication: Publication
+) -> GivenAway | None:
+    """Tell the node about a copy that is about to be made. Returns the asset if only a wildcard publishes it."""
+    wildcard = publication.pattern if "*" in publication.pattern else ""
+    classes: Sequence[str] = ()
+    try:
+        form = PublishedForm(actuation, publication.copy, publication.exchange, wildcard)
+        classes = client.published(form).data_classes
+    except NodeError as exc:
+        if wildcard:
+            log.warning("comity node doctor does not know that partners can read %s: %s", asset, exc)
+    return GivenAway(asset, publication, classes) if wildcard else None
+
+
 def _released(client: NodeClient, actuation: str, member: str) -> tuple[bytes, Sequence[TermForm]]:
     """The sidecar for a member's copy of a version, or why the member may not get one. Without an answer it may not."""
     try:
@@ -174,22 +239,21 @@ def _digest(sidecar: bytes) -> bytes:
     return hashlib.sha256(sidecar).hexdigest().encode()
 
 
-def say_refused(
-    run_log: dg.DagsterLogManager, client: NodeClient, form: RefusalForm, refused: Iterable[TermForm]
-) -> Metadata:
-    """Say in the run's log, and to the node, why partners get no copy. Returns the metadata for the materialization.
+def tell_not_copied(
+    client: NodeClient, form: RefusalForm, copies: Iterable[Copied]
+) -> tuple[str, list[TermForm]]:
+    """Tell the node why partners get no copy of an asset. Returns a sentence and the causes; both empty if they do.
 
     Args:
         form: the run, the step and the asset.
     """
-    causes = list({(each.code, each.message): each for each in refused}.values())
+    causes = list(
+        {(cause.code, cause.message): cause for copied in copies for cause in copied.refused}.values()
+    )
     if not causes:
-        return {}
-    (asset,) = form.assets
-    reasons = "; ".join(each.message or each.code for each in causes)
-    message = f"{asset} is made, and partners get no copy of it: {reasons}"
-    run_log.warning(f"Comity: {message}")
-    codes = sorted({each.code for each in causes})
+        return "", []
+    reasons = "; ".join(cause.message or cause.code for cause in causes)
+    message = f"{form.assets[0]} is made, and partners get no copy of it: {reasons}"
     with contextlib.suppress(NodeError):
-        client.refused(RefusalForm(form.run, form.step, form.assets, message, codes))
-    return {NOT_COPIED: dg.MetadataValue.json(term_values(causes))}
+        client.refused(replace(form, message=message, codes=sorted({cause.code for cause in causes})))
+    return message, causes

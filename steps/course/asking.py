@@ -1,0 +1,121 @@
+"""Asks the node for the decision on a step, waits for it, and tells the node of a step that has failed."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Final
+
+from comity.node.client import NodeClient, NodeError, RefusalForm, StepAnswer, StepForm, TermForm
+from comity.protocol.errors import ConfigError
+from comity.steps.course.errors import InputMissing, StepDeferred, StepError, StepRefused, unanswered
+from comity.steps.node_access.patient_client import PatientClient
+
+GOES_AHEAD: Final = ("execute", "restrict", "ungoverned")
+"""The outcomes under which the work is done."""
+INTENT_SHOWN: Final = 16
+"""Characters of an intent's id that a sentence shows."""
+WAIT_MAX_S: Final = 3_600.0
+"""Longest `wait_max_s`. A step that waits longer only blocks a worker: run it again later."""
+WAIT_SLICE_S: Final = 20.0
+"""Longest wait of one request to the node. It is short so that an interrupted run ends soon."""
+FIRST_WAIT_S: Final = 5.0
+"""Longest wait for the first answer. Members that are online have voted by then."""
+PAUSE_S_MIN: Final = 0.25
+PAUSE_S_MAX: Final = 5.0
+"""Pauses between two requests about an undecided intent, if the node answers at once instead of waiting."""
+_UNDECIDED: Final = ("defer", "held")
+_FIXED: Final = "tier"
+"""A need that does not go away while a step waits: its code has to pass a preview first."""
+
+
+def require_wait(wait_max_s: float) -> None:
+    """Raises: ConfigError: the time is negative, or longer than `WAIT_MAX_S`."""
+    if not 0.0 <= wait_max_s <= WAIT_MAX_S:
+        raise ConfigError(f"wait_max_s is {wait_max_s:g}, not from 0 to {WAIT_MAX_S:g} seconds")
+
+
+def decided(
+    client: PatientClient, form: StepForm, wait_max_s: float, tell: Callable[[StepAnswer, str, float], None]
+) -> StepAnswer:
+    """Submit an intent, and wait at most `wait_max_s` until it is decided, or until waiting cannot help.
+
+    `tell` is called with the answer, what it waits for, and the seconds left: at first, and when the needs change.
+
+    Raises:
+        NodeError: the node gives no answer.
+    """
+    deadline = client.clock() + wait_max_s
+    # The first wait is short, so that people soon read what the work waits for.
+    answer = client.submit_step(replace(form, wait_s=min(form.wait_s, FIRST_WAIT_S)))
+    pause_s, told = PAUSE_S_MIN, ""
+    while _may_change(answer) and (left_s := deadline - client.clock()) > 0:
+        if (needs := waits_for(answer)) != told:
+            tell(answer, needs, left_s)
+            told = needs
+        asked_at, wait_s = client.clock(), min(left_s, WAIT_SLICE_S)
+        answer = client.step(answer.intent, wait_s)
+        if answer.outcome in _UNDECIDED and client.clock() - asked_at < min(wait_s, PAUSE_S_MIN):
+            client.pause(min(pause_s, max(0.0, deadline - client.clock())))
+            pause_s = min(2 * pause_s, PAUSE_S_MAX)
+    return answer
+
+
+def _may_change(answer: StepAnswer) -> bool:
+    """Whether an answer may change while the step waits. In a coalition of one no evidence becomes fresh."""
+    fixed = (_FIXED, "fresh") if len(answer.votes) == 1 else (_FIXED,)
+    return answer.outcome == "held" or (
+        answer.outcome == "defer" and all(need.code not in fixed for need in answer.needs)
+    )
+
+
+def waits_for(answer: StepAnswer) -> str:
+    """The needs of an undecided step, in words."""
+    if answer.outcome == "held":
+        silent = sorted(member for member, vote in answer.votes.items() if vote == "silent")
+        return "votes: no quorum in reach" + (f"; silent: {', '.join(silent)}" if silent else "")
+    return listed(answer.waits_for)
+
+
+def listed(terms: Sequence[TermForm]) -> str:
+    """Terms in one sentence."""
+    return "; ".join(term.in_words() for term in terms) or "no reason given"
+
+
+def not_asked(step: str, error: NodeError) -> StepError:
+    """The error of a step whose intent the node has not taken."""
+    what = f"step {step} cannot be asked for"
+    if error.code == "input_without_lineage":
+        return InputMissing(f"{what}: {error}", [TermForm(error.code, message=error.message)])
+    return unanswered(StepRefused, what, error)
+
+
+def not_permitted(step: str, answer: StepAnswer, waited_s: float, advice: str) -> StepError:
+    """The error of a step that was refused, or was still deferred when the waiting ended.
+
+    Args:
+        advice: says how to run the step again, once its needs are met.
+    """
+    intent = answer.intent[:INTENT_SHOWN]
+    if answer.outcome == "refuse":
+        text = f"step {step} is refused: {listed(answer.causes)} (intent {intent})"
+        return StepRefused(text, answer.causes, answer, is_local=False)
+    text = (
+        f"step {step} is deferred after waiting {waited_s:.0f} s; it needs: {waits_for(answer)} (intent {intent})."
+        f" {advice}"
+    )
+    if any(need.code in ("tier", "fresh") for need in answer.needs):
+        text += f" `comity why {intent}` shows the checks of its evidence."
+    return StepDeferred(text, answer.causes, answer, is_local=False)
+
+
+def say_refused(client: NodeClient, form: RefusalForm) -> Sequence[str]:
+    """Tell the node what this process has refused or could not finish, for `comity why`.
+
+    Returns a sentence for each of the form's inputs from which something was withheld.
+    """
+    # An earlier release of the node does not know this request.
+    with contextlib.suppress(NodeError):
+        return client.refused(form).withheld
+    return ()

@@ -1,0 +1,425 @@
+"""A step under its decision: it verifies inputs, starts outputs, and makes versions."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from comity.node.client import (
+    InputRead,
+    NodeError,
+    PermittedOutput,
+    RefusalForm,
+    StepAnswer,
+    StepForm,
+    TermForm,
+)
+from comity.node.client.lineage_forms import FailureForm
+from comity.protocol.spelling import asset_spelled
+from comity.steps.course import versions
+from comity.steps.course.asking import say_refused
+from comity.steps.course.errors import StepRefused, WriteRefused, unanswered
+from comity.steps.course.reading import verified
+from comity.steps.course.starts import BegunOutput, begin_work
+from comity.steps.course.versions import NewVersion
+from comity.steps.evidence.loaded_files import LoadedFiles, require_unchanged
+from comity.steps.evidence.measurement import CodeMeasurement
+from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.node_access.preview_choice import is_branch_deployment, preview_of
+from comity.steps.storage.declared import NOTHING, Declared
+from comity.steps.storage.input_asset import Found, InputAsset, finish_recorded
+from comity.steps.storage.port import Measured, Slot, portions
+from comity.steps.storage.store import Store
+from comity.steps.storage.unpromoted import IN_PLACE, kept_in, sample_of
+from comity.steps.tables.formats import UnwritableError
+
+if TYPE_CHECKING:
+    from comity.steps.permits.restriction import Restricted
+
+PERMITTED: Final = ("execute", "restrict")
+INPUTS_MAX: Final = 64
+"""Versions that are looked up when a step has failed. A step that reads more mostly reads partitions of one asset."""
+
+C = TypeVar("C")
+
+
+@dataclass(slots=True)
+class Course:
+    """The course of one step, from the node's answer on. The package's docstring has the order of its methods.
+
+    Attributes:
+        answer: the newest answer. `start` replaces it if the permit has lapsed.
+        code: the code that the step asked with; None if it is not measured again.
+        reads: the actuation that vouches for each input that was verified, by asset and partition.
+        partner_reads: the assets of partners in `reads`. They are named with their member, own assets without it.
+    """
+
+    client: PatientClient
+    form: StepForm
+    answer: StepAnswer
+    code: CodeMeasurement | None = None
+    reads: dict[tuple[str, str], str] = field(default_factory=dict[tuple[str, str], str])
+    partner_reads: set[str] = field(default_factory=set[str])
+    _begun: dict[tuple[str, str], BegunOutput] = field(default_factory=dict[tuple[str, str], BegunOutput])
+    _begun_at: float | None = None
+    """When the work began, by the monotonic clock."""
+    _loaded: LoadedFiles | None = None
+    _slots: tuple[StepAnswer | None, dict[tuple[str, str], PermittedOutput]] = (None, {})
+    """An answer, and its outputs by asset and partition."""
+
+    # The decision
+
+    @property
+    def name(self) -> str:
+        return self.form.step
+
+    @property
+    def judged(self) -> bool:
+        """Whether the step has outputs under a permit; otherwise only its reads are governed."""
+        return self.answer.outcome in PERMITTED
+
+    def listed(self, asset: str, partition: str) -> PermittedOutput | None:
+        """An output of the newest answer, by its name with or without the member; None if there is none."""
+        answer, outputs = self._slots
+        if answer is not self.answer:
+            # A step can have many partitions, so they are not searched.
+            outputs = {(each.asset.partition("/")[2], each.partition): each for each in self.answer.outputs}
+            outputs |= {(each.asset, each.partition): each for each in self.answer.outputs}
+            self._slots = self.answer, outputs
+        return outputs.get((asset_spelled(asset), partition))
+
+    def permitted(self, asset: str, partition: str) -> PermittedOutput:
+        """The permitted part of an output.
+
+        Raises:
+            StepRefused: the permit does not list it, or lists it as refused or deferred.
+        """
+        output = self.listed(asset, partition)
+        if output is None:
+            raise StepRefused(
+                f"the permit of step {self.name} does not list {asset} {partition}".rstrip(),
+                [TermForm("output_not_listed", {"asset": asset, "partition": partition})],
+                self.answer,
+            )
+        if output.mode not in PERMITTED:
+            raise StepRefused(
+                f"the permit of step {self.name} excludes {output.asset} {partition}".rstrip(),
+                [*self.answer.causes, TermForm("output_excluded", {"asset": output.asset})],
+                self.answer,
+            )
+        return output
+
+    def all_permitted(self) -> list[PermittedOutput]:
+        """The permitted part of each output of a step that cannot leave outputs out; none if no policy covers them.
+
+        Raises:
+            StepRefused: one of them may not be made, or a preview would replace production's data.
+        """
+        if self.judged:
+            return [self.permitted(output.asset, output.partition) for output in self.form.outputs]
+        preview = preview_of(os.environ)
+        if preview and self.form.outputs and not is_branch_deployment(os.environ):
+            text = f"no policy covers these files, so {preview} would put them in the place of production's"
+            raise StepRefused(
+                text, [TermForm("preview_not_apart", {"realm": preview}, message=text)], self.answer
+            )
+        return []
+
+    # Inputs
+
+    def verifies(self, asset: str) -> bool:
+        """Whether the bytes of a stated input are to be verified before use.
+
+        The node names governed inputs by their whole ids. If such an id is not among the stated inputs, it is an own
+        asset, which they name without the member.
+        """
+        asset, governed = asset_spelled(asset), self.answer.governed_inputs
+        if governed is None or asset in governed:
+            return True
+        stated = {asset_spelled(name) for name in {each.asset for each in self.form.inputs}}
+        return any(name.partition("/")[2] == asset for name in governed if name not in stated)
+
+    def read(self, asset: InputAsset[C], partition: str) -> Found[C]:
+        """The version of one partition on which the decision rests. Raises as `reading.verified`."""
+        only_checks = bool(self.form.checks) and not self.form.outputs and not self.judged
+        found = verified(lambda: self.client, asset, partition, self.answer, to_check=only_checks)
+        self.reads[asset.name, partition] = found.actuation
+        if asset.partners:
+            self.partner_reads.add(asset.name)
+        return found
+
+    # The start
+
+    @property
+    def has_started(self) -> bool:
+        return self._begun_at is not None
+
+    def start(self, outputs: Sequence[PermittedOutput], *, has_read: bool, goes_on: bool = False) -> None:
+        """Begin the work on outputs. Their starts are on disk when this returns.
+
+        Args:
+            has_read: whether verified inputs were read for the present answer.
+            goes_on: as in `StartForm`.
+
+        Raises:
+            StepRefused: the code has changed since the step asked, or the permit no longer allows the work.
+            NodeUnavailable: the node gives no answer.
+        """
+        if self.code is not None:
+            try:
+                self.require_same_code()
+            except UnwritableError as exc:
+                text = f"step {self.name} does not begin: {exc}. Start the run again, with the new code"
+                raise StepRefused(text, [exc.cause], self.answer) from exc
+        self.answer, self._begun = begin_work(
+            self.client, self.form, self.answer, outputs, reads=has_read, goes_on=goes_on
+        )
+        self._begun_at = time.monotonic()
+        self._loaded = LoadedFiles() if self.code is not None else None
+
+    def begun(self, output: PermittedOutput) -> BegunOutput:
+        """An output whose start was recorded before the work.
+
+        Raises:
+            StepRefused: there is none.
+        """
+        begun = self._begun.get((output.asset, output.partition))
+        if begun is None:
+            what = f"the work on {output.asset} {output.partition}".rstrip()
+            cause = TermForm("output_not_listed", {"asset": output.asset, "partition": output.partition})
+            raise StepRefused(f"{what} was not begun", [cause], self.answer)
+        return begun
+
+    def require_same_code(self) -> None:
+        """Check that the permitted code is the code that will run or, once the work has begun, the code that ran.
+
+        Raises:
+            UnwritableError: files of the code have changed.
+        """
+        if self.code is not None:
+            require_unchanged(self.code, self._loaded)
+
+    # New versions in a store that stages them
+
+    def write(
+        self, store: Store, tables: Mapping[Slot, object], declared: Callable[[Slot], Declared]
+    ) -> list[NewVersion]:
+        """Restrict, stage, verify, record and promote the partitions of one asset, some at a time.
+
+        Raises:
+            UnwritableError: a table cannot be brought within its permit.
+            StepError: the permit does not allow a version, or the node gives no answer.
+            FileError: the disk refuses.
+        """
+        from comity.steps.tables.data_frames import is_lazy
+
+        self.settle(store, list(tables))
+        prepared = (self.prepare(store, slot, table, declared(slot)) for slot, table in tables.items())
+        # Tables that are not lazy were all computed before the first one is written.
+        has_lazy = any(map(is_lazy, tables.values()))
+        written: list[NewVersion] = []
+        for some in portions(prepared, lambda version: version.prepared):
+            with self.holding(store, some):
+                self.stage(store, some)
+                self.verify(store, some, worked=has_lazy or not written)
+                self.record(store, some)
+            written += some
+        return written
+
+    def settle(self, store: Store, slots: Sequence[Slot]) -> None:
+        """Put versions in place that an earlier writer has had recorded. Call it before new versions are staged."""
+        folder = kept_in(self.answer)
+        for slot in store.storage(folder).unsettled(slots):
+            asset = store.input(asset_spelled(slot.name), slot.path)
+            try:
+                own = asset if folder == IN_PLACE else asset.apart(folder)
+                finish_recorded(self.client, own, slot.partition, self.answer.apart)
+            except NodeError as exc:
+                what = f"what was staged of {slot.words()} before cannot be verified"
+                raise unanswered(WriteRefused, what, exc, self.answer) from exc
+
+    def prepare(
+        self,
+        store: Store,
+        slot: Slot,
+        table: object,
+        declared: Declared = NOTHING,
+        *,
+        to_apply: PermittedOutput | None = None,
+        kind: str = "",
+    ) -> NewVersion:
+        """The permitted part of a table, in the form that a store keeps. Nothing is written.
+
+        Args:
+            table: a table of any kind, or the store's description of one that the work has written itself.
+            to_apply: the part of the permit that is still to be applied, if the table has met the rest.
+            kind: the kind of table that readers get if they ask for none; by default the table's own.
+
+        Raises:
+            StepRefused: the work on this slot has not begun.
+            UnwritableError: the table cannot be brought within its permit.
+            FileError: the written table cannot be read.
+        """
+        output = self.begun(self.permitted(slot.name, slot.partition))
+        permitted, storage = to_apply or output.permitted, store.storage(kept_in(self.answer))
+        is_written, is_sample = store.is_written(table), self.answer.way == "sampled"
+        if is_written:
+            prepared = storage.adopt(table, permitted)
+            if not is_sample or prepared.beyond is not None:
+                return NewVersion(slot, output, prepared, prepared.restricted, declared)
+        from comity.steps.permits.restriction import restricted
+        from comity.steps.tables.data_frames import kind_of, marked
+
+        kind = kind or kind_of(table)
+        if is_sample:
+            table = sample_of(store.table_written(table) if is_written else table)
+        kept = restricted(table, permitted)
+        prepared = storage.prepare(marked(kept.table, kind))
+        return NewVersion(slot, output, prepared, kept, declared)
+
+    @contextlib.contextmanager
+    def holding(self, store: Store, new: Iterable[NewVersion]) -> Iterator[None]:
+        """A context in which versions are staged. Other processes leave them alone until it ends."""
+        try:
+            yield
+        finally:
+            versions.release(store.storage(kept_in(self.answer)), new)
+
+    def stage(self, store: Store, new: Sequence[NewVersion]) -> None:
+        """Write prepared versions where no reader looks. Raises: FileError: the disk refuses."""
+        versions.stage(store.storage(kept_in(self.answer)), new)
+
+    def discard(self, store: Store, version: NewVersion) -> None:
+        """Delete a staged version of which the node was not told."""
+        if version.staged is not None and version.became == "not_made":
+            store.storage(kept_in(self.answer)).discard(version.staged)
+            version.staged = None
+
+    def verify(self, store: Store, new: Sequence[NewVersion], *, worked: bool = True) -> None:
+        """Read staged versions back, and note the problem of each one that must not be promoted.
+
+        Args:
+            worked: whether code of the step may have run since it was last measured.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+        versions.verify(store.storage(kept_in(self.answer)), new)
+        try:
+            for version in new:
+                self.require_promotable(version.slot)
+            if worked:
+                self.require_same_code()
+        except UnwritableError as exc:
+            for version in new:
+                version.problem = version.problem or exc
+
+    def record(self, store: Store, new: Sequence[NewVersion]) -> None:
+        """Have the node record verified versions of one asset, promote them, and give partners their copies.
+
+        Raises:
+            StepError: a version has a problem, or the node does not record it.
+            FileError: the disk refuses.
+        """
+        folder = kept_in(self.answer)
+
+        def promoted(version: NewVersion) -> None:
+            self.recorded(version)
+            member = version.permitted.asset.partition("/")[0]
+            copies = store.copies(member, version.slot) if folder == IN_PLACE else None
+            if copies is not None:
+                data = version.prepared.data if version.prepared.parts is None else None
+                version.copied = copies.make(self.client, version.actuation, data, version.sidecar)
+
+        versions.record(store.storage(folder), new, self._worked_ms(), promoted)
+
+    # New versions that are in their place already
+
+    def record_kept(
+        self, contents: Mapping[Slot, Measured], restricted: Restricted | None = None
+    ) -> list[NewVersion]:
+        """Have the node record the partitions of one asset that a store of the caller holds.
+
+        Args:
+            contents: what the store holds. The caller has checked it against the permit.
+            restricted: what Comity took out before it was stored.
+
+        Raises:
+            StepError: a version is not recorded. Those before it may be.
+        """
+        new = [
+            NewVersion(slot, self.begun(self.permitted(slot.name, slot.partition)), None, restricted)
+            for slot in contents
+        ]
+        try:
+            actuations = versions.record_kept(
+                [version.output for version in new],
+                list(contents.values()),
+                self._worked_ms(),
+                new[0].withheld,
+            )
+        except NodeError as exc:
+            name = new[0].slot.name
+            what = f"{name} was stored and is not recorded, so no governed step accepts it until it is made again"
+            raise unanswered(WriteRefused, what, exc, self.answer) from exc
+        for version, actuation in zip(new, actuations, strict=True):
+            version.measured, version.actuation, version.became = (
+                contents[version.slot],
+                actuation,
+                "promoted",
+            )
+            self.recorded(version)
+        return new
+
+    # For an orchestrator that has checks of its own
+
+    def require_promotable(self, slot: Slot) -> None:
+        """Called before a version is recorded. Raises `UnwritableError` to have it discarded."""
+
+    def recorded(self, version: NewVersion) -> None:
+        """Called when a version is recorded and in its place."""
+
+    # A failure
+
+    def say_failed(self, codes: Sequence[str] = ()) -> None:
+        """Tell the node that the work has failed, for OpenLineage. Nobody waits for a node that is away."""
+        if self.answer.permit:
+            # An earlier release of the node does not know this request.
+            with contextlib.suppress(NodeError):
+                PatientClient(self.client, 0.0).failed(
+                    FailureForm(self.answer.intent, self.form.run, list(codes))
+                )
+
+    def explain(
+        self, error: BaseException, step: str, withheld: Callable[[str, str, str], list[str]] | None = None
+    ) -> None:
+        """Add a note to an error of the step's own code, for each input from which something was withheld.
+
+        Such code often fails for want of a column, and its error does not say why the column is missing. `comity why`
+        repeats the note. The node gets the type of the error, and not its text, which may contain data.
+
+        Args:
+            step: the part of the step that has failed.
+            withheld: gives the columns that are known to be withheld, by asset, partition and actuation.
+        """
+        reads = [
+            InputRead(actuation, withheld(asset, partition, actuation) if withheld is not None else [])
+            for (asset, partition), actuation in list(self.reads.items())[:INPUTS_MAX]
+        ]
+        form = RefusalForm(
+            run=self.form.run,
+            step=step,
+            assets=sorted({output.asset for output in self.form.outputs}),
+            message=f"step {step} ended with {type(error).__name__} after it had read restricted data",
+            codes=[TermForm("input_restricted").code],
+            inputs=reads,
+        )
+        for sentence in say_refused(PatientClient(self.client, 0.0), form) if reads else ():
+            error.add_note(f"Comity: the input {sentence}")
+
+    def _worked_ms(self) -> int:
+        return int((time.monotonic() - self._begun_at) * 1_000) if self._begun_at is not None else 0

@@ -1,0 +1,131 @@
+"""The errors that end a governed step. Each has stable codes for programs, and a sentence for people."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from comity.node.client import (
+    FormInvalidError,
+    NodeError,
+    NotFoundError,
+    NotPermittedError,
+    StepAnswer,
+    TermForm,
+)
+from comity.protocol.errors import ComityError
+
+DENIED: Final = (NotPermittedError, FormInvalidError, NotFoundError)
+"""Errors by which the node denies a request. After any other error it may have acted on it."""
+
+
+class StepError(ComityError):
+    """Comity has stopped a step.
+
+    Attributes:
+        causes: why, each with a stable `code`, its `parameters`, the `rule` that said it, and a `message`.
+        answer: the node's newest answer about the step; None if there is none.
+        is_local: whether this process has stopped the step, so that the node does not know it yet.
+        details: further facts by name, such as the digest of an input that is not admitted.
+        node_error: the error of the request to the node that has stopped the step; None if there is none.
+    """
+
+    def __init__(
+        self,
+        message: str,
+        causes: Sequence[TermForm] = (),
+        answer: StepAnswer | None = None,
+        *,
+        is_local: bool = True,
+        details: Mapping[str, str] | None = None,
+        node_error: NodeError | None = None,
+    ) -> None:
+        super().__init__(message)
+        self.causes = list(causes)
+        self.answer = answer
+        self.is_local = is_local
+        self.details = dict(details or {})
+        self.node_error = node_error
+
+    @property
+    def outcome(self) -> str:
+        """`refuse`, `defer`, `held` if too few members are in reach, or `unavailable`."""
+        return "unavailable"
+
+    @property
+    def codes(self) -> list[str]:
+        """The codes of the causes. `comity cause CODE` explains each."""
+        return [cause.code for cause in self.causes]
+
+    @property
+    def needs(self) -> list[TermForm]:
+        """The things that would help a deferred step, such as an approval."""
+        return list(self.answer.needs) if self.answer is not None else []
+
+    @property
+    def intent(self) -> str:
+        """The id of the step's intent, for `comity why`; empty if there is none."""
+        return self.answer.intent if self.answer is not None else ""
+
+
+class StepRefused(StepError):
+    """The step is not permitted. Asking again at once changes nothing."""
+
+    @property
+    def outcome(self) -> str:
+        return "refuse"
+
+
+class ReadRefused(StepRefused):
+    """No record vouches for the bytes of an input. They were not parsed."""
+
+
+class WriteRefused(StepRefused):
+    """An output may not be written, or not as it was made. The previous version stays."""
+
+
+class StepDeferred(StepError):
+    """Something is missing, or too few members were in reach. The needs say what would help."""
+
+    @property
+    def outcome(self) -> str:
+        return self.answer.outcome if self.answer is not None else "defer"
+
+
+class InputMissing(StepError):
+    """An input has no version, or its file is missing. It may still be made, so a retry may help."""
+
+
+class NodeUnavailable(StepError):
+    """The node gave no answer. That says nothing about the step, so a retry may help."""
+
+
+def missing(message: str, asset: str) -> InputMissing:
+    """The error for an input whose file is missing."""
+    return InputMissing(message, [TermForm("file_missing", {"asset": asset})], is_local=False)
+
+
+def unusable(kind: type[StepRefused], what: str, error: ComityError) -> StepRefused:
+    """The error for a file, a database or a setting of a store that cannot be used."""
+    return kind(f"{what}: {error}", [TermForm("file_unusable", message=str(error))])
+
+
+def unanswered(
+    kind: type[StepRefused], what: str, error: NodeError, answer: StepAnswer | None = None
+) -> StepError:
+    """The error for a request to the node: of `kind` if the node denied it, otherwise `NodeUnavailable`."""
+    if not isinstance(error, DENIED):
+        return unavailable(what, error)
+    causes = [TermForm(error.code, message=error.message)]
+    if answer is not None and answer.outcome == "refuse" and answer.causes:
+        causes += answer.causes
+        what += f" ({'; '.join(cause.in_words() for cause in answer.causes)})"
+    return kind(f"{what}: {error}", causes, answer, node_error=error)
+
+
+def unavailable(what: str, error: ComityError) -> NodeUnavailable:
+    """The error of a step whose node could not be asked; `what` says what that prevents."""
+    of_node = error if isinstance(error, NodeError) else None
+    cause = TermForm(of_node.code if of_node is not None else "config_wrong", message=str(error))
+    details = {"hint": of_node.hint if of_node is not None else ""}
+    return NodeUnavailable(f"{what}: {error}", [cause], is_local=False, details=details, node_error=of_node)

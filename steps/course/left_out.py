@@ -1,0 +1,44 @@
+"""Says in sentences what Comity has taken out of new versions, so that nobody has to find out by what is missing."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator
+
+from comity.protocol.values import REPLACEMENTS
+from comity.steps.course.versions import NewVersion
+
+
+def left_out(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, str]]:
+    """Yield the level for a log and a sentence, for each change to the partitions of one asset. None shows a value."""
+    unnamed, withheld = set[str](), set[str]()
+    rows = 0
+    changes: dict[str, None] = {}
+    for version in versions:
+        permitted = version.permitted
+        changes |= {term.message: None for term in permitted.obligations if term.code in REPLACEMENTS}
+        if version.restricted is not None:
+            rows += version.restricted.rows_withheld
+            (unnamed if permitted.all_columns else withheld).update(version.restricted.columns_withheld)
+    for change in changes:
+        yield logging.INFO, f"the permit of {name} asks to {change}. `comity why {name}` names the rule."
+    if unnamed:
+        sentence = (
+            f"{name} is written without {', '.join(sorted(unnamed))}. Neither the asset's definition nor the policy"
+            " lists them, so the permit does not cover them. To keep them, add them to `columns` of the asset in the"
+            " policy."
+        )
+        yield logging.WARNING, sentence
+    if withheld:
+        sentence = (
+            f"{name} is written without {', '.join(sorted(withheld))}, because the permit does not include them."
+            f" `comity why {name}` names the rule. If no rule names a column, add it to `columns` of the asset in the"
+            " policy."
+        )
+        yield logging.INFO, sentence
+    if rows:
+        sentence = (
+            f"{name} is written without {'1 row' if rows == 1 else f'{rows} rows'}, under an obligation of its permit."
+            f" `comity withheld {name}` says more."
+        )
+        yield logging.INFO, sentence

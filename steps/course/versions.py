@@ -1,0 +1,303 @@
+"""New versions of assets: staged, read back, recorded and promoted; or discarded, and a record says why."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from comity.node.client import (
+    STARTED_TOGETHER_MAX,
+    ActuationForm,
+    NodeError,
+    NodeNotRunningError,
+    PermittedOutput,
+    TermForm,
+    WithheldForm,
+)
+from comity.steps.course.errors import DENIED, StepError, WriteRefused, unanswered
+from comity.steps.course.starts import BegunOutput
+from comity.steps.storage.declared import NOTHING, Declared
+from comity.steps.storage.files import FileError
+from comity.steps.storage.input_asset import decoded_sidecar
+from comity.steps.storage.partner_copies import NOT_PUBLISHED, Copied
+from comity.steps.storage.port import Measured, Slot, Storage
+from comity.steps.storage.unpromoted import is_kept_apart, kept_in
+from comity.steps.tables.formats import UnwritableError
+
+if TYPE_CHECKING:
+    from comity.node.client.version_answers import OutputState
+    from comity.steps.permits.restriction import Restricted
+
+_FORMS_BYTES: Final = 1_048_576
+"""Size of the versions in one request after which no further one joins. The node takes four times as much."""
+
+
+@dataclass(slots=True)
+class NewVersion:
+    """A version that is to replace the previous one. The course fills in its fields, also if it ends with an error.
+
+    Attributes:
+        prepared: the permitted part of the table, in the store's own form. None once the version is settled.
+        restricted: what Comity took out of the table; None if it took nothing out.
+        staged: the store's description of the staged version, while it is staged.
+        measured: its content, as it was read back.
+        problem: why it cannot be promoted.
+        actuation: the id of its record.
+        sidecar: the records that vouch for it. A dry run has none, because nothing is promoted.
+        copied: what became of the copies for partners.
+    """
+
+    slot: Slot
+    output: BegunOutput
+    prepared: Any = None
+    restricted: Restricted | None = None
+    declared: Declared = NOTHING
+    staged: Any = None
+    measured: Measured | None = None
+    problem: UnwritableError | None = None
+    became: OutputState = "not_made"
+    actuation: str = ""
+    sidecar: bytes = b""
+    copied: Copied = NOT_PUBLISHED
+
+    @property
+    def permitted(self) -> PermittedOutput:
+        return self.output.permitted
+
+    @property
+    def withheld(self) -> Sequence[WithheldForm]:
+        """The rows that obligations have left out."""
+        return self.restricted.withheld if self.restricted is not None else ()
+
+
+def stage(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
+    """Write versions of different slots where no reader looks.
+
+    Raises:
+        FileError: the disk refuses.
+    """
+    for version in versions:
+        if version.output.start.put_back:
+            # The newest version was rolled back. The new version must follow the one that stands.
+            storage.put_back(version.slot, version.output.start.put_back)
+    with storage.together() as store:
+        for version in versions:
+            version.staged = store.stage(version.slot, version.prepared)
+
+
+def verify(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
+    """Read staged versions back, and check them against their permits and declarations. Sets `measured` or `problem`.
+
+    Raises:
+        FileError: the disk refuses.
+    """
+    with storage.together() as store:
+        for version in versions:
+            try:
+                measured = store.verify(version.staged, version.permitted, version.declared)
+                version.measured = replace(measured, dataset=store.dataset(version.slot))
+            except UnwritableError as exc:
+                version.problem = exc
+
+
+def record(
+    storage: Storage[Any, Any],
+    versions: Sequence[NewVersion],
+    worked_ms: int,
+    promoted: Callable[[NewVersion], None],
+) -> None:
+    """Have the node record verified versions of one asset, and promote them. `promoted` is called with each.
+
+    If one of them fails, those before it are promoted, and those after it are discarded.
+
+    Raises:
+        StepError: a version has a problem, or the node does not record it.
+        FileError: the disk refuses.
+    """
+    for version in versions:
+        _index(version)
+    done, together = 0, 1 + STARTED_TOGETHER_MAX
+    try:
+        while done < len(versions):
+            count = _record_some(storage, versions[done : done + together], worked_ms)
+            done += count
+            if count == 1:
+                # The next one is refused, and the node says why when that is sent alone; or the node is an older one.
+                together = 1
+    except BaseException:
+        with contextlib.suppress(FileError, StepError):
+            # Only the first error is raised. The next reader or writer finishes recorded versions.
+            _promote(storage, versions, promoted)
+        raise
+    _promote(storage, versions, promoted)
+
+
+def release(storage: Storage[Any, Any], versions: Iterable[NewVersion]) -> None:
+    """Let go of versions, and of their memory. The next process settles those that are still staged."""
+    for version in versions:
+        if version.staged is not None:
+            storage.leave(version.staged)
+        version.prepared = version.staged = None
+
+
+def _index(version: NewVersion) -> None:
+    """Have the node keep the index of a version's subjects. A version without its index cannot be promoted."""
+    if version.problem is None and version.measured is not None:
+        try:
+            version.measured = version.output.indexed(version.measured)
+        except NodeError as exc:
+            message = f"the node has not taken its index of subjects: {exc}"
+            version.problem = UnwritableError(TermForm("subjects_not_indexed", message=message))
+
+
+def _record_some(storage: Storage[Any, Any], versions: Sequence[NewVersion], worked_ms: int) -> int:
+    """Have the node record the first version, and as many of the next as one request takes. Returns their number.
+
+    Raises:
+        StepError: the first version is not recorded, or nobody knows whether it is.
+    """
+    first = versions[0]
+    output, asset = first.output, first.permitted.asset
+    if first.problem is not None or first.measured is None:
+        raise _discarded(storage, first)
+    if output.answer.way == "dry_run":
+        try:
+            first.actuation = output.discard(first.measured, TermForm("dry_run"), passed=True)
+        except NodeError as exc:
+            raise unanswered(
+                WriteRefused, f"the dry run of {asset} is not recorded", exc, output.answer
+            ) from exc
+        first.became = "taken_away"
+        return 1
+    form, *also = fitting_together(_actuations(versions, worked_ms))
+    asked = versions[: 1 + len(also)]
+    for version in asked:
+        version.became = "unanswered"
+    try:
+        answer = output.client.actuate(replace(form, also=also))
+    except NodeError as exc:
+        raise _not_recorded(asked, first.measured, exc) from exc
+    answers = (answer, *answer.also)
+    for version, recorded in zip(asked, answers, strict=False):
+        version.actuation, version.sidecar = recorded.actuation, decoded_sidecar(recorded.sidecar)
+        version.became = "not_in_place"
+    for version in asked[len(answers) :]:
+        version.became = "not_made"
+    return len(answers)
+
+
+def _actuations(versions: Iterable[NewVersion], worked_ms: int) -> Iterator[ActuationForm]:
+    """The requests to record versions, up to the first that cannot be promoted."""
+    for version in versions:
+        if version.problem is not None or version.measured is None:
+            return
+        yield version.output.actuation(version.measured, worked_ms, version.withheld)
+
+
+def _discarded(storage: Storage[Any, Any], version: NewVersion) -> StepError:
+    """Discard a version that has a problem, and have the node record why. Returns the error for the step."""
+    problem, asset, answer = version.problem, version.permitted.asset, version.output.answer
+    if problem is None:
+        raise ValueError(f"{asset} was not verified")
+    measured = storage.describe(version.staged)
+    # Before the node is asked: the version may hold what the permit withholds.
+    storage.discard(version.staged)
+    version.became = "discarded"
+    error: StepError = WriteRefused(
+        f"{asset} is discarded: {problem}; what was there before stays", [problem.cause], answer
+    )
+    try:
+        with contextlib.suppress(*DENIED):
+            version.output.discard(measured, problem.cause)
+    except NodeError as exc:
+        error = unanswered(
+            WriteRefused, f"that {asset} is discarded ({problem}) is not recorded", exc, answer
+        )
+    return error
+
+
+def _not_recorded(asked: Sequence[NewVersion], measured: Measured, error: NodeError) -> StepError:
+    """The error for a request to record versions. Those that the node may have recorded stay staged."""
+    output, asset = asked[0].output, asked[0].permitted.asset
+    what = f"{asset} is not recorded, so what was there before stays"
+    if isinstance(error, DENIED):
+        for version in asked:
+            version.became = "not_recorded"
+        with contextlib.suppress(NodeError):
+            output.discard(measured, TermForm(error.code, message=error.message))
+    elif isinstance(error, NodeNotRunningError):
+        for version in asked[1:]:
+            version.became = "not_recorded"
+    else:
+        what = f"whether {asset} is recorded is not known; the next step that reads or makes it asks the node"
+    return unanswered(WriteRefused, what, error, output.answer)
+
+
+def _promote(
+    storage: Storage[Any, Any], versions: Sequence[NewVersion], promoted: Callable[[NewVersion], None]
+) -> None:
+    """Promote the recorded versions, and discard those that the node has not recorded.
+
+    Raises:
+        FileError: the disk refuses a version. The others are promoted.
+        StepError: `promoted` raises it.
+    """
+    in_place: list[NewVersion] = []
+    failures: list[FileError | StepError] = []
+    with storage.together() as store:
+        for version in versions:
+            if version.became in ("not_made", "not_recorded", "taken_away"):
+                store.discard(version.staged)
+            elif version.became == "not_in_place":
+                try:
+                    store.promote(version.slot, version.staged, version.sidecar)
+                    in_place.append(version)
+                except FileError as exc:
+                    failures.append(exc)
+    for version in in_place:
+        version.became = "kept_apart" if is_kept_apart(kept_in(version.output.answer)) else "promoted"
+        try:
+            promoted(version)
+        except (FileError, StepError) as exc:
+            failures.append(exc)
+    if failures:
+        raise failures[0]
+
+
+def fitting_together(forms: Iterable[ActuationForm]) -> list[ActuationForm]:
+    """The first forms that fit into one request. The others are not even made, if `forms` makes them on demand."""
+    some: list[ActuationForm] = []
+    size = 0
+    for form in islice(forms, 1 + STARTED_TOGETHER_MAX):
+        some.append(form)
+        size += len(msgspec.json.encode(form))
+        if size > _FORMS_BYTES:
+            break
+    return some
+
+
+def record_kept(
+    begun: Sequence[BegunOutput],
+    found: Sequence[Measured],
+    duration_ms: int = 0,
+    withheld: Sequence[WithheldForm] = (),
+) -> list[str]:
+    """Have the node record versions of one asset that are in their place already. Returns their actuations.
+
+    Raises:
+        NodeError: a version is not recorded. Those before it may be.
+    """
+    found = [output.indexed(each) for output, each in zip(begun, found, strict=True)]
+    made: list[str] = []
+    while len(made) < len(begun):
+        left = range(len(made), len(begun))
+        forms = (begun[i].actuation(found[i], duration_ms, () if i else withheld) for i in left)
+        first, *also = fitting_together(forms)
+        answer = begun[0].client.actuate(replace(first, also=also))
+        made += [each.actuation for each in (answer, *answer.also)]
+    return made

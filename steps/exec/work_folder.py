@@ -1,0 +1,91 @@
+"""The work folder of a governed process: copies of its verified inputs, and the outputs that it writes.
+
+    <folder of the first output>/.next/work-<random>/inputs/<name>/<file>      the verified bytes of an input
+    <folder of the first output>/.next/work-<random>/outputs/<name>/<file>     an output of the process
+
+The process reads copies, so that it reads the verified bytes even if the files change meanwhile. The work folder is on
+the disk of the first output, and only its owner can read it. The process that made it holds a lock on it, and deletes
+it at the end. The next process deletes folders that are not locked.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import shutil
+from collections.abc import Generator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from comity.steps.storage.files import (
+    NEXT_FOLDER,
+    FileError,
+)
+from comity.steps.storage.large_files import LargeFile, ReadFile
+from comity.steps.storage.locks import WriterLock, is_left
+
+_WORK: Final = "work-"
+_LOCK: Final = "lock"
+_PRIVATE: Final = 0o700
+_READ_ONLY: Final = 0o400
+
+
+@dataclass(frozen=True, slots=True)
+class WorkFolder:
+    """The folder for the inputs and outputs of the process."""
+
+    path: Path
+
+    def put_input(self, name: str, file: Path, read: ReadFile | LargeFile) -> Path:
+        """Write the copy of a verified input for the process.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+        return self._lay("inputs", name, file, read)
+
+    def output(self, name: str, file: Path) -> Path:
+        """Make the folder for an output, and return the path that the process writes to.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+        return self._lay("outputs", name, file, None)
+
+    def _lay(self, kind: str, name: str, file: Path, read: ReadFile | LargeFile | None) -> Path:
+        path = self.path / kind / name / file.name
+        try:
+            path.parent.mkdir(_PRIVATE, parents=True)
+            if read is not None:
+                path.write_bytes(read.data)
+                path.chmod(_READ_ONLY)
+        except OSError as exc:
+            raise FileError(f"{path} cannot be written: {exc.strerror or exc}") from exc
+        return path
+
+
+@contextlib.contextmanager
+def work_folder(near: Path) -> Generator[WorkFolder, None, None]:
+    """A work folder on the disk of a file, for as long as the context lasts.
+
+    Raises:
+        FileError: the disk refuses.
+    """
+    root = near.parent / NEXT_FOLDER
+    path = root / f"{_WORK}{secrets.token_hex(16)}"
+    try:
+        root.mkdir(_PRIVATE, parents=True, exist_ok=True)
+        for old in root.glob(f"{_WORK}*"):
+            # The process that made the folder holds this lock until it ends.
+            if is_left(old / _LOCK):
+                shutil.rmtree(old, ignore_errors=True)
+        path.mkdir(_PRIVATE)
+        lock = WriterLock(path / _LOCK)
+    except OSError as exc:
+        raise FileError(f"{path} cannot be made: {exc.strerror}") from exc
+    try:
+        yield WorkFolder(path)
+    finally:
+        shutil.rmtree(path, ignore_errors=True)
+        lock.leave()

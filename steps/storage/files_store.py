@@ -1,0 +1,163 @@
+"""The store of tables in files below a folder, with copies for partners and from them."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
+from pathlib import Path
+from typing import Any, ClassVar, Final
+
+from comity.node.client import NodeClient
+from comity.protocol.errors import ConfigError
+from comity.steps.storage.exchange import name_of
+from comity.steps.storage.file_names import PARTITION_PREFIX
+from comity.steps.storage.files import AssetFolder, FileError
+from comity.steps.storage.files_input import FileInput, FoundFile, PartnerInput
+from comity.steps.storage.files_storage import FilesStorage, PreparedFile
+from comity.steps.storage.input_asset import InputAsset
+from comity.steps.storage.large_files import LargeFile, opened_large
+from comity.steps.storage.local_paths import local_path
+from comity.steps.storage.partner_copies import NOT_PUBLISHED, Copied, PartnerCopies, published_by
+from comity.steps.storage.port import Slot, WrittenFile
+from comity.steps.storage.shared_locations import Locations, Shared, shared_locations
+from comity.steps.storage.store import VERSIONS_KEPT, Store, require_versions
+from comity.steps.storage.unpromoted import IN_PLACE
+from comity.steps.tables.formats import FORMATS, MEDIA_TYPES, Format
+
+PARTNER_BYTES_MAX: Final = 536_870_912
+"""A partner's table in memory, unless configured: a few compressed bytes may stand for any number of values."""
+
+
+@dataclass(frozen=True, slots=True)
+class Files(Store):
+    """Tables as Parquet or CSV files below a folder. `GovernedFilesIOManager` with the same options has the same files.
+
+    Attributes:
+        base: the organization's own folder for the files.
+        format: how own assets are written: `parquet` or `csv`.
+        versions: how many versions before the newest are kept of each governed asset, to be put back.
+        group_readable: whether the group of the folder can read the tables. Others never can.
+        exchange: the location that is shared with partners: a folder, an address such as `s3://bucket/study`, or a
+            dict with the location of each partner.
+        read_from: where partners' copies are read, if not in `exchange`.
+        exchange_options: options of fsspec for addresses.
+        publish: the assets that are copied to the exchange; `*` is one part of a name, a last `**` the rest.
+        partner_bytes_max: the bytes that one partition of a partner's table may take in memory.
+
+    Raises:
+        ConfigError: an option is wrong.
+    """
+
+    base: Path | str
+    _: KW_ONLY
+    format: str = "parquet"
+    versions: int = VERSIONS_KEPT
+    group_readable: bool = False
+    exchange: Locations = ""
+    read_from: Locations = ""
+    exchange_options: Mapping[str, Any] | None = field(default=None, repr=False)
+    publish: Sequence[str] = ()
+    partner_bytes_max: int = PARTNER_BYTES_MAX
+    _shared_folder: Callable[[str], Path] = field(default=Path, repr=False)
+    """Gives the place of a shared folder. A project's tests have places of their own."""
+
+    written_kind: ClassVar[type] = WrittenFile
+
+    def __post_init__(self) -> None:
+        if self.format not in FORMATS:
+            raise ConfigError(f"the format of files is {self.format!r}, not one of {', '.join(FORMATS)}")
+        if isinstance(self.publish, str):
+            raise ConfigError(f"publish is a list of assets: write publish=[{self.publish!r}]")
+        require_versions(self.versions)
+        # A step may change its working directory.
+        object.__setattr__(self, "base", Path(local_path("base", self.base)).absolute())
+
+    @property
+    def form(self) -> Format:
+        return FORMATS[self.format]
+
+    @property
+    def folder(self) -> AssetFolder:
+        return AssetFolder(Path(self.base), shared=False, versions=self.versions, group=self.group_readable)
+
+    def storage(self, folder: str) -> FilesStorage:
+        return FilesStorage(self.folder if folder == IN_PLACE else self.folder.apart(folder), self.form)
+
+    def input(self, name: str, path: Sequence[str], *, partners: bool = False) -> FileInput | PartnerInput:
+        if not partners:
+            return FileInput(name, place=self.folder, path=path, forms=(self.form,))
+        shared = self._locations(self.read_from or self.exchange)
+        # The partner decides about the format of its files.
+        forms = tuple(FORMATS.values())
+        return PartnerInput(name, shared.of(name.partition("/")[0]), forms, self.partner_bytes_max)
+
+    def parsed(self, asset: InputAsset[Any], found: FoundFile) -> object:
+        from comity.steps.tables.arrow import ReadBounds, parse_table
+        from comity.steps.tables.parquet_batches import ParquetTable
+
+        content = found.content
+        if isinstance(content.file, LargeFile):
+            return ParquetTable(content.file.opened)
+        bounds = ReadBounds(self.partner_bytes_max, found.rows) if asset.partners else None
+        # CSV has no types of Arrow: pandas guesses them.
+        return parse_table(content.file.data, content.form, as_arrow=content.form == "parquet", bounds=bounds)
+
+    def media_type(self, found: FoundFile) -> str:
+        return MEDIA_TYPES[found.content.form]
+
+    def table_written(self, written: WrittenFile) -> object:
+        from comity.steps.tables.arrow import written_table
+        from comity.steps.tables.parquet_batches import ParquetTable
+
+        large = opened_large(Path(written.path)) if self.form == "parquet" else None
+        if large is not None:
+            return ParquetTable(large).whole()
+        adopted = self.storage(IN_PLACE).adopt(written)
+        if adopted.beyond is not None:
+            raise adopted.beyond
+        return written_table(adopted.data, self.form)
+
+    def put(self, storage: FilesStorage, slot: Slot, prepared: PreparedFile) -> None:
+        path = storage.path(slot)
+        storage.place.finish(path)
+        storage.place.write(path, prepared.content)
+
+    def copies(self, member: str, slot: Slot) -> PartnerCopies | None:
+        pattern = published_by(self.publish, slot.name)
+        if pattern is None:
+            return None
+        shared = self._locations(self.exchange)
+        if not shared.locations:
+            raise ConfigError("the store has no exchange: give the location that is shared with partners")
+        name = name_of([member, *slot.path], slot.partition, self.form)
+        return PartnerCopies(
+            asset=f"{member}/{slot.name}",
+            pattern=pattern,
+            name=name,
+            listed=name.partition(f"/{PARTITION_PREFIX}")[0],
+            own=self.storage(IN_PLACE).path(slot),
+            shared=shared,
+        )
+
+    def copy_if_due(
+        self, client: Callable[[], NodeClient], member: str, slot: Slot, found: FoundFile
+    ) -> Copied:
+        """Make the partners' copies of an own version that was read, if they were interrupted or refused before."""
+        file = found.content.file
+        # A version that was made in a preview or in another way is not for partners.
+        copies = self.copies(member, slot) if file.path == self.storage(IN_PLACE).path(slot) else None
+        # The reading process may not be allowed to publish. The next write publishes, too.
+        with contextlib.suppress(FileError):
+            if (
+                copies is not None
+                and found.sidecar
+                and copies.are_due(found.sidecar, recovered=found.recovered)
+            ):
+                # Publish the version that was read, not the current file: a later version may have replaced it.
+                data = None if isinstance(file, LargeFile) else file.data
+                return copies.make(client(), found.actuation, data, found.sidecar)
+        return NOT_PUBLISHED
+
+    def _locations(self, value: Locations) -> Shared:
+        return shared_locations(value, self.exchange_options, folder=self._shared_folder)

@@ -1,0 +1,95 @@
+"""A store of tables as a step sees it: where an asset is written, how it is found, and how it is parsed."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar, Final
+
+from comity.protocol.errors import ConfigError
+from comity.steps.storage.input_asset import Found, InputAsset
+from comity.steps.storage.partner_copies import PartnerCopies
+from comity.steps.storage.port import Slot, Storage, portions
+from comity.steps.storage.unpromoted import IN_PLACE
+
+VERSIONS_KEPT: Final = 2
+VERSIONS_MAX: Final = 1_000
+"""Versions before the newest that a store keeps of each asset: by default, and at most."""
+
+
+def require_versions(versions: int) -> None:
+    """Raises: ConfigError: a store cannot keep so many earlier versions."""
+    if not 0 <= versions <= VERSIONS_MAX:
+        raise ConfigError(f"versions is {versions}, not from 0 to {VERSIONS_MAX}")
+
+
+class Store(ABC):
+    """A store of Comity. Its versions are staged, and have their records beside them."""
+
+    __slots__ = ()
+
+    written_kind: ClassVar[type]
+    """The type by which the work says that it has written its table itself."""
+
+    @abstractmethod
+    def storage(self, folder: str) -> Storage[Any, Any]:
+        """The place of the assets themselves for `IN_PLACE`, otherwise a separate one (`unpromoted.kept_in`)."""
+
+    @abstractmethod
+    def input(self, name: str, path: Sequence[str], *, partners: bool = False) -> InputAsset[Any]:
+        """An asset that is to be read, by its id and by the parts of its name in this store.
+
+        Raises:
+            ConfigError: the asset is a partner's, and the store has no copies of that partner.
+        """
+
+    @abstractmethod
+    def parsed(self, asset: InputAsset[Any], found: Found[Any]) -> object:
+        """The table that was read, of Arrow or of pandas."""
+
+    @abstractmethod
+    def media_type(self, found: Found[Any]) -> str:
+        """The media type of a version. It says whether the digest covers the bytes of a file, or a table."""
+
+    @abstractmethod
+    def table_written(self, written: Any) -> object:
+        """The table that the work has written itself."""
+
+    @abstractmethod
+    def put(self, storage: Any, slot: Slot, prepared: Any) -> None:
+        """Put a version of an asset that no policy covers in its place."""
+
+    def expecting(self, asset: InputAsset[Any], partitions: Sequence[str]) -> InputAsset[Any]:
+        """The asset, prepared for reading several partitions in this order."""
+        del partitions
+        return asset
+
+    def copies(self, member: str, slot: Slot) -> PartnerCopies | None:
+        """The copies of a partition for partners; None if the asset is not published.
+
+        Raises:
+            ConfigError: it is published, and no location is shared with partners.
+        """
+        del member, slot
+        return None
+
+    def is_written(self, value: object) -> bool:
+        return isinstance(value, self.written_kind)
+
+    def prepare_ungoverned(self, value: object) -> Any:
+        """A whole table in the store's own form. Raises: UnwritableError: the store cannot hold it."""
+        from comity.steps.tables.batches import returned
+        from comity.steps.tables.data_frames import kind_of, marked
+
+        storage = self.storage(IN_PLACE)
+        if self.is_written(value):
+            return storage.adopt(value)
+        return storage.prepare(marked(returned(value), kind_of(value)))
+
+    def write_ungoverned(self, tables: Mapping[Slot, object]) -> None:
+        """Put tables in place that no policy covers. They get no record."""
+        prepared = ((slot, self.prepare_ungoverned(table)) for slot, table in tables.items())
+        for some in portions(prepared, lambda pair: pair[1]):
+            with self.storage(IN_PLACE).together() as storage:
+                for slot, table in some:
+                    self.put(storage, slot, table)
