@@ -29,11 +29,10 @@ from comity.dagster_bridge.dagster_facts.internals import (
     partition_loading_context,
     values_in,
 )
-from comity.node.client import TermForm
 from comity.protocol.identifiers import sha256
 from comity.steps.project_stores.kept_content import KeptTable
 from comity.steps.project_stores.lake_tables import changes_schema, columns_behind, columns_in_files
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.formats import UnwritableError, unwritable
 from comity.steps.tables.open_file import AnyPath
 
 _ASKED_BY: Final = ("execute", "cursor", "query")
@@ -178,7 +177,7 @@ def table_kept(
                     f"the permit withholds the column {name!r}, by which the database finds the rows of a partition."
                     " Name another column in `partition_expr`"
                 )
-                raise UnwritableError(TermForm("restriction_not_enforceable", message=message))
+                raise unwritable("restriction_not_enforceable", message)
     table = table._replace(partition_dimensions=None, columns=None)
     kept = _table_in_database(manager._db_client, storing, table)
     if kept is not None and withheld:
@@ -283,7 +282,7 @@ def _asked(connection: Any, question: str) -> tuple[list[str], list[tuple[Any, .
 
 
 def _unknown(message: str) -> UnwritableError:
-    return UnwritableError(TermForm("columns_changed", message=message))
+    return unwritable("columns_changed", message)
 
 
 def _in_short(error: Exception) -> str:

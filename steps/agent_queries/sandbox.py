@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import duckdb
 
-from comity.steps.agent_queries.sql_types import result_copy, selection, type_shown
+from comity.steps.agent_queries.sql_types import quoted, result_copy, selection, type_shown
 from comity.steps.agent_queries.statement import StatementError, sources, table_names
 from comity.steps.agent_queries.walls import FILE_BYTES_MAX, confine, is_alone
 
@@ -43,10 +43,6 @@ _NUMBERS: Final = frozenset(
 )
 _PLAIN: Final = ("DATE", "DECIMAL", "INTERVAL", "TIME", "UUID")
 """The beginnings of types whose text cannot be a sentence."""
-
-
-def _quoted(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
 
 
 def _literal(text: object) -> str:
@@ -76,7 +72,7 @@ class Sandbox:
         database = duckdb.connect(config=self._settings)
         database.execute("SET TimeZone = 'UTC'")
         for parts, files in views:
-            *above, _ = names = [_quoted(part) for part in parts]
+            *above, _ = names = [quoted(part) for part in parts]
             if len(above) > 1 and parts[0].lower() != "memory":
                 database.execute(f"ATTACH IF NOT EXISTS ':memory:' AS {above[0]}")
             if above:
@@ -137,7 +133,7 @@ class Sandbox:
         else:
             said |= self._rows(sql, [kind for _, kind in columns], rows, size) if rows else {}
             known = {
-                tuple(parts): [name for name, _ in self._columns(".".join(map(_quoted, parts)))]
+                tuple(parts): [name for name, _ in self._columns(".".join(map(quoted, parts)))]
                 for parts, _ in views
             }
             result = [name for name, _ in columns]

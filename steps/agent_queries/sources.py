@@ -19,7 +19,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import assets_as_written
 from comity.steps.storage.duckdb_connection import opened
 from comity.steps.storage.duckdb_storage import DuckDBStorage
-from comity.steps.storage.duckdb_versions import quoted, rows_of
+from comity.steps.storage.duckdb_versions import rows_of
 from comity.steps.storage.exchange import name_of
 from comity.steps.storage.files import (
     SIDECAR_BYTES_MAX,
@@ -38,7 +38,7 @@ from comity.steps.tables.arrow import ReadBounds, Table, pa, parse_table, writte
 from comity.steps.tables.csv_cells import quoted_in
 from comity.steps.tables.csv_types import as_moments
 from comity.steps.tables.data_frames import of_pandas
-from comity.steps.tables.duckdb_types import marked_as
+from comity.steps.tables.duckdb_types import marked_as, quoted
 from comity.steps.tables.formats import FORMATS, UnhashableError
 from comity.steps.tables.kept_types import typed
 from comity.steps.tables.parquet_batches import ParquetTable

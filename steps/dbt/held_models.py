@@ -6,6 +6,7 @@ import re
 import threading
 from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -71,7 +72,7 @@ class HeldModels:
             self._set_aside[model.id] = _withhold(model, permitted)
         if model.refreshes_view() and (excess := _excess(model, permitted)):
             cure = "dbt only refreshes this materialized view. Run it with --full-refresh, to build the view anew"
-            raise self._refuse(model, replace(excess, message=f"{permitted.asset}: {excess.message}. {cure}"))
+            raise self._refuse(model, excess, cure)
         with self._lock:
             so_far = self._withheld[model.id]
             so_far.columns |= found.columns
@@ -94,18 +95,12 @@ class HeldModels:
         if table := self._withheld[model.id].table:
             model.drop(table)
         if excess := _excess(model, replace(permitted, values=self._plan.values)):
-            if table:
-                # A hook has written into it, and nobody can tell which rows are the hook's.
-                rest = (
-                    f"The table is emptied. All of it is in {model.withhold((), f'delete from {model.name}')}"
-                )
-            else:
-                place = _withhold(model, permitted)
-                rest = (
-                    f"All of it is in {place}. Its permitted part stays" if place else "The view is dropped"
-                )
-            message = f"{permitted.asset}: {excess.message}. {rest}"
-            raise self._refuse(model, replace(excess, message=message))
+            # Nobody can tell which rows of a changed table are those of a hook.
+            place = model.withhold((), f"delete from {model.name}") if table else _withhold(model, permitted)
+            rest = "The table is emptied" if table else "Its permitted part stays"
+            raise self._refuse(
+                model, excess, f"All of it is in {place}. {rest}" if place else "The view is dropped"
+            )
         from comity.steps.dbt.relation_content import relation_content
 
         content = relation_content(model)
@@ -167,7 +162,10 @@ class HeldModels:
         above = model.ancestors() if withheld and model.keeps_table else ()
         return {column for name in above for column in withheld.get(name, ())}
 
-    def _refuse(self, model: Model, problem: TermForm) -> Exception:
+    def _refuse(self, model: Model, cause: TermForm, *more: str) -> Exception:
+        asset = self._plan.models[model.id].asset
+        message = ". ".join([f"{asset}: {cause.message}", *more])
+        problem = TermForm(cause.code, {"asset": asset, **cause.parameters}, message=message)
         with self._lock:
             known = self._problems.setdefault(model.id, problem)
         if known is problem:
@@ -192,12 +190,12 @@ def _withhold(model: Model, permitted: PermittedOutput) -> str:
         each for each in groups_for(relation.names, permitted, model.folded) if each.column in filled
     ]
     if obligations:
-        row = model.quote(model.row_id)
-        kept = without_small_groups(model, model.name, {model.row_id: ""} | relation.types, obligations)
-        removal = (
-            f"delete from {model.name} as comity_old where not exists"
-            f" (select 1 from {kept} as comity_kept where comity_kept.{row} = comity_old.{row})"
-        )
+        row, removal = model.quote(model.row_id), f"delete from {model.name} as comity_old"
+        # If the passes do not end, no row stays.
+        with suppress(UnwritableError):
+            kept = without_small_groups(model, model.name, {model.row_id: ""} | relation.types, obligations)
+            same = f"comity_kept.{row} = comity_old.{row}"
+            removal += f" where not exists (select 1 from {kept} as comity_kept where {same})"
     allowed = allowed_names(relation.names, permitted, model.folded)
     return model.withhold(
         [name for name in filled if name not in allowed and not relation.is_own(name)], removal
@@ -215,7 +213,7 @@ def _excess(model: Model, permitted: PermittedOutput) -> TermForm | None:
         if _is_limited(permitted):
             require_within(BuiltRelation(model), permitted)
     except UnwritableError as exc:
-        return replace(exc.cause, parameters={"asset": permitted.asset, **exc.cause.parameters})
+        return exc.cause
     return None
 
 

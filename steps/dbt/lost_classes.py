@@ -10,13 +10,13 @@ from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING
 
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import PermittedOutput
 from comity.node.client.sql.columns import ALL_COLUMNS
 from comity.node.client.sql.sources import sql_sources
 from comity.protocol.column_classes import KEY_BYTES, column_key
 from comity.protocol.spelling import column_spelled
 from comity.steps.dbt.narrowing import require_anew
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
     from comity.steps.dbt.internals import Model
@@ -35,7 +35,7 @@ def without_lost_classes(model: Model, permitted: PermittedOutput) -> PermittedO
     withheld = _keys(permitted.withheld_keys)
     classes = [(each.column_class, _keys(each.read), _keys(each.made)) for each in permitted.classed]
     more: set[str] = set()
-    for name, sources in _sources(model, permitted):
+    for name, sources in _sources(model):
         key = _key(name)
         for given, read, made in classes if key not in withheld else ():
             classed = sorted(each for each in sources if each == ALL_COLUMNS or _key(each) in read)
@@ -45,8 +45,8 @@ def without_lost_classes(model: Model, permitted: PermittedOutput) -> PermittedO
                 more.add(key)
                 break
             source = "a column" if classed[0] == ALL_COLUMNS else f"the column {classed[0]!r}"
-            raise _refused(
-                permitted,
+            raise unwritable(
+                "columns_undeclared",
                 f"its column {name!r} may be made from {source} of the class {given}. This could not be seen before"
                 " the run, so the record would lose the class. Name the column and its sources in the SQL, or give it"
                 f" the class in its meta: {{comity: {{data_class: {given}}}}}",
@@ -70,8 +70,8 @@ def require_classed_history(model: Model, permitted: PermittedOutput, lacking: C
     unclassed = set(map(_key, lacking)).difference(*(_keys(each.made) for each in permitted.classed))
     for name in (each for each in model.columns(f"select * from {model.name}") if _key(each) in unclassed):
         if _has_values(model, model.name, name) and not _is_filled(model, name):
-            raise _refused(
-                permitted,
+            raise unwritable(
+                "columns_undeclared",
                 f"its older rows have values in {name!r}, which a permit now withholds from its inputs. No record"
                 " gives them a class. Run dbt with --full-refresh, or give the column its class in its meta:"
                 " {comity: {data_class: CLASS}}",
@@ -90,7 +90,7 @@ def _has_values(model: Model, rows: str, name: str) -> bool:
     return model.numbers(f"select count({model.quote(name)}) from {rows} as comity_rows")[0] > 0
 
 
-def _sources(model: Model, permitted: PermittedOutput) -> Iterable[tuple[str, Collection[str]]]:
+def _sources(model: Model) -> Iterable[tuple[str, Collection[str]]]:
     """The sources of each column of a model.
 
     Raises:
@@ -101,8 +101,9 @@ def _sources(model: Model, permitted: PermittedOutput) -> Iterable[tuple[str, Co
         found = sql_sources(model.sql, model.dialect)
         if not found.complete:
             cure = "Move its sql_header into a pre_hook"
-            raise _refused(
-                permitted, f"the sources of its columns cannot be read, and may have a class. {cure}"
+            raise unwritable(
+                "columns_undeclared",
+                f"the sources of its columns cannot be read, and may have a class. {cure}",
             )
         return found.columns
     model.run_pre_hooks()
@@ -120,8 +121,3 @@ def _key(name: str) -> str:
 
 def _keys(joined: str) -> set[str]:
     return {joined[at : at + 2 * KEY_BYTES] for at in range(0, len(joined), 2 * KEY_BYTES)}
-
-
-def _refused(permitted: PermittedOutput, message: str) -> UnwritableError:
-    said = f"{permitted.asset}: {message}"
-    return UnwritableError(TermForm("columns_undeclared", {"asset": permitted.asset}, message=said))

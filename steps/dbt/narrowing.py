@@ -6,14 +6,21 @@ The obligations mean the same as in `permits/restriction.py`, which removes rows
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import PermittedOutput
 from comity.protocol.values import VALUE_OBLIGATIONS
 from comity.steps.permits.names import allowed_names, changes_for, groups_for, require_columns
-from comity.steps.permits.obligations import MIN_COUNT, PASSES_MAX, Obliged, changes_values, endless
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.permits.obligations import (
+    MIN_COUNT,
+    NOT_ENFORCEABLE,
+    PASSES_MAX,
+    Obliged,
+    changes_values,
+    endless,
+)
+from comity.steps.tables.formats import UnwritableError, unwritable
 
 if TYPE_CHECKING:
     from comity.steps.dbt.internals import Model
@@ -35,10 +42,7 @@ class Withheld:
     """The temporary table from which the model is built, if the permit has obligations about values."""
 
 
-def narrow(
-    model: Model,
-    permitted: PermittedOutput,
-) -> Withheld:
+def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
     """Change the query of a model so that it has only permitted columns, rows and values.
 
     Raises:
@@ -54,23 +58,20 @@ def narrow(
     try:
         obligations = groups_for(names, permitted, model.folded)
     except UnwritableError as exc:
-        raise _refused("restriction_not_enforceable", permitted, str(exc)) from exc
+        raise unwritable(NOT_ENFORCEABLE, str(exc)) from exc
     allowed = allowed_names(names, permitted, model.folded)
     withheld = set(names) - set(allowed)
     if not withheld and not permitted.obligations:
         return Withheld()
     if not allowed:
-        raise _refused("columns_none_permitted", permitted, "its permit allows none of its columns")
+        raise unwritable("columns_none_permitted", "its permit allows none of its columns")
     if keys := sorted(name for name in withheld if model.folded(name) in model.keys):
-        raise _refused(
-            "restriction_not_enforceable",
-            permitted,
-            f"its permit withholds the column {keys[0]!r}, by which dbt finds its rows again",
+        raise unwritable(
+            NOT_ENFORCEABLE, f"its permit withholds the column {keys[0]!r}, by which dbt finds its rows again"
         )
     if needed := model.needed_of_own(sorted(withheld)):
-        raise _refused(
-            "restriction_not_enforceable",
-            permitted,
+        raise unwritable(
+            NOT_ENFORCEABLE,
             f"its permit withholds the column {needed!r}, which its query reads from its own table",
         )
     rows = f"({model.sql}\n)"
@@ -115,7 +116,7 @@ def require_anew(model: Model, permitted: PermittedOutput) -> None:
     codes = ", ".join(sorted({term.code for term in permitted.obligations}.intersection(VALUE_OBLIGATIONS)))
     older = ". Until then, the older table or view stays as it is" if model.relation() is not None else ""
     said = f"its permit asks for {codes}, which needs a table that is built anew. {cure}{older}"
-    raise _refused("restriction_not_enforceable", permitted, said)
+    raise unwritable(NOT_ENFORCEABLE, said)
 
 
 def _changed(model: Model, permitted: PermittedOutput, names: list[str], needed: set[str]) -> tuple[str, int]:
@@ -123,11 +124,8 @@ def _changed(model: Model, permitted: PermittedOutput, names: list[str], needed:
     from comity.steps.dbt.changed_rows import Changer
 
     values = permitted.values and permitted.values.of(permitted.asset)
-    try:
-        changer = Changer(model.driver_connection.cursor(), model.quote, values)
-        table, before = changer.changed(model.sql, names, changes_for(names, permitted, needed), needed)
-    except UnwritableError as exc:
-        raise UnwritableError(replace(exc.cause, message=f"{permitted.asset}: {exc.cause.message}")) from None
+    changer = Changer(model.driver_connection.cursor(), model.quote, values)
+    table, before = changer.changed(model.sql, names, changes_for(names, permitted, needed), needed)
     return table, before - model.count_rows(table)[0]
 
 
@@ -221,14 +219,7 @@ def _require_whole(model: Model, permitted: PermittedOutput) -> None:
     if permitted.obligations or not names or len(allowed_names(names, permitted, model.folded)) < len(names):
         what = "A seed" if model.kind == "seed" else "A Python model"
         hint = "" if names else ". Declare its columns in the project"
-        raise _refused(
-            "restriction_not_enforceable",
-            permitted,
+        raise unwritable(
+            NOT_ENFORCEABLE,
             f"its permit withholds a part of it. {what} cannot be narrowed before it is built{hint}",
         )
-
-
-def _refused(code: str, permitted: PermittedOutput, message: str) -> UnwritableError:
-    return UnwritableError(
-        TermForm(code, {"asset": permitted.asset}, message=f"{permitted.asset}: {message}")
-    )

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from comity.steps.storage.loaded_content import UNBOUND, value_content
 from comity.steps.storage.port import Measured
+from comity.steps.tables.duckdb_types import reader_of
 from comity.steps.tables.formats import UnhashableError
 
 if TYPE_CHECKING:
@@ -38,10 +39,7 @@ def _arrow(connection: Any, query: str) -> tuple[list[str], Any]:
     """The columns of a query to DuckDB, and its rows, or None if they are too many."""
     from comity.steps.tables.arrow import pa
 
-    found = connection.sql(query)
-    # The name of the method in DuckDB before 1.4.
-    read = getattr(found, "to_arrow_reader", None) or found.fetch_record_batch
-    reader = read(READ_ROWS)
+    reader = reader_of(connection.sql(query), READ_ROWS)
     batches: list[Any] = []
     rows = size = 0
     for batch in reader:

@@ -39,6 +39,7 @@ from comity.steps.permits.names import any_case, changes_for
 from comity.steps.permits.obligations import unfit
 from comity.steps.tables.arrow import Table, pa, pc, shows_no_value
 from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.pandas_types import decoded
 
 PSEUDONYM_BYTES: Final = 16
 _PSEUDONYM: Final = re.compile(r"p_[0-9a-f]{32}")
@@ -94,13 +95,9 @@ def _with_column(table: Table, name: str, column: Any) -> Table:
     return table.set_column(table.column_names.index(name), name, column)
 
 
-def _plain(column: Any) -> Any:
-    return column.cast(column.type.value_type) if pa.types.is_dictionary(column.type) else column
-
-
 def _by_distinct(column: Any, change: Change, function: Callable[[Any], Any]) -> Any:
     """The result of a function of distinct values, for each row."""
-    column = _plain(column)
+    column = decoded(column)
     if pa.types.is_null(column.type) or pa.types.is_string_view(column.type):
         column = column.cast(pa.string())
     if isinstance(column.type, pa.BaseExtensionType) and column.type.extension_name == "arrow.uuid":
@@ -114,7 +111,7 @@ def _by_distinct(column: Any, change: Change, function: Callable[[Any], Any]) ->
 
 def _replaced_column(column: Any, change: Change, values: PermitValues) -> Any:
     if change.code == FIXED:
-        return pa.repeat(fixed_value(_plain(column).type, change), len(column))
+        return pa.repeat(fixed_value(decoded(column).type, change), len(column))
     return _by_distinct(column, change, lambda distinct: replaced(distinct, change, values))
 
 
@@ -227,7 +224,7 @@ def is_pseudonym(text: bytes) -> bool:
 
 def has_pseudonyms(column: Any) -> bool:
     """Whether a column has a text in the form of a pseudonym."""
-    if not _is_text((column := _plain(column)).type):
+    if not _is_text((column := decoded(column)).type):
         return False
     return bool(
         pc.any(pc.match_substring_regex(column.cast(pa.large_string()), f"^{_PSEUDONYM.pattern}$")).as_py()

@@ -9,10 +9,12 @@ pandas and pyarrow.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Any, Final
+
+import numpy as np
 
 from comity.node.client import PermittedOutput, WithheldForm
 from comity.protocol.values import CONDITIONS
@@ -41,7 +43,7 @@ from comity.steps.tables.arrow import (
 )
 from comity.steps.tables.batches import Batches, begun, source_of
 from comity.steps.tables.formats import unwritable
-from comity.steps.tables.pandas_types import without_attributes
+from comity.steps.tables.pandas_types import decoded, without_attributes
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of
 from comity.steps.tables.seen_tables import columns_in
 
@@ -235,8 +237,6 @@ class Groups:
     @shows_no_value
     def add(self, table: Table) -> None:
         """Count the rows of a batch."""
-        import numpy as np
-
         self.rows += table.num_rows
         for each in self._of(MIN_COUNT):
             low, named = _too_low(table, each)
@@ -260,8 +260,6 @@ class Groups:
     @shows_no_value
     def settle(self) -> None:
         """Decide which groups may stay, when all rows are counted."""
-        import numpy as np
-
         self.withheld = list(self._low.values())
         if not self._counts:
             return
@@ -325,8 +323,6 @@ def _keep_large_groups(
     Args:
         rows: how many rows each row of the table stands for.
     """
-    import numpy as np
-
     groups = [
         (each.column, each.least, *_group_codes(table.column(each.column)))
         for each in obligations
@@ -357,10 +353,7 @@ def _keep_large_groups(
 def _numbers(column: Any, name: str) -> Any:
     """A column's numbers; NaN for a missing one. Cells of CSV are texts."""
     try:
-        array = column.combine_chunks()
-        if pa.types.is_dictionary(array.type):
-            array = array.cast(array.type.value_type)
-        return array.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
+        return decoded(column).combine_chunks().cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
     except pa.ArrowException:
         raise unwritable(
             "obligation_column_invalid",
@@ -384,8 +377,7 @@ def _group_codes(column: Any) -> tuple[Any, list[str]]:
 
 def _group_values(column: Any) -> Any:
     """The values by which rows are grouped. A row without a value is in no group."""
-    if pa.types.is_dictionary(column.type):
-        column = column.cast(column.type.value_type)
+    column = decoded(column)
     if pa.types.is_floating(column.type):
         # NaN counts as a missing value: it equals nothing, so it forms no group.
         column = pc.if_else(pc.is_nan(column), None, column)
@@ -407,7 +399,7 @@ def _text(value: object) -> str:
 def _without_unused_values(table: Table) -> Table:
     """The table with dictionaries that hold only used values: the other values could reveal withheld data."""
     for position, field in enumerate(table.schema):
-        if _nests_extension(field.type):
+        if _nests(field.type, lambda kind: isinstance(kind, pa.BaseExtensionType)):
             # An extension type may keep data besides its values. Neither its parameters nor its storage can be reduced.
             raise unwritable(
                 "column_not_restrictable",
@@ -415,10 +407,10 @@ def _without_unused_values(table: Table) -> Table:
                 " plain type",
                 column=field.name,
             )
-        if pa.types.is_dictionary(field.type) and not _nests_dictionary(field.type.value_type):
+        if pa.types.is_dictionary(field.type) and not _nests(field.type.value_type, pa.types.is_dictionary):
             column = _compacted(table.column(position))
             table = table.set_column(position, pa.field(field.name, column.type, field.nullable), column)
-        elif _nests_dictionary(field.type):
+        elif _nests(field.type, pa.types.is_dictionary):
             raise unwritable(
                 "column_not_restrictable",
                 f"column {field.name!r} nests a dictionary, which may hold withheld values",
@@ -429,8 +421,6 @@ def _without_unused_values(table: Table) -> Table:
 
 def _compacted(column: Any) -> Any:
     """A dictionary column with the same values, order and flags, without the unused ones."""
-    import numpy as np
-
     array = column.unify_dictionaries().combine_chunks()
     used = np.unique(array.indices.drop_null().to_numpy(zero_copy_only=False))
     position = np.zeros(len(array.dictionary) + 1, dtype="int64")
@@ -444,24 +434,11 @@ def _compacted(column: Any) -> Any:
     )
 
 
-def _nests_dictionary(kind: Any) -> bool:
-    if pa.types.is_dictionary(kind):
-        return True
-    return any(_nests_dictionary(field.type) for field in fields_of(kind))
-
-
-def _nests_extension(kind: Any) -> bool:
-    if isinstance(kind, pa.BaseExtensionType):
-        return True
-    if pa.types.is_dictionary(kind):
-        return _nests_extension(kind.value_type)
-    return any(_nests_extension(field.type) for field in fields_of(kind))
-
-
 def _check_flat(table: Table) -> None:
     """Refuse columns with named fields. A permit names only columns, and a field might have to be withheld."""
     for field in table.schema:
-        if _nests_fields(field.type):
+        # A map is a list of structures to Arrow. Its keys are values, and may name anything.
+        if _nests(field.type, lambda kind: pa.types.is_struct(kind) or pa.types.is_union(kind)):
             raise unwritable(
                 "column_not_restrictable",
                 f"column {field.name!r} holds fields of its own, which a permit for columns cannot withhold:"
@@ -470,7 +447,7 @@ def _check_flat(table: Table) -> None:
             )
 
 
-def _nests_fields(kind: Any) -> bool:
-    # A map is a list of structures to Arrow. Its keys are values, and may name anything.
-    named = pa.types.is_struct(kind) or pa.types.is_union(kind)
-    return named or any(_nests_fields(field.type) for field in fields_of(kind))
+def _nests(kind: Any, test: Callable[[Any], bool]) -> bool:
+    """Whether a type passes a test, or a type inside of it does."""
+    inner = [kind.value_type] if pa.types.is_dictionary(kind) else [field.type for field in fields_of(kind)]
+    return test(kind) or any(_nests(each, test) for each in inner)

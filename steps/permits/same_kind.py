@@ -17,7 +17,7 @@ from comity.steps.permits.names import replaced_names
 from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE, withholds
 from comity.steps.tables.arrow import Table, check_names, is_query, is_reader, pa, pd, shows_no_value
 from comity.steps.tables.data_frames import POLARS, RELATION, Wanted, in_kind
-from comity.steps.tables.duckdb_types import is_relation
+from comity.steps.tables.duckdb_types import is_relation, quoted
 from comity.steps.tables.formats import is_spark, unwritable
 from comity.steps.tables.pandas_types import check_index, pandas_frame
 from comity.steps.tables.seen_tables import is_columnar
@@ -189,10 +189,9 @@ def arranged(value: Any, sources: Mapping[str, str | None]) -> Any:
         sources: by new column, its name in the table; None for a column without values.
     """
     if is_relation(value):
-        quoted = {name: '"' + name.replace('"', '""') + '"' for name in (*sources, *value.columns)}
         return value.project(
             ", ".join(
-                f"{'NULL' if old is None else quoted[old]} AS {quoted[new]}" for new, old in sources.items()
+                f"{'NULL' if old is None else quoted(old)} AS {quoted(new)}" for new, old in sources.items()
             )
         )
     if isinstance(value, pd.DataFrame):

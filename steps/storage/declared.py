@@ -10,9 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.client import TermForm
 from comity.steps.permits.checking import Result
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
     from comity.node.client.subject_index import Subjects
@@ -55,7 +54,7 @@ def require_declared(result: Result, schema: Any, declared: Declared) -> Subject
         found = types.get(column)
         if found is not None and not same_type(found, wanted):
             message = f"the column {column!r} is of type {found}; declared is {wanted}"
-            raise UnwritableError(TermForm("staged_type_differs", {"type": found}, message=message))
+            raise unwritable("staged_type_differs", message, type=found)
     belongs = declared.belongs.items()
     outsides = dict.fromkeys(declared.belongs, 0)
     columns = [name for name in result.names if name in declared.belongs]
@@ -65,7 +64,5 @@ def require_declared(result: Result, schema: Any, declared: Declared) -> Subject
     for column, outside in outsides.items():
         if outside:
             message = f"rows of another partition, by the column {column!r}: {outside}"
-            raise UnwritableError(
-                TermForm("staged_rows_of_another_partition", {"rows": outside}, message=message)
-            )
+            raise unwritable("staged_rows_of_another_partition", message, rows=outside)
     return subjects_in(declared.subject, result.names, result.parts_of) if declared.subject else None

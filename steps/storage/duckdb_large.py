@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 
 from comity.steps.storage.duckdb_connection import Connection, asked
 from comity.steps.storage.duckdb_engines import use_all_cores
-from comity.steps.storage.duckdb_versions import LARGE, keep_types, quoted, table_of, write_rows
+from comity.steps.storage.duckdb_versions import LARGE, keep_types, table_of, write_rows
 from comity.steps.storage.files import FileError
-from comity.steps.tables.duckdb_types import reader_of
+from comity.steps.tables.duckdb_types import quoted, reader_of
 
 if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table

@@ -11,7 +11,6 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.client import TermForm
 from comity.node.client.lineage_forms import DatasetForm
 from comity.protocol.errors import ConfigError
 from comity.steps.permits.checking import Result, require_within, result_in
@@ -34,7 +33,6 @@ from comity.steps.storage.duckdb_versions import (
     PARTITION_COLUMN,
     VERSIONS_SCHEMA,
     Version,
-    quoted,
     rows_of,
     shown_as,
     table_of,
@@ -43,8 +41,8 @@ from comity.steps.storage.duckdb_versions import (
 from comity.steps.storage.files import APART_FOLDER, LEFT_OVER_S, FileError
 from comity.steps.storage.generations import generation_of
 from comity.steps.storage.port import TOGETHER_BYTES, TOGETHER_MAX, Measured, Reversibility, Slot
-from comity.steps.tables.duckdb_types import require_whole_in_arrow
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.duckdb_types import quoted, require_whole_in_arrow
+from comity.steps.tables.formats import UnwritableError, unwritable
 
 if TYPE_CHECKING:
     from comity.node.client import PermittedOutput
@@ -220,7 +218,7 @@ class DuckDBStorage:
                 "the columns of a database table need names that differ by more than upper and lower case, and are not"
                 f" {PARTITION_COLUMN}"
             )
-            raise UnwritableError(TermForm("columns_not_named", message=message))
+            raise unwritable("columns_not_named", message)
         return PreparedTable(plain, types_of(table)) if large is None else PreparedTable(large)
 
     def adopt(self, written: WrittenTable, permitted: PermittedOutput | None = None) -> PreparedTable:
@@ -284,9 +282,7 @@ class DuckDBStorage:
             table = rows_of(connection, table_of(staged.name))
         if table_digest(table) != staged.digest:
             # Somebody else has changed the table since it was written.
-            raise UnwritableError(
-                TermForm("staged_bytes_changed", message="what was staged is not what was written")
-            )
+            raise unwritable("staged_bytes_changed", "what was staged is not what was written")
         return _verified(staged, result_in(table), table, permitted, declared)
 
     def describe(self, staged: StagedTable) -> Measured:

@@ -30,6 +30,7 @@ from comity.steps.storage.duckdb_engines import use_all_cores
 from comity.steps.storage.files import FILE_BYTES_MAX, NAME_BYTES_MAX, SIDECAR_BYTES_MAX, FileError
 from comity.steps.storage.generations import generation_of, number_after
 from comity.steps.storage.port import Slot
+from comity.steps.tables.duckdb_types import quoted
 
 OWN_SCHEMA: Final = "comity"
 VERSIONS_SCHEMA: Final = "comity_versions"
@@ -124,11 +125,6 @@ def shown_as(path: Sequence[str]) -> Shown:
             " another key"
         )
     return Shown(schema, path[-1])
-
-
-def quoted(name: str) -> str:
-    """A name in SQL."""
-    return '"' + name.replace('"', '""') + '"'
 
 
 def table_of(name: str) -> str:

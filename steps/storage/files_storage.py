@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, cast
 
-from comity.node.client import TermForm
 from comity.node.client.lineage_forms import DatasetForm
 from comity.steps.permits.checking import Result, require_within, result_in
 from comity.steps.permits.names import replaced_names
@@ -28,7 +27,7 @@ from comity.steps.storage.large_files import Hashing, LargeFile, Written, copy_o
 from comity.steps.storage.local_paths import require_room
 from comity.steps.storage.locks import WriterLock
 from comity.steps.storage.port import TOGETHER_BYTES, Measured, Reversibility, Slot, WrittenFile
-from comity.steps.tables.formats import MEDIA_TYPES, Format, UnwritableError
+from comity.steps.tables.formats import MEDIA_TYPES, Format, UnwritableError, unwritable
 from comity.steps.tables.open_file import OpenFile
 
 if TYPE_CHECKING:
@@ -93,9 +92,7 @@ class StagedFile:
             FileError: the file cannot be read.
         """
         if not (holds(self.beside, self.prepared.data) if self.large is None else self.large.stands):
-            raise UnwritableError(
-                TermForm("staged_bytes_changed", message="what was staged is not what was written")
-            )
+            raise unwritable("staged_bytes_changed", "what was staged is not what was written")
 
 
 @dataclass(frozen=True, slots=True)

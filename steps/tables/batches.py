@@ -23,7 +23,7 @@ from comity.steps.tables.arrow import (
     shows_no_value,
     without_views,
 )
-from comity.steps.tables.duckdb_types import is_relation, marked_as, require_whole_in_arrow
+from comity.steps.tables.duckdb_types import is_relation, marked_as, quoted, require_whole_in_arrow
 
 LARGE_BYTES: Final = 64 * 1_048_576
 """Size from which on a table is handled in batches. Handling a table as a whole takes several times its size."""
@@ -80,21 +80,19 @@ def source_of(value: object) -> Source | None:
     return _source(_of_table, given) if isinstance(value, pa.Table) else None
 
 
-def _source(read: Callable[[Any, Sequence[str] | None], Iterator[Table]], value: Any) -> Source:
-    @shows_no_value
-    def following(tables: Iterator[Table]) -> Table | None:
-        return next(tables, None)
+@shows_no_value
+def following(batches: Iterator[Any]) -> Any:
+    """The next batch, or None. No error shows a value."""
+    return next(batches, None)
 
+
+def _source(read: Callable[[Any, Sequence[str] | None], Iterator[Table]], value: Any) -> Source:
     def shown(names: Sequence[str] | None) -> Iterator[Table]:
         tables = read(value, names)
         while (table := following(tables)) is not None:
             yield table
 
     return Source(shown)
-
-
-def _quoted(names: Sequence[str]) -> str:
-    return ", ".join('"' + name.replace('"', '""') + '"' for name in names)
 
 
 def _of_query(query: Any, names: Sequence[str] | None) -> Iterator[Table]:
@@ -113,7 +111,7 @@ def _of_query(query: Any, names: Sequence[str] | None) -> Iterator[Table]:
 
 
 def _of_relation(relation: Any, names: Sequence[str] | None) -> Iterator[Table]:
-    some = relation if names is None else relation.project(_quoted(names))
+    some = relation if names is None else relation.project(", ".join(map(quoted, names)))
     return (marked_as(table, some) for table in _of_reader(pa.RecordBatchReader.from_stream(some), None))
 
 

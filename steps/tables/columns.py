@@ -17,6 +17,7 @@ import numpy as np
 from comity.steps.tables.arrow import Table, arrow_table, pa, pc, pd, shows_no_value
 from comity.steps.tables.data_frames import in_kind, kind_of
 from comity.steps.tables.formats import unwritable
+from comity.steps.tables.pandas_types import decoded
 
 Window: TypeAlias = tuple[datetime, datetime]
 """A time from the first to before the second."""
@@ -180,8 +181,7 @@ def _inside(values: Any, wanted: str | Window, *, typed: bool) -> Any:
     """Whether each value of a column is the wanted key, or a time within the wanted window."""
     if pa.types.is_null(values.type):
         return pa.array([False] * len(values), pa.bool_())
-    if pa.types.is_dictionary(values.type):
-        values = values.cast(values.type.value_type)
+    values = decoded(values)
     inside = _equals(values, wanted, typed=typed) if isinstance(wanted, str) else _within(values, *wanted)
     return pc.fill_null(inside, fill_value=False).combine_chunks()
 

@@ -18,6 +18,7 @@ from typing import Any, Final, Literal, cast
 from comity.steps.tables.arrow import Table, is_table, pa, pc, pd
 from comity.steps.tables.digest import np, table_digest
 from comity.steps.tables.formats import UnhashableError
+from comity.steps.tables.pandas_types import decoded
 
 TABLE_CONTENT: Final = "application/vnd.comity.table-content.v1"
 VALUE_CONTENT: Final = "application/vnd.comity.value-content.v1"
@@ -90,10 +91,8 @@ def canonical_table(table: Table) -> Table:
 
 def _canonical_columns(column: Any) -> Iterable[Any]:
     """One column of a canonical type, or two: doubles, and the exact text of numbers that doubles do not hold."""
+    column = decoded(column)
     kind, types = column.type, pa.types
-    if types.is_dictionary(kind):
-        column = column.cast(kind.value_type)
-        kind = column.type
     if column.null_count == len(column):
         return (pa.nulls(len(column), pa.float64()),)
     if types.is_boolean(kind):

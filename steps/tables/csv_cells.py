@@ -21,12 +21,9 @@ from typing import Any, Final
 
 import numpy as np
 
-from comity.node.client import TermForm
-from comity.steps.tables.formats import UnwritableError
-from comity.steps.tables.pandas_types import pa, pandas_frame, pd
+from comity.steps.tables.formats import unwritable
+from comity.steps.tables.pandas_types import pa, pandas_frame, pc, pd
 
-# pyarrow comes without types. Nothing of it leaves this module but whole tables.
-pc: Any = importlib.import_module("pyarrow.compute")
 arrow_csv: Any = importlib.import_module("pyarrow.csv")
 
 BLOCK_BYTES: Final = 1_048_576
@@ -183,7 +180,7 @@ def csv_bytes(frame: Any) -> bytes:
     """
     if any(not name or "\0" in name for name in frame.columns):
         message = "a column has an empty name, or one with a NUL character, which CSV cannot hold: rename it"
-        raise UnwritableError(TermForm("columns_not_named", message=message))
+        raise unwritable("columns_not_named", message)
     sink = io.BytesIO()
     # Lists are written as numpy shows them, which leaves out most of a long one and the last digits of its numbers.
     with np.printoptions(threshold=sys.maxsize, floatmode="unique"):

@@ -11,7 +11,6 @@ texts. Importing this module imports pandas and pyarrow.
 from __future__ import annotations
 
 import contextlib
-import importlib
 import re
 from collections.abc import Collection, Sequence
 from decimal import Decimal, InvalidOperation
@@ -20,10 +19,7 @@ from typing import Any, Final
 import numpy as np
 
 from comity.steps.tables import csv_cells
-from comity.steps.tables.pandas_types import pa, pandas_frame, pd
-
-# pyarrow comes without types. Nothing of it leaves this module but whole tables.
-pc: Any = importlib.import_module("pyarrow.compute")
+from comity.steps.tables.pandas_types import decoded, pa, pandas_frame, pc, pd
 
 _BLOCK_BYTES: Final = 16 * 1_048_576
 """Bytes that are searched for quotes at once."""
@@ -153,10 +149,8 @@ def _is_exact(kind: Any) -> bool:
 
 def _cells(column: Any, texts: Any) -> Any:
     """The cells of a column. Values of other types than numbers and times are text, as pandas shows them."""
+    column = decoded(column)
     kind = column.type
-    if pa.types.is_dictionary(kind):
-        column = column.cast(kind.value_type)
-        kind = column.type
     if pa.types.is_string(kind) or pa.types.is_large_string(kind):
         return _quoted_cells(column)
     if pa.types.is_date(kind) or pa.types.is_timestamp(kind) or pa.types.is_decimal(kind):

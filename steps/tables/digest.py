@@ -18,15 +18,12 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, Final, Self
 
-from comity.node.client import TermForm
 from comity.protocol.encoding import pack
-from comity.steps.tables.arrow import Table, shows_no_value
+from comity.steps.tables.arrow import Table, pa, shows_no_value
 from comity.steps.tables.batches import steps
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.formats import unwritable
 
-# Neither has types for what is done here: bytes of arrays are looked at as they lie in memory.
-pa: Any = importlib.import_module("pyarrow")
-pc: Any = importlib.import_module("pyarrow.compute")
+# numpy has no types for what is done here: bytes of arrays are looked at as they lie in memory.
 np: Any = importlib.import_module("numpy")
 
 TABLE_MEDIA_TYPE: Final = "application/vnd.comity.table.v1"
@@ -84,11 +81,8 @@ def table_digest(table: Table) -> TableDigest:
     Raises:
         UnwritableError: a column is of a type that the form does not have.
     """
-    hashing, size = hashlib.sha256(), 0
-    for part in table_form(table):
-        hashing.update(part)
-        size += len(part)
-    return TableDigest(hashing.hexdigest(), size)
+    digest, size = _hashed(table, hashlib.sha256())
+    return TableDigest(digest.hex(), size)
 
 
 def table_form(table: Table) -> Iterator[Any]:
@@ -110,25 +104,21 @@ def _plain_column(name: str, column: Any) -> Any:
     kind = column.type
     wanted = _plain_type(kind)
     if wanted is None:
-        raise UnwritableError(
-            TermForm(
-                "column_not_writable",
-                {"column": name},
-                message=f"the column {name!r} is of type {kind}, which a database table is not given: cast it to a"
-                " plain type, or make each of its fields a column",
-            )
+        raise unwritable(
+            "column_not_writable",
+            f"the column {name!r} is of type {kind}, which a database table is not given: cast it to a"
+            " plain type, or make each of its fields a column",
+            column=name,
         )
     if kind == wanted:
         return column
     try:
         return column.cast(wanted)
     except pa.ArrowException:
-        raise UnwritableError(
-            TermForm(
-                "column_not_writable",
-                {"column": name},
-                message=f"values of the column {name!r} lose something as {wanted}: round them first",
-            )
+        raise unwritable(
+            "column_not_writable",
+            f"values of the column {name!r} lose something as {wanted}: round them first",
+            column=name,
         ) from None
 
 
@@ -261,7 +251,9 @@ class LargeDigest:
         for group in steps(tables):
             plain = plain_table(group)
             self.rows += plain.num_rows
-            self._waiting.append(self._threads.submit(_hashed, plain))
+            # Processors without instructions for SHA-256 compute BLAKE2b nearly twice as fast.
+            hashing = hashlib.blake2b(digest_size=_GROUP_DIGEST_BYTES)
+            self._waiting.append(self._threads.submit(_hashed, plain, hashing))
             if len(self._waiting) > _WAITING_MAX:
                 self._take()
             yield plain
@@ -281,11 +273,10 @@ class LargeDigest:
         self._size += size
 
 
-def _hashed(group: Table) -> tuple[bytes, int]:
-    """The digest of a group of rows, and the size of its form."""
-    # Processors without instructions for SHA-256 compute BLAKE2b nearly twice as fast.
-    hashing, size = hashlib.blake2b(digest_size=_GROUP_DIGEST_BYTES), 0
-    for part in table_form(group):
+def _hashed(table: Table, hashing: Any) -> tuple[bytes, int]:
+    """The digest of a table's form, and the size of the form."""
+    size = 0
+    for part in table_form(table):
         hashing.update(part)
         size += len(part)
     return hashing.digest(), size

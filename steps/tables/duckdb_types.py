@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from comity.node.client import TermForm
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.formats import unwritable
 from comity.steps.tables.type_marks import NESTED, children_of, marks_of, with_marks
 
 _INSTEAD: Final = {
@@ -15,6 +14,11 @@ _INSTEAD: Final = {
     "BIT": "VARCHAR",
 }
 """Types by name, with the types to cast them to, which keep all values."""
+
+
+def quoted(name: str) -> str:
+    """A name in SQL."""
+    return '"' + name.replace('"', '""') + '"'
 
 
 def is_relation(value: object) -> bool:
@@ -45,7 +49,7 @@ def require_whole_in_arrow(relation: Any) -> None:
         if lost := _lost(kind):
             words = f"the column {name!r} is of type {kind}, of which a part would be lost"
             message = f"{words}: cast it to {_INSTEAD[lost]}"
-            raise UnwritableError(TermForm("column_not_writable", {"column": str(name)}, message=message))
+            raise unwritable("column_not_writable", message, column=str(name))
 
 
 def _lost(kind: Any) -> str:

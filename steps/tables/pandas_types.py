@@ -13,12 +13,12 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
-from comity.node.client import TermForm
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.formats import UnwritableError, unwritable
 from comity.steps.tables.type_marks import ENUM, MARKS, marks_in, with_marks
 
 # pyarrow comes without types. Nothing of it leaves this module but whole tables.
 pa: Any = importlib.import_module("pyarrow")
+pc: Any = importlib.import_module("pyarrow.compute")
 pd: Any = importlib.import_module("pandas")
 # Arrow reads periods and intervals as numbers unless pandas has told it of them.
 pa.array(pd.PeriodIndex([], freq="D"))
@@ -62,7 +62,7 @@ def _index_lost(why: str) -> UnwritableError:
         f"the index of the table {why}, and only columns are kept: call reset_index() on it, or"
         " reset_index(drop=True) where the index is not needed"
     )
-    return UnwritableError(TermForm("index_named", message=message))
+    return unwritable("index_named", message)
 
 
 def without_row_numbers(table: Any) -> Any:
@@ -186,3 +186,8 @@ def without_attributes(table: Any) -> Any:
     if (described := table.schema.pandas_metadata) is not None:
         metadata[b"pandas"] = json.dumps({**described, "attributes": {}}).encode()
     return table.replace_schema_metadata(metadata or None)
+
+
+def decoded(column: Any) -> Any:
+    """A column with its values in the place of a dictionary."""
+    return column.cast(column.type.value_type) if pa.types.is_dictionary(column.type) else column

@@ -16,7 +16,7 @@ from itertools import chain
 from typing import Any, BinaryIO, Final
 
 from comity.steps.tables.arrow import ROW_GROUP_ROWS, Table, bare_fields, no_table, pa, pq, shows_no_value
-from comity.steps.tables.batches import BATCH_ROWS, Batches, groups
+from comity.steps.tables.batches import BATCH_ROWS, Batches, following, groups
 from comity.steps.tables.formats import unwritable
 from comity.steps.tables.open_file import OpenFile
 from comity.steps.tables.pandas_types import kept_metadata
@@ -107,7 +107,7 @@ class ParquetTable:
             UnwritableError: the file is no Parquet table, or was changed.
         """
         batches = self._parquet().iter_batches(batch_size=BATCH_ROWS, columns=self.chosen)
-        while (batch := _following(batches)) is not None:
+        while (batch := following(batches)) is not None:
             yield self._ordered(pa.Table.from_batches([batch]))
 
     @shows_no_value
@@ -124,11 +124,6 @@ class ParquetTable:
             return pq.ParquetFile(self.view(), pre_buffer=False)
         except (pa.ArrowException, OSError, ValueError):
             raise no_table("parquet") from None
-
-
-@shows_no_value
-def _following(batches: Iterator[Any]) -> Any:
-    return next(batches, None)
 
 
 def reader_of(table: ParquetTable) -> Any:

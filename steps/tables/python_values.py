@@ -11,8 +11,7 @@ from datetime import date, datetime, time
 from itertools import accumulate
 from typing import Any, Final, cast
 
-from comity.node.client import TermForm
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.formats import UnwritableError, unwritable
 from comity.steps.tables.pandas_types import dense, pa, pd, table_of
 
 ARROW_ERRORS: Final = (pa.ArrowException, TypeError, ValueError, OverflowError)
@@ -163,4 +162,4 @@ def _kind(value: object) -> str:
 
 def _unwritable(name: str, message: str) -> UnwritableError:
     parameters: dict[str, Any] = {"column": name} if name else {}
-    return UnwritableError(TermForm("column_not_writable", parameters, message=message))
+    return unwritable("column_not_writable", message, **parameters)

@@ -45,7 +45,7 @@ def columns_in(value: Any) -> list[str] | None:
         return [*(str(name) for name in value.index.names if name is not None), *column_names(value)]
     if is_query(value) or is_reader(value):
         return list(value.collect_schema().names() if is_query(value) else value.schema.names)
-    if is_table(value) or (is_spark(_class_of(value)) and hasattr(_class_of(value), "columns")):
+    if is_table(value) or (is_spark(value.__class__) and hasattr(value.__class__, "columns")):
         return column_names(value)
     if is_columnar(value):
         return list(value)
@@ -67,12 +67,8 @@ def is_columnar(value: Any) -> bool:
     )
 
 
-def _class_of(value: object) -> type:
-    return type(value)
-
-
 def _fields_of(row: Any) -> Sequence[str] | None:
-    kind: Any = _class_of(row)
+    kind: Any = row.__class__
     if isinstance(row, Mapping):
         return list(map(str, cast("Mapping[object, object]", row)))
     if dataclasses.is_dataclass(kind):
@@ -95,14 +91,14 @@ def seen_in(value: Any) -> Seen | None:
     """The table in a value that a store has loaded; None if it has none. A path leads to its files."""
     if isinstance(value, os.PathLike):
         return seen_at(Path(cast("os.PathLike[str]", value)))
-    is_dataset = hasattr(_class_of(value), "to_batches") and hasattr(_class_of(value), "to_table")
+    is_dataset = hasattr(value.__class__, "to_batches") and hasattr(value.__class__, "to_table")
     names = list(value.schema.names) if is_dataset else columns_in(value)
     if names is None:
         return None
 
     @cache
     def whole() -> Any:
-        if is_spark(_class_of(value)):
+        if is_spark(value.__class__):
             raise TypeError("the rows of Spark are not collected")
         if isinstance(value, pd.DataFrame):
             levels = [name for name in value.index.names if name is not None and name not in value.columns]
