@@ -1,29 +1,184 @@
-"""Whether a permit of an agent may serve another query: only while a new request would be decided in the same way.
+"""Gets the permits for a call of an agent, and decides whether an earlier permit may serve another query.
 
-Functions of the core.
+It may only while a new request would be decided in the same way.
 """
 
 from __future__ import annotations
 
-from dataclasses import replace
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import trio
 
 from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.judge import judge
 from comity.attestation.machines.pursuit import Pursuit, decisive
-from comity.node.client.forms import StepAnswer, StepForm
+from comity.node.agents import tables as catalogue
+from comity.node.agents.calls import Calls
+from comity.node.agents.delegations import Agent
+from comity.node.agents.tables import Table
+from comity.node.client.forms import ContextForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
+from comity.node.client.runner_forms import Permitted
 from comity.node.core.core import Core
 from comity.node.core.crossed import together
+from comity.node.core.service import Service
+from comity.node.facts.agents import requests_of
+from comity.node.facts.answers import PERMITTED, UNSETTLED
 from comity.node.facts.assets import asset_id
 from comity.node.intents.deciding import decisions, filing
 from comity.node.intents.drafting.authorities import Defaults
 from comity.node.intents.drafting.deciders import newest_version
 from comity.node.intents.drafting.drafts import Draft, case_of
 from comity.node.intents.drafting.lists import with_lists
+from comity.node.store.agent_requests import AgentRequest
 from comity.protocol.contradictions import Slot
+from comity.protocol.errors import ComityError
+from comity.protocol.limits import ASK_AGE_S_MAX
+
+VOTES_S: Final = 10.0
+"""How long a first answer waits for the votes of the members."""
+LOOK_S: Final = 0.1
+"""Time between two looks at an intent of which no change is told, such as that of a further coalition."""
+OPENINGS_MAX: Final = 64
+"""The newest permits of an agent that are tried for a query, before a new one is asked for."""
+OF_STATEMENT: Final = ("sql_wrong", "not_a_query", "query_timeout", "query_memory", "answer_large")
+T = TypeVar("T")
 
 
-def is_current(core: Core, step: StepForm, defaults: Defaults, intent: bytes) -> bool:
+@dataclass(frozen=True)
+class PermittedCall:
+    """One request of an agent, with the permits that it works under. `comity.node.api.agent_tools` adds the tools."""
+
+    service: Service
+    calls: Calls
+    defaults: Callable[[], Defaults]
+    agent: Agent
+    request: AgentRequest
+    is_counted: bool
+    outdated: list[str] = field(default_factory=list[str])
+    """Intents of earlier requests that this call has found to serve no further query."""
+
+    async def _in_core(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Call a function in the thread that votes. A cancelled call ends here, unless it has made its version."""
+        with trio.CancelScope(shield=bool(self.request.version)):
+            async with self.calls.turn(self.agent.subject, is_counted=self.is_counted):
+                return await self.service.call(partial(function, *arguments))
+        raise AssertionError("nothing cancels this scope")
+
+    def _lists(self, tables: list[Table], asset: str) -> object:
+        """The newest versions of the lists that can apply to the extract of some tables, and to a result."""
+        step = catalogue.step_of(self.request, [], None)
+        steps = [catalogue.extract_step(step, tables, self.agent.first.member)]
+        steps += [catalogue.result_step(step, asset, None)] if asset else []
+        return [_newest_lists(self.service.core, each, self.agent.realm) for each in steps]
+
+    def _is_current(self, step: StepForm, intent: str) -> bool:
+        return _is_current(self.service.core, step, self.defaults(), bytes.fromhex(intent))
+
+    async def _require_standing(self, decided: Permitted, *, may_have_waited: bool) -> None:
+        """Check that a decision permits the same as before. After a wait, its inputs must also be the newest.
+
+        Raises:
+            OutdatedError: it does not.
+        """
+        before = decided.answer
+        if before.intent and (
+            (may_have_waited and not await self._in_core(self._is_current, decided.form, before.intent))
+            or (await self._voted(before, None)).outputs != before.outputs
+        ):
+            raise OutdatedError
+
+    async def _extract(
+        self, tables: list[Table], context: ContextForm | None, ends: float | None
+    ) -> tuple[Permitted, list[Table]]:
+        """The decision on an extract that has these tables, and all of its tables. An earlier permit may serve."""
+        request, member = self.request, self.agent.first.member
+        if not tables:
+            return Permitted(catalogue.step_of(request, [], context), StepAnswer("", "execute")), []
+        for earlier in await self._in_core(self._openings):
+            found = await self._in_core(self._reopened, earlier, tables, context)
+            if found is not None and found[0].answer.outcome in PERMITTED:
+                said = await self._voted(found[0].answer, None)
+                if said.outcome in PERMITTED:
+                    request.intents, request.opens = [said.intent], earlier.id == request.id
+                    return Permitted(found[0].form, said), found[1]
+            self.outdated.append(earlier.intents[0])
+        step = await self._in_core(
+            catalogue.extract_step, catalogue.step_of(request, tables, context), tables, member
+        )
+        request.intents, request.opens = [], True
+        return Permitted(step, await self._submitted(step, ends)), tables
+
+    def _openings(self) -> list[AgentRequest]:
+        """The earlier requests whose extracts have the tables of this one, the smallest first."""
+        request, now = self.request, self.service.core.clock.now()
+        found = [
+            each
+            for each in requests_of(self.service.core).opening(request.agent, OPENINGS_MAX)
+            if (each.credential, each.purpose) == (request.credential, request.purpose)
+            and each.intents
+            and each.intents[0] not in self.outdated
+            and not (
+                each.outcome == "error"
+                and each.code not in OF_STATEMENT
+                and len(each.versions) > len(request.versions)
+            )
+            and now < each.at + ASK_AGE_S_MAX
+        ]
+        self.outdated.extend(
+            each.intents[0]
+            for each in found
+            if any(each.versions.get(name, ids) != ids for name, ids in request.versions.items())
+        )
+        having = (
+            each for each in found if all(each.versions.get(k) == v for k, v in request.versions.items())
+        )
+        return sorted(having, key=lambda each: len(each.versions))
+
+    def _reopened(
+        self, earlier: AgentRequest, tables: list[Table], context: ContextForm | None
+    ) -> tuple[Permitted, list[Table]] | None:
+        """The decision on an earlier request and its tables, if a new request for them would be the same."""
+        known, intent = {each.asset: each for each in tables}, earlier.intents[0]
+        # A restored node continues no intent from before.
+        with suppress(Refused):
+            opened = [known.get(name) or catalogue.table_of(self.agent, name) for name in earlier.versions]
+            step = catalogue.step_of(earlier, opened, context)
+            step = catalogue.extract_step(step, opened, self.agent.first.member)
+            if self._is_current(step, intent):
+                return Permitted(step, decisions.answer(self.service.core, bytes.fromhex(intent))), opened
+        return None
+
+    async def _submitted(self, step: StepForm, ends: float | None) -> StepAnswer:
+        def filed() -> StepAnswer:
+            core, request = self.service.core, self.request
+            said = decisions.submit(core, step, self.defaults())
+            request.intents = [*request.intents, *filter(None, [said.intent])]
+            requests_of(core).save(request)
+            return said
+
+        return await self._voted(await self._in_core(filed), ends)
+
+    async def _voted(self, said: StepAnswer, ends: float | None) -> StepAnswer:
+        """The answer when the members have voted. With `ends`, it also waits for what is missing, until that time."""
+        if not said.intent:
+            return said
+        intent, first_ends = bytes.fromhex(said.intent), trio.current_time() + VOTES_S
+        while True:
+            said = await self._in_core(_standing, self.service.core, intent)
+            is_voted = said.outcome == "held" or bool(said.needs or said.causes)
+            until = max(ends or 0.0, 0.0 if is_voted else first_ends)
+            if said.outcome not in UNSETTLED or trio.current_time() >= until or said.declined:
+                return said
+            with trio.move_on_after(LOOK_S):
+                await self.service.changed(intent).wait()
+
+
+def _is_current(core: Core, step: StepForm, defaults: Defaults, intent: bytes) -> bool:
     """Whether a step would be drafted as an intent was: with the same inputs and lists, way and coalitions."""
     try:
         parts = decisions.drafted(core, with_lists(core, step), defaults)
@@ -34,17 +189,17 @@ def is_current(core: Core, step: StepForm, defaults: Defaults, intent: bytes) ->
     return bool(parts) and filed == {part.core: part.chosen.draft.dedup for part in parts}
 
 
-def newest_lists(core: Core, step: StepForm, realm: str) -> list[Slot | None]:
+def _newest_lists(core: Core, step: StepForm, realm: str) -> list[Slot | None]:
     """The newest version of each list that rules can apply to the outputs of a step."""
     names = (asset_id(core, each.asset) for each in with_lists(core, replace(step, inputs=[])).inputs)
     versions = (newest_version(core.coalitions, name, "", realm) for name in names)
     return [each.slot if each is not None else None for each in versions]
 
 
-def standing(core: Core, intent: bytes) -> StepAnswer:
+def _standing(core: Core, intent: bytes) -> StepAnswer:
     """The answer to an intent. If its permit has lapsed, or would not be given now, the members are asked again."""
     said, is_stale = decisions.answer(core, intent), False
-    for each, own in together(core, intent) if said.outcome in ("execute", "restrict") else ():
+    for each, own in together(core, intent) if said.outcome in PERMITTED else ():
         pursuit = each.requester.pursuit(own)
         if (
             pursuit is None
@@ -66,3 +221,7 @@ def _is_judged_otherwise(core: Core, pursuit: Pursuit) -> bool:
     offered = tuple(each.record for each in pursuit.offered)
     judgement = judge(case_of(core, Draft(pursuit.intent.record, offered, b"", b"")))
     return isinstance(judgement, Fault) or decisive(judgement.classes) != decisive(own.body.judgements)
+
+
+class OutdatedError(ComityError):
+    """A new request would be answered in another way by now."""

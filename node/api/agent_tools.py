@@ -5,16 +5,17 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 import trio
 
-from comity.node.agents import permits, telling
 from comity.node.agents import tables as catalogue
-from comity.node.agents.delegations import Agent, agent_of, agent_under
+from comity.node.agents import telling
+from comity.node.agents.delegations import agent_of, agent_under
+from comity.node.agents.permits import OF_STATEMENT, OPENINGS_MAX, OutdatedError, PermittedCall
 from comity.node.agents.tables import TABLES_MAX, Table
 from comity.node.api import step_requests
 from comity.node.api.context import RequestContext, brought
@@ -24,24 +25,17 @@ from comity.node.client.forms import ContextForm, ExplainAnswer, InputForm, Step
 from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Describe, Described, Done, Job, Parse, Permitted, Run
 from comity.node.facts.agents import parted, requests_of
+from comity.node.facts.answers import PERMITTED
 from comity.node.facts.assets import asset_id, named_here
-from comity.node.intents.deciding import decisions
-from comity.node.intents.deciding.forecasts import explain_jointly
-from comity.node.intents.drafting.authorities import Defaults
+from comity.node.intents.deciding.forecasts import explain_step
+from comity.node.intents.deciding.meet import distinct
 from comity.node.messages.misfits import misfit
 from comity.node.store.agent_requests import AgentRequest
-from comity.protocol.errors import ComityError
 from comity.protocol.execution import Intent
 from comity.protocol.extracts import Statement, extract_of
 from comity.protocol.identifiers import member_of
-from comity.protocol.limits import ASK_AGE_S_MAX, INPUTS_MAX, SALT_BYTES
+from comity.protocol.limits import INPUTS_MAX, SALT_BYTES
 
-VOTES_S: Final = 10.0
-"""How long a first answer waits for the votes of the members."""
-LOOK_S: Final = 0.1
-"""Time between two looks at an intent of which no change is told, such as that of a further coalition."""
-OPENINGS_MAX: Final = 64
-"""The newest permits of an agent that are tried for a query, before a new one is asked for."""
 SLOTS_ASKED_MAX: Final = 16
 """`explain` asks partners for newer versions of at most so many partitions. A query asks for all."""
 TYPE_BYTES: Final = 10
@@ -50,21 +44,13 @@ TRIES_MAX: Final = 3
 """How often one call begins, if a list or a decision changes while it is at work."""
 ARGUMENTS_BYTES_MAX: Final = 524_288
 """Wrong arguments are kept up to this size, which holds the longest statement."""
-_PERMITTED: Final = ("execute", "restrict")
-_OF_STATEMENT: Final = ("sql_wrong", "not_a_query", "query_timeout", "query_memory", "answer_large")
 _DECLINED: Final = "somebody has declined it: ask for something else, or wait for another person"
-
-T = TypeVar("T")
 
 
 class _JobError(Refused):
     def __init__(self, done: Done, hint: str = "") -> None:
         super().__init__(done.code, done.message, hint=hint)
         self.done = done
-
-
-class _OutdatedError(ComityError):
-    """A new request would be answered in another way by now."""
 
 
 async def call_tool(at: RequestContext, form: AgentForm) -> ToolAnswer:
@@ -85,7 +71,9 @@ async def call_tool(at: RequestContext, form: AgentForm) -> ToolAnswer:
             form.run(), at.core.clock.now(), agent.subject, agent.first.id.hex(), form.tool, kept
         )
         requests_of(at.core).save(request)
-        return _Call(at, agent, request, form.tickets, is_counted=form.tool in ("query", "make"))
+        defaults = partial(step_requests.defaults_of, at.core, at.surroundings.config)
+        calls, is_counted = at.surroundings.runners.calls, form.tool in ("query", "make")
+        return _Call(at.service, calls, defaults, agent, request, is_counted, at=at, tickets=form.tickets)
 
     async with at.surroundings.runners.calls.turn("", is_counted=True):
         call = await at.service.call(begun)
@@ -101,25 +89,12 @@ def _arguments(tool: str, given: dict[str, Any]) -> Any:
         raise Refused("arguments_wrong", misfit(exc, given), 422, hint) from exc
 
 
-@dataclass(frozen=True, slots=True)
-class _Call:
+@dataclass(frozen=True, kw_only=True)
+class _Call(PermittedCall):
     """One request of an agent. Each tool is a method."""
 
     at: RequestContext
-    agent: Agent
-    request: AgentRequest
     tickets: str
-    is_counted: bool
-    outdated: list[str] = field(default_factory=list[str])
-    """Intents of earlier requests that this call has found to serve no further query."""
-
-    async def _in_core(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Call a function in the thread that votes. A cancelled call ends here, unless it has made its version."""
-        calls = self.at.surroundings.runners.calls
-        with trio.CancelScope(shield=bool(self.request.version)):
-            async with calls.turn(self.agent.subject, is_counted=self.is_counted):
-                return await self.at.service.call(partial(function, *arguments))
-        raise AssertionError("nothing cancels this scope")
 
     async def _require_in_force(self) -> None:
         try:
@@ -214,7 +189,7 @@ class _Call:
             if exc.code.startswith("purpose_"):
                 raise
             return [], []
-        outputs = said.outputs if said.outcome in _PERMITTED else []
+        outputs = said.outputs if said.outcome in PERMITTED else []
         described = (table.described(each, self.agent.realm) for each in outputs)
         return [each for each in shown if each.outcome != "refuse"], list(filter(None, described))
 
@@ -233,11 +208,8 @@ class _Call:
             telling.table_shown(self.agent, each, said, extract_of(member, each.asset)) for each in tables
         ]
 
-    def _defaults(self) -> Defaults:
-        return step_requests.defaults_of(self.at.core, self.at.surroundings.config)
-
     def _explained(self, step: StepForm) -> ExplainAnswer:
-        return explain_jointly(self.at.core, step, self._defaults(), self.at.service.reachable())
+        return explain_step(self.at.core, step, self.defaults(), self.at.service.reachable())
 
     async def explain(self, wanted: forms.Explain) -> ToolAnswer:
         self._for_purpose(wanted.purpose)
@@ -259,8 +231,8 @@ class _Call:
             return AssetsAnswer(
                 outcome=next(each for each in order if each in outcomes),
                 tables=shown,
-                because=decisions.distinct(r for each, _ in said for r in telling.because(each)),
-                needs=decisions.distinct(r for each in said for r in telling.needs(agent, *each)),
+                because=distinct(r for each, _ in said for r in telling.because(each)),
+                needs=distinct(r for each in said for r in telling.needs(agent, *each)),
                 rows_max=agent.rows_max(),
                 requests_left=agent.requests_left(),
             )
@@ -342,13 +314,20 @@ class _Call:
                 said = f"the request does not wait: its outcome was {earlier.code or earlier.outcome}"
                 raise Refused("request_over", said, 409, "if you lack its answer, ask again")
             agent = (await self._in_core(agent_under, self.at.core, earlier.tickets))[0]
-            call = _Call(self.at, agent, earlier, earlier.tickets, is_counted=False)
-            answer = await call.kept(partial(call._work, _arguments(earlier.tool, earlier.arguments), ends))
+            call = replace(
+                self, agent=agent, request=earlier, tickets=earlier.tickets, is_counted=False, outdated=[]
+            )
+            answer = await call.resumed(ends)
             self.request.version = earlier.version
             return answer
         raise Refused(
             "request_over", "a later call waits for this request", 409, "use the answer of that call"
         )
+
+    async def resumed(self, ends: float) -> ToolAnswer:
+        """Go on with a deferred request."""
+        wanted = _arguments(self.request.tool, self.request.arguments)
+        return await self.kept(partial(self._work, wanted, ends))
 
     async def _parsed(self, sql: str) -> tuple[Done, list[tuple[list[str], str]], list[Table]]:
         """A statement with the assets behind its names, and their newest versions."""
@@ -388,14 +367,14 @@ class _Call:
                 "agents_off", "this node keeps no results", 409, "its operator sets `results` under [agents]"
             )
         for _ in range(TRIES_MAX):
-            with suppress(_OutdatedError):
+            with suppress(OutdatedError):
                 return await self._tried(wanted, asset, ends)
         raise Refused(
             "inputs_changed", "a list or a decision kept changing during the call", hint="ask again"
         )
 
     async def _tried(self, wanted: forms.Query | forms.Make, asset: str, ends: float | None) -> ToolAnswer:
-        """One try of `_work`. It may raise `_OutdatedError`."""
+        """One try of `_work`. It may raise `OutdatedError`."""
         request = self.request
         parsed, names, tables = await self._parsed(wanted.sql)
         lists = await self._in_core(self._lists, tables, asset)
@@ -404,10 +383,10 @@ class _Call:
             for each in decided:
                 await self._require_standing(each, may_have_waited=may_have_waited)
             if lists != await self._in_core(self._lists, tables, asset):
-                raise _OutdatedError
+                raise OutdatedError
 
         extract, opened = await self._extract(tables, parsed.context, ends)
-        if tables and extract.answer.outcome not in _PERMITTED:
+        if tables and extract.answer.outcome not in PERMITTED:
             return await self._in_core(self._decided, ResultAnswer(), extract.answer)
         if ends is not None:
             await require_standing(extract, may_have_waited=True)
@@ -427,18 +406,18 @@ class _Call:
             if exc.done.detail:
                 await require_standing(extract, may_have_waited=False)
             if exc.code in ("permit_expired", "adverse_held"):
-                raise _OutdatedError from exc
-            if len(opened) > len(tables) and exc.code not in _OF_STATEMENT:
+                raise OutdatedError from exc
+            if len(opened) > len(tables) and exc.code not in OF_STATEMENT:
                 # A table that this statement does not name may be at fault.
                 self.outdated.append(extract.answer.intent)
-                raise _OutdatedError from exc
+                raise OutdatedError from exc
             raise
         if isinstance(wanted, forms.Query):
             await require_standing(extract, may_have_waited=False)
             return await self._in_core(self._answered, done, tables, "", extract.answer)
         step = catalogue.result_step(catalogue.step_of(request, tables, parsed.context), asset, done.notes)
         said = await self._submitted(step, ends)
-        if said.outcome not in _PERMITTED:
+        if said.outcome not in PERMITTED:
             return await self._in_core(self._decided, ResultAnswer(), said)
         await require_standing(extract, Permitted(step, said), may_have_waited=ends is not None)
         done = await self._do(msgspec.structs.replace(job, make=Permitted(step, said)))
@@ -450,111 +429,3 @@ class _Call:
 
     def _answered(self, done: Done, tables: list[Table], asset: str, said: StepAnswer) -> ToolAnswer:
         return self._decided(telling.result_of(self.agent, done, tables, asset), said)
-
-    def _lists(self, tables: list[Table], asset: str) -> object:
-        """The newest versions of the lists that can apply to the extract of some tables, and to a result."""
-        step = catalogue.step_of(self.request, [], None)
-        steps = [catalogue.extract_step(step, tables, self.agent.first.member)]
-        steps += [catalogue.result_step(step, asset, None)] if asset else []
-        return [permits.newest_lists(self.at.core, each, self.agent.realm) for each in steps]
-
-    def _is_current(self, step: StepForm, intent: str) -> bool:
-        return permits.is_current(self.at.core, step, self._defaults(), bytes.fromhex(intent))
-
-    async def _require_standing(self, decided: Permitted, *, may_have_waited: bool) -> None:
-        """Check that a decision permits the same as before. After a wait, its inputs must also be the newest.
-
-        Raises:
-            _OutdatedError: it does not.
-        """
-        before = decided.answer
-        if before.intent and (
-            (may_have_waited and not await self._in_core(self._is_current, decided.form, before.intent))
-            or (await self._voted(before, None)).outputs != before.outputs
-        ):
-            raise _OutdatedError
-
-    async def _extract(
-        self, tables: list[Table], context: ContextForm | None, ends: float | None
-    ) -> tuple[Permitted, list[Table]]:
-        """The decision on an extract that has these tables, and all of its tables. An earlier permit may serve."""
-        request, member = self.request, self.agent.first.member
-        if not tables:
-            return Permitted(catalogue.step_of(request, [], context), StepAnswer("", "execute")), []
-        for earlier in await self._in_core(self._openings):
-            found = await self._in_core(self._reopened, earlier, tables, context)
-            if found is not None and found[0].answer.outcome in _PERMITTED:
-                said = await self._voted(found[0].answer, None)
-                if said.outcome in _PERMITTED:
-                    request.intents, request.opens = [said.intent], earlier.id == request.id
-                    return Permitted(found[0].form, said), found[1]
-            self.outdated.append(earlier.intents[0])
-        step = await self._in_core(
-            catalogue.extract_step, catalogue.step_of(request, tables, context), tables, member
-        )
-        request.intents, request.opens = [], True
-        return Permitted(step, await self._submitted(step, ends)), tables
-
-    def _openings(self) -> list[AgentRequest]:
-        """The earlier requests whose extracts have the tables of this one, the smallest first."""
-        request, now = self.request, self.at.core.clock.now()
-        found = [
-            each
-            for each in requests_of(self.at.core).opening(request.agent, OPENINGS_MAX)
-            if (each.credential, each.purpose) == (request.credential, request.purpose)
-            and each.intents
-            and each.intents[0] not in self.outdated
-            and not (
-                each.outcome == "error"
-                and each.code not in _OF_STATEMENT
-                and len(each.versions) > len(request.versions)
-            )
-            and now < each.at + ASK_AGE_S_MAX
-        ]
-        self.outdated.extend(
-            each.intents[0]
-            for each in found
-            if any(each.versions.get(name, ids) != ids for name, ids in request.versions.items())
-        )
-        having = (
-            each for each in found if all(each.versions.get(k) == v for k, v in request.versions.items())
-        )
-        return sorted(having, key=lambda each: len(each.versions))
-
-    def _reopened(
-        self, earlier: AgentRequest, tables: list[Table], context: ContextForm | None
-    ) -> tuple[Permitted, list[Table]] | None:
-        """The decision on an earlier request and its tables, if a new request for them would be the same."""
-        known, intent = {each.asset: each for each in tables}, earlier.intents[0]
-        # A restored node continues no intent from before.
-        with suppress(Refused):
-            opened = [known.get(name) or catalogue.table_of(self.agent, name) for name in earlier.versions]
-            step = catalogue.step_of(earlier, opened, context)
-            step = catalogue.extract_step(step, opened, self.agent.first.member)
-            if self._is_current(step, intent):
-                return Permitted(step, decisions.answer(self.at.core, bytes.fromhex(intent))), opened
-        return None
-
-    async def _submitted(self, step: StepForm, ends: float | None) -> StepAnswer:
-        def filed() -> StepAnswer:
-            core, request = self.at.core, self.request
-            said = decisions.submit(core, step, self._defaults())
-            request.intents = [*request.intents, *filter(None, [said.intent])]
-            requests_of(core).save(request)
-            return said
-
-        return await self._voted(await self._in_core(filed), ends)
-
-    async def _voted(self, said: StepAnswer, ends: float | None) -> StepAnswer:
-        """The answer when the members have voted. With `ends`, it also waits for what is missing, until that time."""
-        if not said.intent:
-            return said
-        intent, first_ends = bytes.fromhex(said.intent), trio.current_time() + VOTES_S
-        while True:
-            said = await self._in_core(permits.standing, self.at.core, intent)
-            is_voted = said.outcome == "held" or bool(said.needs or said.causes)
-            until = max(ends or 0.0, 0.0 if is_voted else first_ends)
-            if said.outcome not in ("defer", "held") or trio.current_time() >= until or said.declined:
-                return said
-            with trio.move_on_after(LOOK_S):
-                await self.at.service.changed(intent).wait()

@@ -34,8 +34,8 @@ from comity.node.facts import published_assets
 from comity.node.home.subject_indexes import require_kept, salt_of
 from comity.node.intents.deciding import decisions
 from comity.node.intents.deciding.explanations import perhaps_read
-from comity.node.intents.deciding.forecasts import explain_jointly, observed_shares
-from comity.node.intents.work import copies, joint_work, refusals, reports
+from comity.node.intents.deciding.forecasts import explain_step, observed_shares
+from comity.node.intents.work import actuations, copies, refusals, reports, starts
 from comity.node.notify import lineage_outbox
 from comity.node.views import node_state
 from comity.protocol.errors import StoreError
@@ -93,7 +93,7 @@ async def read(at: At, form: ReadForm) -> Response:
 @routes.post("/starts", responses=answer_named("StartAnswer"), summary="Begin the work on one output")
 async def start(at: At, form: StartForm) -> Response:
     await at.admit(form)
-    return await at.answer(lambda: joint_work.start(at.core, form, at.sent_since()))
+    return await at.answer(lambda: starts.start(at.core, form, at.sent_since()))
 
 
 @routes.post("/actuations", responses=answer_named("ActuationAnswer"), summary="Record a result")
@@ -104,7 +104,7 @@ async def actuate(at: At, form: ActuationForm) -> Response:
             require_kept(at.surroundings.home, each.subjects, salt_of(each.start, each.partition))
 
     def recorded() -> ActuationAnswer:
-        answer = joint_work.actuate(at.core, form, repeats=at.repeats_s is not None)
+        answer = actuations.actuate(at.core, form, repeats=at.repeats_s is not None)
         # Also without an endpoint: an input that was once reported without its place stays a second dataset.
         lineage_outbox.note_places(at.core, form, answer)
         return answer
@@ -127,7 +127,7 @@ async def failure(at: At, form: FailureForm) -> Response:
 )
 async def discard(at: At, form: DiscardForm) -> Response:
     await at.admit(form)
-    return await at.answer(partial(joint_work.discard, at.core, form, repeats=at.repeats_s is not None))
+    return await at.answer(partial(actuations.discard, at.core, form, repeats=at.repeats_s is not None))
 
 
 @routes.post(
@@ -173,7 +173,7 @@ async def explain(
     reachable = at.service.reachable()
 
     def explained() -> ExplainAnswer:
-        return explain_jointly(
+        return explain_step(
             at.core, form, api_steps.defaults_of(at.core, at.surroundings.config), reachable, tier
         )
 

@@ -18,7 +18,7 @@ from comity.node.client.forms import ExplainAnswer
 from comity.node.client.governance_forms import DecisionTrialForm, DeclineForm, ProposalForm, StepTrialForm
 from comity.node.coalition import proposing
 from comity.node.intents.deciding.explanations import perhaps_read
-from comity.node.intents.deciding.forecasts import explain_jointly
+from comity.node.intents.deciding.forecasts import explain_step
 from comity.node.views.policy_trials import core_under, try_decisions
 
 trials = routes_for("reader")
@@ -39,7 +39,7 @@ async def explain(
     def explained() -> ExplainAnswer:
         defaults = defaults_of(at.core, at.surroundings.config)
         core = core_under(at.core, form.draft)
-        return explain_jointly(core, form.step, defaults, reachable, tier, supposes_inputs=True)
+        return explain_step(core, form.step, defaults, reachable, tier, supposes_inputs=True)
 
     return await at.answer(explained)
 

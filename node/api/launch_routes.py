@@ -25,12 +25,11 @@ from comity.node.client.launch_forms import (
 from comity.node.client.problems import Refused
 from comity.node.core.service import Service
 from comity.node.facts import held_runs
+from comity.node.facts.answers import UNSETTLED
 from comity.node.facts.evidence import has_device
 from comity.node.home.config import Config
 from comity.node.intents.runs import holding, launches
 from comity.node.intents.runs.launches import RefusedRepeats
-
-UNDECIDED = frozenset({"defer", "held"})
 
 routes = routes_for("bridge")
 
@@ -130,6 +129,6 @@ async def _decided(service: Service, answers: list[StepAnswer], wait_s: float) -
 
     async with trio.open_nursery() as nursery:
         for index, said in enumerate(answers):
-            if said.intent and said.outcome in UNDECIDED:
+            if said.intent and said.outcome in UNSETTLED:
                 nursery.start_soon(settle, index, bytes.fromhex(said.intent))
     return decided

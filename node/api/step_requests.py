@@ -17,6 +17,7 @@ from comity.node.core.core import Core
 from comity.node.core.crossed import together
 from comity.node.core.heads import standing_heads
 from comity.node.core.service import Service
+from comity.node.facts.answers import UNSETTLED
 from comity.node.facts.assets import asset_id, governs
 from comity.node.facts.evidence import is_challenged
 from comity.node.facts.published_assets import published_names
@@ -26,7 +27,7 @@ from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import drafts
 from comity.node.intents.drafting.authorities import Defaults, realm_foreseen
 from comity.node.intents.runs.holding import withdraw_replaced
-from comity.node.intents.work import joint_work, reads
+from comity.node.intents.work import reads
 from comity.node.intents.work.sidecars import admit_sidecar
 from comity.protocol.errors import DecodeError
 from comity.protocol.identifiers import member_of
@@ -93,7 +94,7 @@ async def read(service: Service, form: ReadForm) -> ReadAnswer:
     core = service.core
     for each in service.all() if not form.intent else ():
         await fetch_heads(each, await service.call(partial(_read_slots, each.core, form)))
-    answer = await service.call(partial(joint_work.read, core, form))
+    answer = await service.call(partial(reads.read, core, form))
     hint = "" if answer.admitted else drafts.observed_hint(core, asset_id(core, form.asset))
     if hint and answer.causes:
         first, *others = answer.causes
@@ -211,7 +212,7 @@ def _require_bounds(form: StepForm) -> None:
 
 
 def _is_final(answered: StepAnswer) -> bool:
-    return answered.outcome not in ("defer", "held")
+    return answered.outcome not in UNSETTLED
 
 
 def defaults_of(core: Core, config: Config) -> Defaults:

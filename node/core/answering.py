@@ -15,12 +15,11 @@ from comity.node.core.challenges import challenge_for
 from comity.node.core.core import Core
 from comity.node.core.heads import standing
 from comity.node.core.lost_records import lost_records
-from comity.node.core.statements import statement_for_peer
-from comity.node.core.votes_cast import votes_cast
 from comity.node.store.head_names import filed_as
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Ask
+from comity.protocol.execution import Actuation, Ask
+from comity.protocol.extracts import Statement
 from comity.protocol.frames import (
     Answer,
     AskChallengeFrame,
@@ -39,11 +38,12 @@ from comity.protocol.frames import (
     Request,
     StatementFrame,
     VoteFrame,
+    VotesFrame,
     decode_request,
     encode_frame,
 )
 from comity.protocol.identifiers import PRODUCTION
-from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX
+from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX, VOTED_MAX
 from comity.protocol.records import decode_body
 from comity.protocol.ways import APART
 
@@ -103,7 +103,7 @@ def _answer(core: Core, request: Request, peer: str, *, admitted: bool) -> Answe
         case OfferFrame():
             return Brought(request.records, encode_frame(RecordsFrame()))
         case AskVotesFrame():
-            return votes_cast(core, request.votes)
+            return _votes_cast(core, request.votes)
         case AskChallengeFrame():
             return challenge_for(core, request)
         case AskStatementFrame():
@@ -203,3 +203,34 @@ def head_records(core: Core, asset: str, partition: str, realm: str = PRODUCTION
         wanted |= {head.actuation, stands.actuation if stands is not None else head.actuation}
     found = {r.id: r for i in sorted(wanted) for r in certificate_records(core.holdings, i)}
     return [found[i] for i in sorted(found)]
+
+
+def statement_for_peer(core: Core, intent: bytes) -> Statement | None:
+    """The statement of an own intent, if people were asked to approve it and the coalition knows all of its tables."""
+    pursuit, requests = core.requester.pursuit(intent), core.coalitions.agent_requests
+    if pursuit is None or requests is None:
+        return None
+    body = pursuit.intent.body
+    request = requests.with_statement(body.code.digest)
+    is_asked = any(need.code == "approval" for need in pursuit.needs)
+    is_approved = any(each.header.outcome == "approved" for each in core.holdings.about(intent))
+    known = {
+        made.body.asset for each in body.inputs() if (made := core.holdings.get(each, Actuation)) is not None
+    }
+    if request is None or not (is_asked or is_approved) or not known.issuperset(request.versions):
+        return None
+    return request.statement
+
+
+def _votes_cast(core: Core, wanted: Lost) -> VotesFrame:
+    """The answer to a peer: the intents of some of this organization's votes."""
+    votes = core.store.of_kind(
+        "vote",
+        coalition=core.coalition,
+        member=core.identity.member,
+        since=wanted.since,
+        before=(wanted.at, wanted.before or b""),
+        limit=VOTED_MAX,
+    )
+    more = Lost(votes[-1].header.at, wanted.since, votes[-1].id) if len(votes) == VOTED_MAX else None
+    return VotesFrame(tuple(vote.header.subject[0] for vote in votes if vote.header.subject), more)

@@ -6,9 +6,10 @@ Spec: docs/spec/evidence.md section 4.
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT
+from comity.node.core.core import Core
 from comity.protocol.envelope import decode_record
 from comity.protocol.errors import DecodeError
 from comity.protocol.evidence import tpm_named
@@ -17,9 +18,6 @@ from comity.protocol.frames import AskChallengeFrame, RecordsFrame, decode_answe
 from comity.protocol.identifiers import sha256
 from comity.protocol.limits import CHALLENGE_AGE_S_MAX
 from comity.protocol.verified import VerifiedRecord
-
-if TYPE_CHECKING:
-    from comity.node.core.core import Core
 
 RENEW_S: Final = CHALLENGE_AGE_S_MAX // 4
 """The age at which challenges and evidence are replaced. A waiting step asks every 20 s, and so stays fresh."""
@@ -59,11 +57,3 @@ def taken_challenge(core: Core, member: str, answer: bytes) -> VerifiedRecord[Ch
         return None
     core.admit([record], tell=False)
     return core.holdings.peek(record.id)
-
-
-class RecentChallenges:
-    """The challenges that all steps of some seconds share. Evidence is bound to its intent as well."""
-
-    def __init__(self) -> None:
-        self.ids: tuple[bytes, ...] = ()
-        self.asked_at = 0

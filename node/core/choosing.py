@@ -7,22 +7,21 @@ Spec: docs/spec/epochs.md section 6.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
 from comity.attestation.machines.succession import Draft, Succession
+from comity.attestation.machines.voter import Voter
+from comity.node.core.coalitions import BaseCore
 from comity.node.core.outgoing import GovernanceChanged, OutgoingOffer, Wake
-from comity.node.store.port import Cursor, Store
+from comity.node.store.port import Cursor
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.frames import OfferFrame, encode_frame
 from comity.protocol.limits import ASK_AHEAD_S
-
-if TYPE_CHECKING:
-    from comity.node.core.core import Core
 
 log = structlog.get_logger("comity.node")
 
@@ -32,18 +31,10 @@ SILENCE_S: Final = 24 * 3_600
 """Seconds after which a node with a restored store counts a member as silent for good."""
 
 
-def stored_commits(store: Store, epoch: bytes) -> Iterator[SignedRecord]:
-    """All commits for an epoch. A member may have signed more of them than one query returns."""
-    found = store.about(epoch, "commit")
-    while found:
-        yield from found
-        found = store.about(epoch, "commit", after=found[-1].id)
-
-
 class Choosing:
     """The drafts of the next epoch on one node, and its part in the ballots on them."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: BaseCore) -> None:
         self._core = core
         self._machine = Succession(core.identity.author, core.holdings, core.identity.earlier)
         self._wakes_at = 0.0
@@ -92,7 +83,7 @@ class Choosing:
         except (VerificationError, DecodeError) as exc:
             log.debug("draft_ignored", epoch=record.id.hex(), detail=str(exc))
 
-    def go_on(self) -> None:
+    def go_on(self, voter: Voter, take_epoch: Callable[[SignedRecord], object]) -> None:
         """Say what is due in the ballots, and take the epoch that was chosen."""
         core, now = self._core, self._core.clock.now()
         while True:
@@ -100,10 +91,10 @@ class Choosing:
             if chosen is not None:
                 # If too many epochs wait for their time, this one is taken when the first of them has begun.
                 with suppress(VerificationError):
-                    core.take_epoch(chosen)
+                    take_epoch(chosen)
             self._publish_newcomers()
             said = self._machine.due(now)
-            if said is None or not self._remembers() or not core.publish([said], durable=True).admitted:
+            if said is None or not self._remembers(voter) or not core.publish([said], durable=True).admitted:
                 break
         wakes_at = self._machine.wakes_at(now)
         if wakes_at is not None and wakes_at != self._wakes_at:
@@ -118,7 +109,7 @@ class Choosing:
             self._newcomers.clear()
             self._core.publish(admitted, own=False)
 
-    def _remembers(self) -> bool:
+    def _remembers(self, voter: Voter) -> bool:
         """Whether this node knows all that it has said in the ballots on the next epoch.
 
         A store that was restored from a backup may lack the newest of it. The other members have it. So the node waits
@@ -134,9 +125,7 @@ class Choosing:
         learned = core.store.cursor(_REMEMBERED, core.coalition)
         if learned is not None and learned.position >= copied:
             return True
-        unread = sum(
-            not core.voter.has_read({name}) for name in epoch.members if name != core.identity.member
-        )
+        unread = sum(not voter.has_read({name}) for name in epoch.members if name != core.identity.member)
         if unread > (epoch.faults if core.clock.now() > copied + SILENCE_S else 0):
             return False
         core.store.set_cursor(_REMEMBERED, core.coalition, Cursor(b"", copied))

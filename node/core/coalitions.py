@@ -6,32 +6,101 @@ one thread. A version that several coalitions record has the same slot in each: 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, cast
+from typing import Generic, Self, TypeVar, cast
 
+from comity.attestation.machines.holdings import SLOT_RIVALS_MAX, Admission, Holdings
+from comity.attestation.machines.launches import RUNS_PER_TICKET_MAX
 from comity.node.client.coalition_choice import Belonging, Part
+from comity.node.clock import Clock
+from comity.node.core.identity import Identity
+from comity.node.core.outgoing import Outgoing
 from comity.node.core.reach import Reach
+from comity.node.core.unsettled import Unsettled
 from comity.node.store.agent_requests import AgentRequests
+from comity.node.store.port import Store, about_of_all, launch_subject, slot_subject
 from comity.protocol.contradictions import Slot, slot_of
+from comity.protocol.editions import Edition
+from comity.protocol.envelope import SignedRecord
 from comity.protocol.governance import NodeCertificate
+from comity.protocol.tickets import TicketOfMember
 from comity.protocol.verified import AnyRecord
 
-if TYPE_CHECKING:
-    from comity.node.core.core import Core
+
+class BaseCore(ABC):
+    """The records of one coalition in this node. The parts of a core, and the other cores, see only this much of it.
+
+    `Core` adds the machines, and describes the arguments.
+    """
+
+    def __init__(
+        self,
+        identity: Identity,
+        store: Store,
+        clock: Clock,
+        engines: Mapping[bytes, Edition],
+        epochs: Iterable[SignedRecord],
+    ) -> None:
+        self.identity = identity
+        self.store = store
+        self.clock = clock
+        self.has_left: Callable[[], bool] = bool
+        """Reads whether the organization has left the coalition without waiting for an epoch."""
+        self.outbox: list[Outgoing] = []
+        self.unsettled = Unsettled()
+        self.holdings = Holdings(engines, self._load, self._load_about, self._load_slot, self._load_launches)
+        for number, record in enumerate(epochs):
+            # The genesis is in force at once, because the node needs an epoch to begin with.
+            commits = _stored_commits(store, record.id) if number else ()
+            self.holdings.adopt(record, clock.now() if number else None, commits)
+        self.coalition = self.holdings.epoch.coalition
+        self.coalitions: Coalitions[Self] = Coalitions(cast("Self", self))
+
+    @abstractmethod
+    def publish(
+        self, records: Iterable[SignedRecord], *, own: bool = True, durable: bool = False
+    ) -> Admission:
+        """Store records, and offer them to the other members."""
+
+    @property
+    def name(self) -> str:
+        return self.holdings.epoch.body.coalition_name
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether this organization is the only member of the coalition."""
+        return list(self.holdings.epoch.members) == [self.identity.member]
+
+    def _load(self, record_id: bytes) -> SignedRecord | None:
+        found = self.store.get([record_id])
+        return found[0] if found else None
+
+    def _load_slot(self, slot: Slot) -> list[SignedRecord]:
+        return self.store.about(slot_subject(self.coalition, *slot), limit=SLOT_RIVALS_MAX)
+
+    def _load_launches(self, ticket: TicketOfMember) -> list[SignedRecord]:
+        return self.store.about(launch_subject(self.coalition, *ticket), limit=RUNS_PER_TICKET_MAX)
+
+    def _load_about(self, subject: bytes) -> list[SignedRecord]:
+        return about_of_all(self.store, subject, self.holdings.epoch.members)
 
 
-def certificate_end(core: Core) -> int | None:
+C = TypeVar("C", bound=BaseCore)
+
+
+def certificate_end(core: BaseCore) -> int | None:
     """When the certificate ends that the node uses in a coalition."""
     authority = core.identity.author.authority
     held = core.holdings.get(authority) if authority is not None else None
     return held.body.not_after if held is not None and isinstance(held.body, NodeCertificate) else None
 
 
-class Coalitions:
+class Coalitions(Generic[C]):
     """The cores of a node, beginning with that of its first coalition."""
 
-    def __init__(self, first: Core) -> None:
+    def __init__(self, first: C) -> None:
         self._cores = [first]
         self.out: Sequence[Reach] = ()
         """The coalitions of the home that the node could not open, or had to close. They have no core."""
@@ -39,16 +108,16 @@ class Coalitions:
         """By coalition: the members of which the node knows an address."""
         self.agent_requests: AgentRequests | None = None
 
-    def add(self, core: Core) -> None:
-        core.coalitions = cast("Any", self)
+    def add(self, core: C) -> None:
+        core.coalitions = self
         # The event loop may be reading the list.
         self._cores = [*self._cores, core]
 
-    def __iter__(self) -> Iterator[Core]:
+    def __iter__(self) -> Iterator[C]:
         return iter(self._cores)
 
     @property
-    def first(self) -> Core:
+    def first(self) -> C:
         """Its store also keeps what belongs to no coalition, such as held runs."""
         return self._cores[0]
 
@@ -70,30 +139,30 @@ class Coalitions:
                 if each.covers(asset) or asset.partition("/")[0] in each.domains - known:
                     raise each.refusal(asset)
 
-    def beside(self, core: Core) -> list[Core]:
+    def beside(self, core: C) -> list[C]:
         return [each for each in self._cores if each.coalition != core.coalition]
 
-    def present(self) -> list[Core]:
+    def present(self) -> list[C]:
         """The cores of the coalitions that the organization takes part in, or else all."""
         if not self.are_several:
             return self._cores
         return [each for each in self._cores if self.part_in(each) == "member"] or self._cores
 
-    def successor_of(self, core: Core) -> Core | None:
+    def successor_of(self, core: C) -> C | None:
         """The coalition that was founded to take the place of another."""
         founded = ((other, other.holdings.chain[0].body.founded_from) for other in self.beside(core))
         return next(
             (other for other, old in founded if old is not None and core.holdings.knows_epoch(old)), None
         )
 
-    def part_in(self, core: Core) -> Part:
+    def part_in(self, core: C) -> Part:
         if self.successor_of(core) is not None:
             return "succeeded"
         return (
             "left" if core.has_left() or core.identity.member not in core.holdings.epoch.members else "member"
         )
 
-    def has_dismissed(self, core: Core) -> bool:
+    def has_dismissed(self, core: C) -> bool:
         """Whether another member has drafted the epoch without this organization, and nobody here has confirmed it."""
         member, epochs = core.identity.member, list(core.holdings.epochs.values())
         if self.part_in(core) != "left" or core.has_left():
@@ -106,16 +175,16 @@ class Coalitions:
         known = {domain for core in self._cores for domain in core.holdings.domains}
         return known.union(*(each.domains for each in self.out))
 
-    def belonging(self, core: Core) -> Belonging:
+    def belonging(self, core: C) -> Belonging:
         return Belonging(core.name, core.coalition.hex(), self.part_in(core))
 
-    def holder(self, record: bytes, otherwise: Core) -> Core:
+    def holder(self, record: bytes, otherwise: C) -> C:
         """The core that holds a record."""
         if not self.are_several or otherwise.store.holds([record]):
             return otherwise
         return next((each for each in self.beside(otherwise) if each.store.holds([record])), otherwise)
 
-    def versions_in(self, slot: Slot) -> list[tuple[Core, AnyRecord]]:
+    def versions_in(self, slot: Slot) -> list[tuple[C, AnyRecord]]:
         """The records of one version, each with the core that holds it."""
         held = (
             (core, core.holdings.get(i))
@@ -124,10 +193,18 @@ class Coalitions:
         )
         return [(core, made) for core, made in held if made is not None]
 
-    def twins(self, core: Core, made: AnyRecord) -> list[tuple[Core, AnyRecord]]:
+    def twins(self, core: C, made: AnyRecord) -> list[tuple[C, AnyRecord]]:
         """The records of a version of this organization in the other coalitions that it takes part in."""
         slot = slot_of(made) if self.are_several and made.member == core.identity.member else None
         found = self.versions_in(slot) if slot is not None else []
         return [
             (other, twin) for other, twin in found if other is not core and self.part_in(other) == "member"
         ]
+
+
+def _stored_commits(store: Store, epoch: bytes) -> Iterator[SignedRecord]:
+    """All commits for an epoch. A member may have signed more of them than one query returns."""
+    found = store.about(epoch, "commit")
+    while found:
+        yield from found
+        found = store.about(epoch, "commit", after=found[-1].id)

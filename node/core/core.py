@@ -10,13 +10,12 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import structlog
 
 from comity.attestation.machines.acknowledger import acknowledge
-from comity.attestation.machines.holdings import EPOCHS_COMING_MAX, SLOT_RIVALS_MAX, Admission, Holdings
-from comity.attestation.machines.launches import RUNS_PER_TICKET_MAX
+from comity.attestation.machines.holdings import EPOCHS_COMING_MAX, Admission
 from comity.attestation.machines.pursuit import UNDECIDED
 from comity.attestation.machines.requester import Requester
 from comity.attestation.machines.requester_events import (
@@ -38,11 +37,10 @@ from comity.attestation.machines.voter import Effect as VoterEffect
 from comity.node.client.forms import RefusalForm
 from comity.node.client.observed import Observed
 from comity.node.clock import Clock
-from comity.node.core.aftermath import Unsettled, aftermath_to_publish
+from comity.node.core.aftermath import aftermath_to_publish
 from comity.node.core.batches import admit_unharmed, in_frames
-from comity.node.core.challenges import RecentChallenges
-from comity.node.core.choosing import Choosing, stored_commits
-from comity.node.core.coalitions import Coalitions
+from comity.node.core.choosing import Choosing
+from comity.node.core.coalitions import BaseCore
 from comity.node.core.crossed import crossed_into, key_of
 from comity.node.core.heads import heads_among
 from comity.node.core.identity import Identity
@@ -63,7 +61,7 @@ from comity.node.core.restored import Restored
 from comity.node.core.verified_feed import VerifiedFeed, collecting_later
 from comity.node.store.head_names import is_for_all
 from comity.node.store.port import Head, Store, about_of_all, launch_subject, slot_subject, used_subject
-from comity.protocol.contradictions import Slot, slot_of
+from comity.protocol.contradictions import slot_of
 from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError, VerificationError
@@ -79,7 +77,6 @@ from comity.protocol.frames import (
 from comity.protocol.kinds import kinds_with
 from comity.protocol.records import decode_body
 from comity.protocol.relied import lineage_of
-from comity.protocol.tickets import TicketOfMember
 from comity.protocol.verified import AnyRecord
 
 log = structlog.get_logger("comity.node")
@@ -94,7 +91,15 @@ REFUSALS_MAX: Final = 256
 """Refusals of the bridge that are kept for `comity why`, the newest."""
 
 
-class Core:
+class RecentChallenges:
+    """The challenges that all steps of some seconds share. Evidence is bound to its intent as well."""
+
+    def __init__(self) -> None:
+        self.ids: tuple[bytes, ...] = ()
+        self.asked_at = 0
+
+
+class Core(BaseCore):
     """One node in one coalition.
 
     Args:
@@ -117,16 +122,11 @@ class Core:
         *,
         catches_up: bool = False,
     ) -> None:
-        self.identity = identity
-        self.store = store
-        self.clock = clock
+        super().__init__(identity, store, clock, engines, epochs)
         self.observed: Callable[[], Observed] = Observed
         """Reads which assets are under observation. The setting can change at any time."""
-        self.has_left: Callable[[], bool] = bool
-        """Reads whether the organization has left the coalition without waiting for an epoch."""
         self.refusals: deque[tuple[int, RefusalForm]] = deque(maxlen=REFUSALS_MAX)
         """The refusals of the bridge itself since this node started, each with its time."""
-        self.outbox: list[Outgoing] = []
         self.node_versions: dict[str, str] = {}
         """The versions of Comity that other members' nodes say they run; empty for a release that does not say it."""
         self.challenges = RecentChallenges()
@@ -134,46 +134,15 @@ class Core:
         self._asked_of_people: AskedOfPeople | None = None
         self._untold = False
         self._standings: Counter[str] | None = None
-        self.unsettled = Unsettled()
         self._lets_go_at = 0.0
-        self.holdings = Holdings(engines, self._load, self._load_about, self._load_slot, self._load_launches)
-        for number, record in enumerate(epochs):
-            # The genesis is in force at once, because the node needs an epoch to begin with.
-            commits = stored_commits(store, record.id) if number else ()
-            self.holdings.adopt(record, clock.now() if number else None, commits)
         self._wake_for_epoch()
-        self.coalition = self.holdings.epoch.coalition
         self._verified = VerifiedFeed(store, self.coalition, identity.author)
         self._read_governance()
-        # Type checkers meet this class under two names: here, and as `comity.node.core.core.Core`.
-        self.choosing = Choosing(cast("Any", self))
-        self.coalitions = Coalitions(cast("Any", self))
-        self.restored = Restored(cast("Any", self))
+        self.choosing = Choosing(self)
+        self.restored = Restored(self)
         self.voter = Voter(identity.author, self.holdings, clock.started, catches_up=catches_up)
         load = partial(past_pursuit, store, self.holdings, identity.author)
         self.requester = Requester(identity.author, self.holdings, clock.started, load)
-
-    @property
-    def name(self) -> str:
-        return self.holdings.epoch.body.coalition_name
-
-    @property
-    def is_alone(self) -> bool:
-        """Whether this organization is the only member of the coalition."""
-        return list(self.holdings.epoch.members) == [self.identity.member]
-
-    def _load(self, record_id: bytes) -> SignedRecord | None:
-        found = self.store.get([record_id])
-        return found[0] if found else None
-
-    def _load_slot(self, slot: Slot) -> list[SignedRecord]:
-        return self.store.about(slot_subject(self.coalition, *slot), limit=SLOT_RIVALS_MAX)
-
-    def _load_launches(self, ticket: TicketOfMember) -> list[SignedRecord]:
-        return self.store.about(launch_subject(self.coalition, *ticket), limit=RUNS_PER_TICKET_MAX)
-
-    def _load_about(self, subject: bytes) -> list[SignedRecord]:
-        return about_of_all(self.store, subject, self.holdings.epoch.members)
 
     def _read_governance(self) -> None:
         """Verify the stored governance records that are new, and take note of those that were verified before."""
@@ -197,6 +166,9 @@ class Core:
         if self.clock.monotonic() >= self._lets_go_at:
             self._lets_go_at = self.clock.monotonic() + UNUSED_S
             self.holdings.let_go_unused()
+        if self.restored.notice_confirmation():
+            # An approval that is held may count now.
+            self.members_up((self.identity.member,))
         self.restored.maintain()
         self.store.maintain()
 
@@ -237,11 +209,11 @@ class Core:
         said = (
             *proofs_to_publish(self.holdings, author, now),
             *(() if self._untold else acknowledge(self.holdings, author, now)),
-            *aftermath_to_publish(cast("Any", self)),
+            *aftermath_to_publish(self),
         )
         if said:
             self.publish(said)
-        self.choosing.go_on()
+        self.choosing.go_on(self.voter, self.take_epoch)
         if self.unsettled and self.holdings.governance() is not None:
             self.outbox.append(Wake(self.clock.seconds()))
         outgoing, self.outbox = self.outbox, []
@@ -441,7 +413,7 @@ class Core:
             slot = slot_of(record)
             if slot is not None:
                 self.store.file_under(slot_subject(self.coalition, *slot), record.id)
-                crossed = (key_of(each) for _, each in crossed_into(cast("Any", self), record))
+                crossed = (key_of(each) for _, each in crossed_into(self, record))
                 for used in (*record.body.inputs, *crossed):
                     self.store.file_under(used_subject(self.coalition, used), record.id)
             ticket = self.holdings.launches.add(record)

@@ -6,13 +6,14 @@ Spec: docs/spec/crossing.md section 5.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.passed_checks import ASSET_CHECK
 from comity.attestation.machines.aftermath import FAILED, against, is_wrong
+from comity.node.core.coalitions import BaseCore, C
 from comity.node.core.intent_state import IntentState, decode_state
 from comity.protocol.contradictions import Slot, slot_of
 from comity.protocol.encoding import encode
@@ -21,35 +22,36 @@ from comity.protocol.identifiers import sha256
 from comity.protocol.outcome import Cause
 from comity.protocol.verified import AnyRecord
 
-if TYPE_CHECKING:
-    from comity.node.core.core import Core
-
 ELSEWHERE: Final = Cause(code="found_wrong_elsewhere")
 """The only reason that one coalition is told for what was found in another."""
 
 
-def state_of(core: Core, intent: bytes) -> IntentState:
+def state_of(core: BaseCore, intent: bytes) -> IntentState:
     row = core.store.intent(intent)
     return decode_state(row.state) if row is not None else IntentState()
 
 
-def together(core: Core, intent: bytes) -> list[tuple[Core, bytes]]:
+def together(core: C, intent: bytes) -> list[tuple[C, bytes]]:
     """All intents of the step of an intent, each with the core of its coalition, beginning with the first."""
     if not core.coalitions.are_several:
+        # There can be no link, which saves each request a read of the store.
         return [(core, intent)]
     core = core.coalitions.holder(intent, core)
     ids = map(bytes.fromhex, state_of(core, intent).together_with)
     return [(core.coalitions.holder(each, core), each) for each in ids] or [(core, intent)]
 
 
-def crossed_by(core: Core, intent: bytes) -> dict[bytes, list[Slot]]:
+def crossed_by(core: BaseCore, intent: bytes) -> dict[bytes, list[Slot]]:
     """The versions behind each origin that an intent of this node names."""
+    asked = core.holdings.get(intent, Intent)
+    if asked is None or not any(group.crossings for group in asked.body.classes):
+        return {}
     return {bytes.fromhex(origin): slots for origin, slots in state_of(core, intent).crossed.items()}
 
 
-def crossed_into(core: Core, made: AnyRecord) -> Iterator[tuple[bytes, Slot]]:
+def crossed_into(core: BaseCore, made: AnyRecord) -> Iterator[tuple[bytes, Slot]]:
     """The versions of other coalitions that a version of this organization is made from, each with its origin."""
-    is_own = core.coalitions.are_several and made.member == core.identity.member
+    is_own = made.member == core.identity.member
     intent = core.holdings.get(made.body.intent, Intent) if is_own else None
     groups = (group for group in intent.body.classes if group.asset == made.body.asset) if intent else ()
     origins = {crossing.origin for group in groups for crossing in group.crossings}
@@ -62,7 +64,7 @@ def key_of(slot: Slot) -> bytes:
     return sha256(encode(list(slot)))
 
 
-def wrong_origin(core: Core, made: AnyRecord) -> bytes | None:
+def wrong_origin(core: BaseCore, made: AnyRecord) -> bytes | None:
     """The origin of a version that was found wrong in another coalition, and that a version is made from."""
     now, others = core.clock.now(), core.coalitions.beside(core)
     return next(
@@ -75,7 +77,7 @@ def wrong_origin(core: Core, made: AnyRecord) -> bytes | None:
     )
 
 
-def pass_on(core: Core, version: AnyRecord) -> None:
+def pass_on(core: BaseCore, version: AnyRecord) -> None:
     """Have the other coalitions look at what was made from a version. If it failed here, say so of its twins."""
     slot, now = slot_of(version), core.clock.now()
     if slot is None or not core.coalitions.are_several or not core.holdings.adverse_about({version.id}):
@@ -94,7 +96,7 @@ def pass_on(core: Core, version: AnyRecord) -> None:
             other.publish([said])
 
 
-def checks_of(core: Core, version: AnyRecord) -> dict[str, list[AnyRecord]]:
+def checks_of(core: BaseCore, version: AnyRecord) -> dict[str, list[AnyRecord]]:
     """The results that this organization's node has recorded for a version, by check, also the withdrawn ones."""
     found: dict[str, list[AnyRecord]] = {}
     for each in (*core.holdings.about(version.id), *core.holdings.adverse_about({version.id})):
@@ -104,7 +106,7 @@ def checks_of(core: Core, version: AnyRecord) -> dict[str, list[AnyRecord]]:
     return found
 
 
-def _pass_on_checks(core: Core, version: AnyRecord) -> None:
+def _pass_on_checks(core: BaseCore, version: AnyRecord) -> None:
     """Record a failed check for the twins that lack it. After a restore, only a partner may have sent it back."""
     for other, twin in core.coalitions.twins(core, version):
         there = checks_of(other, twin)
@@ -119,12 +121,12 @@ def _pass_on_checks(core: Core, version: AnyRecord) -> None:
                 other.publish([said])
 
 
-def _standing(core: Core, reports: list[AnyRecord]) -> list[AnyRecord]:
+def _standing(core: BaseCore, reports: list[AnyRecord]) -> list[AnyRecord]:
     """The reports that were not withdrawn."""
     against = core.holdings.adverse_about
     return [r for r in reports if all(each.header.kind != "revocation" for each in against({r.id}))]
 
 
-def _has_failed(core: Core, version: AnyRecord) -> bool:
+def _has_failed(core: BaseCore, version: AnyRecord) -> bool:
     found = against(core.holdings, version, core.clock.now())
     return found is not None and FAILED in found.codes

@@ -19,6 +19,7 @@ import msgspec
 from comity.attestation.judgement.adverse import takes_back
 from comity.attestation.judgement.reporting_rights import credentials_above
 from comity.attestation.machines.gathering import chain_of
+from comity.node.core.coalitions import BaseCore
 from comity.node.store.port import Cursor
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.governance import PublicKey, Revocation, Suspension
@@ -26,7 +27,6 @@ from comity.protocol.verified import AnyRecord
 
 if TYPE_CHECKING:
     from comity.attestation.machines.holdings import Holdings
-    from comity.node.core.core import Core
 
 _OF_THE_KEY: Final = ("key_stolen", "key_lost")
 """Reasons of revocations that hold for every credential of a key, in every coalition."""
@@ -135,7 +135,7 @@ class Restored:
         command: the command that confirms, as the operator types it.
     """
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: BaseCore) -> None:
         self._core = core
         self.read: Callable[[], Sequence[Restore]] = tuple
         self.command = ""
@@ -150,13 +150,15 @@ class Restored:
         self._has_waited |= found is not None
         return found
 
+    def notice_confirmation(self) -> bool:
+        """Whether the operator has confirmed a restore that something has waited for. True once for each."""
+        is_confirmed = self._has_waited and self.unconfirmed() is None
+        self._has_waited &= not is_confirmed
+        return is_confirmed
+
     def maintain(self) -> None:
-        """Note the states that other coalitions give credentials, and notice a confirmation."""
+        """Note the states that other coalitions give credentials."""
         core = self._core
-        if self._has_waited and self.unconfirmed() is None:
-            self._has_waited = False
-            # An approval that is held may count now.
-            core.members_up((core.identity.member,))
         if self.read() and not core.coalitions.out and self._counts_noted != (counts := self._counted()):
             states = {
                 each.id.hex(): self.state_of(each) for each in core.holdings.state.of_kind("credential")

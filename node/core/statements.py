@@ -8,33 +8,13 @@ Spec: docs/spec/peer.md section 3.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from comity.node.core.core import Core
+from comity.node.core.service import Service
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Actuation, Intent
+from comity.protocol.execution import Intent
 from comity.protocol.extracts import ORCHESTRATOR, Statement
 from comity.protocol.frames import AskStatementFrame, StatementFrame, decode_answer, encode_frame
-
-if TYPE_CHECKING:
-    from comity.node.core.service import Service
-
-
-def statement_for_peer(core: Core, intent: bytes) -> Statement | None:
-    """The statement of an own intent, if people were asked to approve it and the coalition knows all of its tables."""
-    pursuit, requests = core.requester.pursuit(intent), core.coalitions.agent_requests
-    if pursuit is None or requests is None:
-        return None
-    body = pursuit.intent.body
-    request = requests.with_statement(body.code.digest)
-    is_asked = any(need.code == "approval" for need in pursuit.needs)
-    is_approved = any(each.header.outcome == "approved" for each in core.holdings.about(intent))
-    known = {
-        made.body.asset for each in body.inputs() if (made := core.holdings.get(each, Actuation)) is not None
-    }
-    if request is None or not (is_asked or is_approved) or not known.issuperset(request.versions):
-        return None
-    return request.statement
 
 
 async def statement_shown(service: Service, intent: bytes) -> Any:

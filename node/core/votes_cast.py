@@ -1,4 +1,4 @@
-"""The votes that a member has cast, by which an audit finds intents that a store lacks.
+"""Asks a member for the votes that it has cast. By these an audit finds the intents that a store lacks.
 
 Spec: docs/spec/peer.md section 3.
 """
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from comity.attestation.authority.verification import verify
 from comity.node.core.core import Core
+from comity.node.core.service import Service
 from comity.protocol.envelope import decode_record
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.execution import Intent
@@ -25,29 +26,14 @@ from comity.protocol.frames import (
     decode_answer,
     encode_frame,
 )
-from comity.protocol.limits import FETCH_IDS_MAX, VOTED_MAX
+from comity.protocol.limits import FETCH_IDS_MAX
 
 if TYPE_CHECKING:
     from comity.node.client.audit_forms import MissingIntent, VotesChecked
-    from comity.node.core.service import Service
 
 ON_ITS_WAY_S: Final = 10
 """A partner's intent that is younger than this may still arrive."""
 ASSETS_NAMED: Final = 5
-
-
-def votes_cast(core: Core, wanted: Lost) -> VotesFrame:
-    """The answer to a peer: the intents of some of this organization's votes."""
-    votes = core.store.of_kind(
-        "vote",
-        coalition=core.coalition,
-        member=core.identity.member,
-        since=wanted.since,
-        before=(wanted.at, wanted.before or b""),
-        limit=VOTED_MAX,
-    )
-    more = Lost(votes[-1].header.at, wanted.since, votes[-1].id) if len(votes) == VOTED_MAX else None
-    return VotesFrame(tuple(vote.header.subject[0] for vote in votes if vote.header.subject), more)
 
 
 async def check_votes(service: Service, member: str, wanted: Lost) -> VotesChecked:

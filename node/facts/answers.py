@@ -29,6 +29,10 @@ from comity.protocol.spelling import column_as_written
 from comity.protocol.verified import AnyRecord
 from comity.protocol.ways import way_in
 
+PERMITTED: Final = frozenset({"execute", "restrict"})
+"""The outcomes with which a step goes on under a permit."""
+UNSETTLED: Final = frozenset({"defer", "held"})
+"""The outcomes of a step that still waits for its decision."""
 WITHDRAWN: Final = cause_form(Cause(code="intent_revoked", parameters={"kind": "intent"}))
 """The cause given for a withdrawn intent. Voters give the same one."""
 UNGOVERNED: Final = StepAnswer(intent="", outcome="ungoverned", governed_inputs=[])
@@ -208,7 +212,7 @@ def reason_of(tried: Sequence[WayTried]) -> str:
         return ""
     if len(tried) == 1:
         return "it is the only way that serves the purpose and that the step can work in"
-    if chosen.outcome in ("execute", "restrict"):
+    if chosen.outcome in PERMITTED:
         said = "it is the least harmful way that would be permitted"
         if chosen.outcome == "restrict":
             said += ", and it is narrowed to what the permit lists"

@@ -144,7 +144,7 @@ def _unfinished(core: Core) -> Iterator[tuple[frozenset[bytes], list[_Share]]]:
 
 
 def _start_in(other: _Share, source: _Share, made: Actuation) -> str:
-    """The start in another coalition under which a twin is recorded, as `joint_work` chooses it.
+    """The start in another coalition under which a twin is recorded, as `actuations` chooses it.
 
     Raises:
         Refused: `start_unknown`.
@@ -222,7 +222,7 @@ def _repair_discards(source: _Share, other: _Share) -> None:
         made = _form_of(record.body, other, _start_in(other, source, record.body))
         content = made.intent, made.start, made.asset, made.digest, made.size, made.media_type
         causes, has_passed = list(map(cause_form, said.body.checks)), said.header.outcome == "passed"
-        actuations.discard(
+        actuations.discard_twin(
             other.core, DiscardForm(*content, causes, made.partition, made.rows, passed=has_passed)
         )
         _written(other.core, "actuation", made.asset)
@@ -239,7 +239,9 @@ def _repair_starts(first: _Share, other: _Share) -> None:
             missing[asset, run].append(partition)
     runs = sorted({run for *_, run in first.starts})
     for (asset, run), (partition, *also) in missing.items():
-        starts.start(other.core, StartForm(other.intent.id.hex(), asset, partition, run, runs, also=also))
+        starts.start_twin(
+            other.core, StartForm(other.intent.id.hex(), asset, partition, run, runs, also=also)
+        )
         _written(other.core, "start", asset)
 
 

@@ -22,7 +22,6 @@ from comity.node.core.answering import answer_peer
 from comity.node.core.core import Core
 from comity.node.core.identity import Identity
 from comity.node.intents.deciding import decisions
-from comity.node.intents.deciding import filing as steps
 from comity.node.intents.drafting import authorities
 from comity.node.intents.work import actuations, starts
 from comity.protocol.frames import AskFrame, VoteFrame, decode_answer, encode_frame
@@ -56,7 +55,7 @@ async def permitted(node: RunningNode, world: World, run: str) -> StepAnswer:
         outputs=[OutputForm(asset="plain/a")],
     )
     answer = await node.service.call(
-        lambda: steps.submit(node.core, form, authorities.Defaults(purpose="care", credential=credential))
+        lambda: decisions.submit(node.core, form, authorities.Defaults(purpose="care", credential=credential))
     )
     intent = bytes.fromhex(answer.intent)
 

@@ -21,7 +21,6 @@ from comity.node.core.core import Core
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingAsk, OutgoingOffer, Wake
 from comity.node.intents.deciding import decisions
-from comity.node.intents.deciding import filing as steps
 from comity.node.intents.drafting import authorities
 from comity.node.intents.work import actuations, starts
 from comity.protocol.envelope import decode_record
@@ -285,7 +284,7 @@ class Story:
         )
         defaults = authorities.Defaults("care", self.world[name].credentials["automation/main"][1].id)
         for _ in range(20):
-            answer = self.at(name, lambda core: steps.submit(core, form, defaults))
+            answer = self.at(name, lambda core: decisions.submit(core, form, defaults))
             if answer is None:
                 continue
             self.until(lambda answer=answer: self.stands(name, answer) != "asking")

@@ -23,7 +23,7 @@ from comity.node.core.batches import Brought
 from comity.node.core.core import Core
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingAsk, OutgoingOffer, Wake
-from comity.node.intents.deciding import filing as steps
+from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import authorities
 from comity.node.intents.work import actuations, starts
 from comity.protocol.contradictions import slot_of
@@ -393,7 +393,7 @@ class Town:
             if (name, asset) in self.made or (name, asset) in self.refused:
                 return
             self.later(self._random.uniform(1.0, 3.0) * (1 if self.stormy else 5), look)
-            answer = self.at(name, lambda core: steps.submit(core, form, defaults))
+            answer = self.at(name, lambda core: decisions.submit(core, form, defaults))
             if answer is not None and answer.outcome == "refuse":
                 self.refused.add((name, asset))
             elif answer is not None and answer.outputs:

@@ -6,7 +6,6 @@ import dataclasses
 
 from comity.node.client.forms import ActuationForm, InputForm, OutputForm, StartForm, StepAnswer, StepForm
 from comity.node.intents.deciding import decisions
-from comity.node.intents.deciding import filing as steps
 from comity.node.intents.drafting import authorities
 from comity.node.intents.work import actuations, starts
 from comity.protocol.identifiers import sha256
@@ -37,7 +36,7 @@ async def submit(node: RunningNode, world: World, form: StepForm) -> StepAnswer:
     for entry in form.inputs:
         if "/" in entry.asset:
             await node.service.fetch_head(entry.asset, entry.partition)
-    answer = await node.service.call(lambda: steps.submit(node.core, form, defaults(world, node.name)))
+    answer = await node.service.call(lambda: decisions.submit(node.core, form, defaults(world, node.name)))
     if answer.outcome == "ungoverned":
         return answer
     intent = bytes.fromhex(answer.intent)

@@ -7,7 +7,6 @@ from typing import Any
 from comity.node.client.forms import ActuationForm, InputForm, OutputForm, StartForm, StepAnswer, StepForm
 from comity.node.facts.unnamed_runs import realm_under
 from comity.node.intents.deciding import decisions
-from comity.node.intents.deciding import filing as steps
 from comity.node.intents.drafting import authorities
 from comity.node.intents.work import actuations, starts
 from comity.protocol.identifiers import sha256
@@ -40,7 +39,7 @@ async def asked(
         inputs=[InputForm(name) for name in inputs],
     )
     defaults = authorities.Defaults(purpose="care", credential=credential.id)
-    answer = await node.service.call(lambda: steps.submit(node.core, form, defaults))
+    answer = await node.service.call(lambda: decisions.submit(node.core, form, defaults))
     intent = bytes.fromhex(answer.intent)
 
     def settled() -> bool:

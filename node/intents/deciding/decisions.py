@@ -1,62 +1,80 @@
-"""Steps in a node with any number of coalitions: each one that decides gets an intent, and the step gets the meet.
+"""The one path of a step to its decision, in a node with one coalition or with several.
 
-An output is permitted if all of its deciders permit it. The answer names the first intent, or the one that waits or
-was refused. With one coalition these functions only pass the step on to `filing`.
+Each coalition that decides on a step gets an intent for its share. The step gets the meet of their answers: an output
+is permitted if all of its deciders permit it, with the columns that all allow and the obligations of each.
 
-Spec: docs/spec/crossing.md section 3. Section 4 lists the points at which a crash can fall between two stores.
+Theory of operation
+-------------------
+
+1. `submit` drafts all intents before it files the first. A step that one coalition cannot take leaves no trace.
+2. Each intent is stored with the ids of all. `together` reads this link, so any of the ids stands for the step.
+3. Each coalition decides by itself, and learns nothing of the others. So its permit may allow more than the meet.
+4. `answer` computes the meet anew at each call, by `meet`. The meet is never stored, so it cannot be out of date.
+5. `answer` also writes, even for a request that only asks. If the step goes on, a permit that allows more than the
+   meet is replaced by a narrower one. If the step is refused, its undecided intents are withdrawn. A second call
+   finds nothing left to write.
+6. Work begins only after `require_permitted`, which calls `answer`. From then on each coalition checks the work
+   against its own permit, and that permit holds the limits of all.
+
+Crash points
+------------
+
+All of this runs in the thread of the cores, so no other request comes between two writes. But each coalition has its
+own store, and no transaction covers two. The node can stop:
+
+- between two intents. The stored one links to a missing one, so `answer` fails and nothing can begin. The step asks
+  again, and `submit` files the missing intent and renews the links.
+- between two narrower permits. Nothing has begun, and `require_permitted` writes the other permit before a start.
+- between two withdrawals. People are asked to approve in vain, until the next call of `answer`.
+
+At its start, the node withdraws the intents that these cases leave undecided (`comity.node.maintenance.twins`). That
+module also repairs a crash during the work.
+
+Spec: docs/spec/crossing.md sections 3 and 4.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final, TypeAlias, TypeVar
-
-import msgspec
+from typing import TypeAlias
 
 from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.judge import judge
 from comity.attestation.machines.pursuit import UNDECIDED, Pursuit
 from comity.attestation.machines.requester_events import Narrowed
-from comity.node.client.forms import PermittedOutput, SlotForm, StepAnswer, StepForm, StepOutcome, TermForm
+from comity.node.client.forms import StepAnswer, StepForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
-from comity.node.core.crossed import crossed_by, state_of, together
+from comity.node.core.crossed import crossed_by, together
 from comity.node.facts import answers
-from comity.node.intents.deciding import filing
+from comity.node.facts.assets import asset_id
+from comity.node.facts.unnamed_runs import is_apart
+from comity.node.intents.deciding import filing, meet
+from comity.node.intents.deciding.meet import (
+    Place,
+)
 from comity.node.intents.drafting.authorities import Defaults, defaults_in, realm_foreseen
 from comity.node.intents.drafting.border import shares_of
 from comity.node.intents.drafting.deciders import divided, newest_version
-from comity.node.intents.drafting.drafts import case_of, is_governed, is_observed, missing_inputs
+from comity.node.intents.drafting.drafts import (
+    case_of,
+    is_governed,
+    is_observed,
+    missing_inputs,
+    require_open,
+)
 from comity.node.intents.drafting.lists import with_lists
 from comity.node.intents.drafting.shares import Share
 from comity.node.intents.drafting.unconfirmed_lists import require_lists_of_step
 from comity.node.intents.drafting.ways import Chosen, draft_least_harmful, way_for_all
-from comity.node.messages.terms import cause_form
-from comity.protocol.column_classes import KEY_BYTES, WITHOUT_CLASS
-from comity.protocol.execution import Claim, ItemClass
+from comity.protocol.execution import Intent
 from comity.protocol.identifiers import sha256
-from comity.protocol.outcome import (
-    Cause,
-    Extent,
-    Obligation,
-    Outcome,
-    full_extent,
-    indices_of,
-    meet,
-    ranges_of,
-    union,
-)
-from comity.protocol.spelling import column_as_written
-from comity.protocol.ways import realm_of
+from comity.protocol.outcome import Obligation
+from comity.protocol.ways import realm_of, way_in
 
-T = TypeVar("T")
-Place: TypeAlias = tuple[str, str]
-"""An asset and a partition."""
-
-PATIENCE_S: Final = 15
-"""How long permitted outputs wait for others whose coalition has no quorum in reach. A node restarts in less."""
-_VOTES: Final = ("refuse", "defer", "restrict", "execute")
+Linked: TypeAlias = Sequence[tuple[Core, bytes]]
+"""The intents of one step, each with the core of its coalition, as `together` finds them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,12 +88,12 @@ class Part:
 
 def is_under_observation(core: Core, form: StepForm) -> bool:
     """Whether a step runs as before: no coalition that governs it enforces its policy on it."""
-    if not core.coalitions.are_several:
-        return is_observed(core, form)
     if not core.observed().patterns:
         return False
-    governing = [each for each in core.coalitions.present() if is_governed(each, form)]
-    return all(is_observed(each, form) for each in governing or [core])
+    require_open(core, form)
+    present = core.coalitions.present()
+    enforcing = [each for each in present if not is_observed(each, form)]
+    return enforcing != present and not any(is_governed(each, form) for each in enforcing)
 
 
 def shares(
@@ -86,8 +104,9 @@ def shares(
     Raises:
         Refused: as `divided` and `shares_of`.
     """
-    first = cores[0]
-    if len(cores) == 1:
+    first, *others = cores
+    if not others:
+        # There is no border, so the share is the step as it was given.
         return {first: form} if is_governed(first, form) and form.outputs else {}
     step = divided(cores, form, realm or realm_foreseen(first, form.credential, form.ticket))
     return shares_of(step, defaults) if step.deciders else {}
@@ -99,22 +118,36 @@ def drafted(core: Core, form: StepForm, defaults: Defaults) -> list[Part]:
     Raises:
         Refused: as `shares` and `draft`; `way_not_possible`, `realm_mixed`.
     """
+    return _drafts_of(_shares_in_one_way(core, form, defaults), defaults)
+
+
+def _shares_in_one_way(core: Core, form: StepForm, defaults: Defaults) -> Mapping[Core, StepForm]:
+    if is_under_observation(core, form):
+        return {}
     cores = list(core.coalitions)
-    forms: Mapping[Core, StepForm] = {} if is_under_observation(core, form) else shares(cores, form, defaults)
+    forms = shares(cores, form, defaults)
     way = way_for_all(forms, defaults) if len(forms) > 1 else None
-    if way is not None:
-        realm = realm_of(way)
-        forms = shares(cores, form, defaults, realm) if realm else forms
-        forms = {c: replace(each, way=way) if isinstance(each, Share) else each for c, each in forms.items()}
+    if way is None:
+        return forms
+    if realm := realm_of(way):
+        forms = shares(cores, form, defaults, realm)
+    return {
+        each: replace(share, way=way) if isinstance(share, Share) else share for each, share in forms.items()
+    }
+
+
+def _drafts_of(forms: Mapping[Core, StepForm], defaults: Defaults) -> list[Part]:
     parts = [
-        Part(c, each, draft_least_harmful(c, each, defaults_in(c, defaults))) for c, each in forms.items()
+        Part(core, form, draft_least_harmful(core, form, defaults_in(core, defaults)))
+        for core, form in forms.items()
     ]
     if len(parts) <= 1:
         return parts
-    realms = {f"{part.chosen.draft.intent.header.realm} in {part.core.name}" for part in parts}
-    if len({part.chosen.draft.intent.header.realm for part in parts}) > 1:
-        said = f"the credentials of the step are for different realms: {', '.join(sorted(realms))}"
-        raise Refused("realm_mixed", said, 409, "`comity credential list` shows them")
+    realms = [(part.chosen.draft.intent.header.realm, part.core.name) for part in parts]
+    if len({realm for realm, _ in realms}) > 1:
+        listed = ", ".join(sorted(f"{realm} in {name}" for realm, name in realms))
+        message = f"the credentials of the step are for different realms: {listed}"
+        raise Refused("realm_mixed", message, 409, "`comity credential list` shows them")
     # An intent is found again only by a step that is equal in all of its coalitions.
     equal = sha256(b"".join(part.chosen.draft.dedup for part in parts))
     drafts = (replace(part.chosen.draft, dedup=equal, dedup_before=equal) for part in parts)
@@ -125,28 +158,44 @@ def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
     """File the intents of a step, or find those that it resumes. If one cannot be drafted, none is filed.
 
     Raises:
-        Refused: as `drafted`; `restore_unconfirmed`.
+        Refused: as `drafted`; `member_left`, `restore_unconfirmed`.
     """
     form = with_lists(core, form)
     if core.restored.unconfirmed() is not None and not is_under_observation(core, form):
         require_lists_of_step(core, form, _obligations_foreseen(core, form, defaults))
-    if not core.coalitions.are_several:
-        return filing.submit(core, form, defaults)
-    parts = drafted(core, form, defaults)
-    if not parts:
-        said = [
-            filing.submit(each, replace(form, outputs=[]), defaults) for each in core.coalitions.present()
-        ]
-        verified = sorted({name for each in said for name in each.governed_inputs or ()})
-        is_read = not form.outputs and not is_under_observation(core, form)
-        first = next((each for each in said if each.governed_inputs), said[0])
-        return replace(first, governed_inputs=verified) if is_read else answers.UNGOVERNED
-    filed = _filed(parts)
+    forms = _shares_in_one_way(core, form, defaults)
+    if not forms:
+        return _nothing_to_decide(core, form)
+    for each in forms:
+        _require_member(each)
+    filed = _filed(_drafts_of(forms, defaults))
     # Asks are limited. So a permit that has lapsed is not asked for again while another coalition defers.
-    if not any(pursuit.is_waiting() for _, pursuit in _pursuits(*filed[0])):
+    if not any(pursuit.is_waiting() for _, pursuit in _pursuits(filed)):
         for each, intent in filed:
             filing.ask_if_lapsed(each, intent, form.context)
     return answer(*filed[0])
+
+
+def _require_member(core: Core) -> None:
+    member, epoch = core.identity.member, core.holdings.epoch
+    if member not in epoch.members:
+        message = f"{member} has left the coalition: it is no member of epoch {epoch.number}"
+        raise Refused("member_left", message, 409, "comity coalition show")
+
+
+def _nothing_to_decide(core: Core, form: StepForm) -> StepAnswer:
+    """The answer to a step that gets no intent. If it makes nothing, its governed inputs are still verified."""
+    read = {} if form.outputs else {each: _governed_names(each, form) for each in core.coalitions.present()}
+    first = next((each for each, names in read.items() if names), None)
+    if first is None:
+        return answers.UNGOVERNED
+    realm = realm_foreseen(first, form.credential, form.ticket)
+    return replace(
+        answers.UNGOVERNED,
+        governed_inputs=sorted({name for names in read.values() for name in names}),
+        way=way_in(realm),
+        apart=realm if is_apart(first, realm) else "",
+    )
 
 
 def _obligations_foreseen(core: Core, form: StepForm, defaults: Defaults) -> Iterator[Obligation]:
@@ -157,7 +206,7 @@ def _obligations_foreseen(core: Core, form: StepForm, defaults: Defaults) -> Ite
             yield from each.outcome.obligations
 
 
-def _filed(parts: Sequence[Part]) -> list[tuple[Core, bytes]]:
+def _filed(parts: Sequence[Part]) -> Linked:
     """File the intents of a step, each with the ids of all. Without these it would count as decided alone."""
     known = [(part, filing.resumable(part.core, part.chosen.draft, part.form)) for part in parts]
     ids = [resumed or part.chosen.draft.intent.id for part, resumed in known]
@@ -167,16 +216,19 @@ def _filed(parts: Sequence[Part]) -> list[tuple[Core, bytes]]:
     return [(part.core, intent) for part, intent in zip(parts, ids, strict=True)]
 
 
-def _pursuits(core: Core, intent: bytes) -> list[tuple[Core, Pursuit]]:
-    found = [(each, each.requester.pursuit(i)) for each, i in together(core, intent)]
-    if any(pursuit is None for _, pursuit in found):
-        raise Refused("not_found", f"this node has no intent {intent.hex()[:16]}", 404)
-    return [(each, pursuit) for each, pursuit in found if pursuit is not None]
+def _pursuits(linked: Linked) -> list[tuple[Core, Pursuit]]:
+    pursuits: list[tuple[Core, Pursuit]] = []
+    for core, intent in linked:
+        pursuit = core.requester.pursuit(intent)
+        if pursuit is None:
+            raise Refused("not_found", f"this node has no intent {intent.hex()[:16]}", 404)
+        pursuits.append((core, pursuit))
+    return pursuits
 
 
-def withdraw_undecided(core: Core, intent: bytes) -> None:
+def withdraw_undecided(linked: Linked) -> None:
     """Withdraw the intents of a step that are undecided, so that nobody is asked to approve them."""
-    for each, i in together(core, intent):
+    for each, i in linked:
         pursuit = each.requester.pursuit(i)
         if pursuit is not None and pursuit.standing in UNDECIDED:
             filing.withdraw(each, i)
@@ -187,8 +239,6 @@ def lacking_inputs(
 ) -> list[Place]:
     """The slots that a step waits for, as in `versions_read`: a coalition lacks them, and they cannot cross into it."""
     slots = list(slots)
-    if not core.coalitions.are_several:
-        return missing_inputs(core, slots, realm, kept)
     lacking: dict[Place, None] = {}
     for each in core.coalitions.present():
         for asset, partition in missing_inputs(each, slots, realm, kept):
@@ -199,244 +249,80 @@ def lacking_inputs(
     return list(lacking)
 
 
-# The answer
-
-
 def answer(core: Core, intent: bytes, *, by_asset: bool = False) -> StepAnswer:
-    """The answer to a step, from the standing of all of its intents. Their permits are narrowed to that answer.
+    """The answer to a step, from the standing of all of its intents. It may write, as the module describes.
 
     Raises:
         Refused: this node has no such intent.
     """
-    if not core.coalitions.are_several:
-        return answers.answer(core, intent, by_asset=by_asset)
-    pursuits = _pursuits(core, intent)
-    is_joint = len(pursuits) > 1
-    said = [answers.answer(each, p.intent.id, by_asset=by_asset or is_joint) for each, p in pursuits]
-    made = {group.asset for _, pursuit in pursuits for group in pursuit.intent.body.classes}
-    crossed = {
-        slot[1] for c, p in pursuits for slots in state_of(c, p.intent.id).crossed.values() for slot in slots
-    }
-    verified = sorted({name for each in said for name in each.governed_inputs or ()} | (crossed - made))
-    if not is_joint:
-        return replace(said[0], governed_inputs=verified)
-    asked = [_places(pursuit.intent.body.classes) for _, pursuit in pursuits]
-    permitted, waiting = _met(pursuits, asked, said)
-    outcome = _outcome(
-        pursuits, said, permitted, waiting, is_whole=len(permitted) == len(set[Place]().union(*asked))
+    pursuits = _pursuits(together(core, intent))
+    with_assets = by_asset or len(pursuits) > 1
+    decided = [
+        meet.Decided(each, pursuit, answers.answer(each, pursuit.intent.id, by_asset=with_assets))
+        for each, pursuit in pursuits
+    ]
+    # One answer is its own meet.
+    met = decided[0].answer if len(decided) == 1 else _carried_out(decided, by_asset=by_asset)
+    return replace(met, governed_inputs=_inputs_verified(decided))
+
+
+def _carried_out(decided: Sequence[meet.Decided], *, by_asset: bool) -> StepAnswer:
+    """The meet of several answers, after the records of each coalition were brought in line with it."""
+    met = meet.answer_of(decided, by_asset=by_asset)
+    if met.outcome == "refuse":
+        withdraw_undecided([(each.core, each.pursuit.intent.id) for each in decided])
+    if met.outcome not in answers.PERMITTED:
+        return met
+    for each, claims in meet.narrower_claims(decided, met.outputs):
+        each.core.request(Narrowed(each.pursuit.intent.id, claims))
+    permits = [each.pursuit.permit for each in decided if each.pursuit.permit is not None]
+    return replace(met, permit=permits[0].id.hex(), expires=min(permit.body.expires for permit in permits))
+
+
+def _inputs_verified(decided: Sequence[meet.Decided]) -> list[str]:
+    """The inputs that the intents rest on, and those that cross a border and are not made by the step itself."""
+    named, crossed, made = set[str](), set[str](), set[str]()
+    for each in decided:
+        intent = each.pursuit.intent
+        named.update(each.answer.governed_inputs or ())
+        crossed.update(slot[1] for slots in crossed_by(each.core, intent.id).values() for slot in slots)
+        made.update(group.asset for group in intent.body.classes)
+    return sorted(named | (crossed - made))
+
+
+def deciders_of(linked: Linked, asset: str) -> Linked:
+    """The intents of a step that have an asset among their outputs; the first intent if none has.
+
+    Raises:
+        Refused: `governance_missing`: a coalition of the step is not open, so it could not record the work.
+    """
+    having: list[tuple[Core, bytes]] = []
+    for each, own in linked:
+        asked = each.holdings.get(own, Intent)
+        if asked is None and len(linked) > 1:
+            message = "a coalition that decides on this step is not open, or does not have its intent"
+            raise Refused("governance_missing", message, 503, "comity node doctor")
+        if asked is not None and any(group.asset == asset for group in asked.body.classes):
+            having.append((each, own))
+    return having or linked[:1]
+
+
+def require_permitted(linked: Linked, place: Place) -> None:
+    """Check that all coalitions of a step permit an output, and narrow their permits. One permit speaks for itself.
+
+    Raises:
+        Refused: `not_permitted`, `not_found`.
+    """
+    if len(linked) > 1 and place not in meet.places_of(answer(*linked[0]).outputs):
+        raise Refused("not_permitted", f"not every coalition that decides on {place[0]} has permitted it")
+
+
+def _governed_names(core: Core, form: StepForm) -> list[str]:
+    """The whole ids of a step's governed inputs. Nothing vouches for those that are under observation."""
+    governance, observed = core.holdings.governance(), core.observed()
+    names = {asset_id(core, entry.asset) for entry in form.inputs}
+    return sorted(
+        name
+        for name in names
+        if governance is not None and governance.governs(name) and not observed.covers(name)
     )
-    goes_on = outcome in ("execute", "restrict")
-    if goes_on:
-        _narrow(pursuits, permitted)
-    elif outcome == "refuse":
-        withdraw_undecided(core, intent)
-    permits = [pursuit.permit for _, pursuit in pursuits if pursuit.permit is not None and goes_on]
-    return replace(
-        said[0],
-        intent=said[0].intent if goes_on else _leading(said, outcome)[0].intent,
-        outcome=outcome,
-        outputs=list(permitted.values()) if goes_on else [],
-        permit=permits[0].id.hex() if permits else "",
-        expires=min((permit.body.expires for permit in permits), default=0),
-        causes=_causes(said, outcome),
-        needs=distinct(need for each in said for need in each.needs) if outcome in ("defer", "held") else [],
-        votes=_votes(said),
-        governed_inputs=verified,
-        left_waiting=[SlotForm(*place) for place in sorted(waiting)] if goes_on else [],
-        left_out=[out for each in said for out in each.left_out]
-        if by_asset or outcome not in UNSETTLED
-        else [],
-        attest=not goes_on and any(each.attest for each in said),
-        records_unbound=all(each.records_unbound for each in said),
-    )
-
-
-UNSETTLED: Final = ("defer", "held")
-
-
-def _places(classes: Iterable[ItemClass]) -> frozenset[Place]:
-    return frozenset((group.asset, item.partition) for group in classes for item in group.items)
-
-
-def _met(
-    pursuits: Sequence[tuple[Core, Pursuit]], asked: Sequence[frozenset[Place]], said: Sequence[StepAnswer]
-) -> tuple[dict[Place, PermittedOutput], set[Place]]:
-    """The outputs that all of their deciders permit, and those that none of them has refused."""
-    permitted = met_outputs(asked, [each.outputs for each in said])
-    waiting = set[Place]().union(*asked) - permitted.keys()
-    for places, each in zip(asked, said, strict=True):
-        if each.outcome not in UNSETTLED:
-            waiting -= (
-                places
-                - {(out.asset, out.partition) for out in each.outputs}
-                - {(out.asset, out.partition) for out in each.left_waiting}
-            )
-    # The columns that two coalitions permit may have nothing in common.
-    waiting &= {(out.asset, out.partition) for each in said for out in each.left_waiting}.union(
-        *(places for places, each in zip(asked, said, strict=True) if each.outcome in UNSETTLED)
-    )
-    # A coalition cannot know that an output is not made which only another one decides on.
-    parents = _parents(pursuits)
-    while orphans := {
-        asset for asset, _ in permitted if not parents[asset].issubset(name for name, _ in permitted)
-    }:
-        waits = {asset for asset, _ in waiting}
-        waiting |= {place for place in permitted if place[0] in orphans and parents[place[0]] & waits}
-        permitted = {place: output for place, output in permitted.items() if place[0] not in orphans}
-    return permitted, waiting
-
-
-def _parents(pursuits: Sequence[tuple[Core, Pursuit]]) -> dict[str, set[str]]:
-    """The outputs of a step that each of its outputs is made from."""
-    groups = [(core, p.intent, group) for core, p in pursuits for group in p.intent.body.classes]
-    made = {(group.asset, item.partition, item.generation) for *_, group in groups for item in group.items}
-    crossed = {core: crossed_by(core, pursuit.intent.id) for core, pursuit in pursuits}
-    parents: dict[str, set[str]] = {}
-    for core, intent, group in groups:
-        slots = (slot for each in group.crossings for slot in crossed[core].get(each.origin, ()))
-        found = parents.setdefault(group.asset, set())
-        found.update(intent.body.classes[i].asset for i in group.parents)
-        found.update(slot[1] for slot in slots if slot[1:] in made)
-    return parents
-
-
-def _outcome(
-    pursuits: Sequence[tuple[Core, Pursuit]],
-    said: Sequence[StepAnswer],
-    permitted: Mapping[Place, PermittedOutput],
-    waiting: set[Place],
-    *,
-    is_whole: bool,
-) -> StepOutcome:
-    unsettled: list[StepOutcome] = [each.outcome for each in said if each.outcome in UNSETTLED]
-    may_come = any(
-        p.standing == "asking"
-        or (p.standing == "held" and core.clock.now() < p.intent.header.at + PATIENCE_S)
-        for core, p in pursuits
-    )
-    if waiting and unsettled and (may_come or not permitted or pursuits[0][1].together):
-        return "held" if "held" in unsettled else "defer"
-    if not permitted:
-        return "refuse"
-    return (
-        "execute" if is_whole and all(each.mode == "execute" for each in permitted.values()) else "restrict"
-    )
-
-
-def _leading(said: Sequence[StepAnswer], outcome: StepOutcome) -> Sequence[StepAnswer]:
-    """The answers that have led to an outcome. Those that the node has only withdrawn come last."""
-    leading = [each for each in said if (each.outcome in UNSETTLED) == (outcome in UNSETTLED)]
-    if outcome == "refuse":
-        leading = [each for each in said if each.outcome == "refuse"] or leading
-    return sorted(leading, key=lambda each: answers.WITHDRAWN in each.causes) or said
-
-
-def _causes(said: Sequence[StepAnswer], outcome: StepOutcome) -> list[TermForm]:
-    """The causes of the coalitions whose answers have led to an outcome."""
-    causes = distinct(cause for each in _leading(said, outcome) for cause in each.causes)
-    # The node itself withdraws the other intents of a step that is refused, or that goes on without them.
-    causes = [cause for cause in causes if cause != answers.WITHDRAWN] or (
-        causes if outcome == "refuse" else []
-    )
-    is_empty = outcome == "refuse" and all(each.outcome != "refuse" for each in said)
-    return [*causes, cause_form(Cause(code="extent_empty"))] if is_empty else causes
-
-
-def _votes(said: Sequence[StepAnswer]) -> dict[str, str]:
-    """For each member its lowest vote in any coalition. No vote is lower than each."""
-    votes: dict[str, list[str]] = {}
-    for member, vote in (each for answered in said for each in answered.votes.items()):
-        votes.setdefault(member, []).append(vote)
-    return {
-        m: min(votes[m], key=lambda vote: _VOTES.index(vote) if vote in _VOTES else -1) for m in sorted(votes)
-    }
-
-
-def distinct(terms: Iterable[T]) -> list[T]:
-    """Forms in their order, each once."""
-    return list({msgspec.json.encode(term): term for term in terms}.values())
-
-
-def met_outputs(
-    asked: Sequence[frozenset[Place]], outputs: Sequence[Iterable[PermittedOutput]]
-) -> dict[Place, PermittedOutput]:
-    """The outputs that all coalitions permit, from the places that each decides on and the outputs that it permits."""
-    given = [{(each.asset, each.partition): each for each in listed} for listed in outputs]
-    met: dict[Place, PermittedOutput] = {}
-    known: dict[tuple[int, ...], PermittedOutput | None] = {}
-    for place in dict.fromkeys(place for each in given for place in each):
-        some = [each[place] for each in given if place in each]
-        if len(some) == sum(place in places for places in asked):
-            # The items of one claim share their list of columns, and there may be thousands of each.
-            claims = tuple(id(each.columns) for each in some)
-            if claims not in known:
-                known[claims] = _both(some)
-            if (output := known[claims]) is not None:
-                met[place] = replace(output, partition=place[1])
-    return met
-
-
-def _both(some: Sequence[PermittedOutput]) -> PermittedOutput | None:
-    """The meet of what several coalitions permit of one output; None if no column is left."""
-    declared = next((each.columns for each in some if each.columns), list[str]())
-    columns = declared
-    for each in some:
-        columns = each.allowed(columns)
-    if declared and not columns:
-        return None
-    is_all = all(each.all_columns and len(each.columns) in (0, len(columns)) for each in some)
-    keys = {each.withheld_keys[at:][: 2 * KEY_BYTES] for each in some for at in _key_places(each)}
-    return replace(
-        some[0],
-        mode="execute" if is_all and all(each.mode == "execute" for each in some) else "restrict",
-        columns=columns,
-        all_columns=is_all,
-        obligations=distinct(term for each in some for term in each.obligations),
-        withheld_keys="" if columns else "".join(sorted(keys)),
-        classed=distinct(keys for each in some for keys in each.classed),
-        ended={name: given for each in some for name, given in each.ended.items()},
-    )
-
-
-def _key_places(output: PermittedOutput) -> range:
-    return range(0, len(output.withheld_keys), 2 * KEY_BYTES)
-
-
-def _narrow(pursuits: Sequence[tuple[Core, Pursuit]], permitted: Mapping[Place, PermittedOutput]) -> None:
-    """Write the meet into each permit that allows more, so that no record drops the obligations of another."""
-    permits = [(core, p.intent, p.permit) for core, p in pursuits if p.standing == "permitted" and p.permit]
-    obligations = {
-        asset: union(
-            *(
-                # Such an obligation means something only beside the classes of its own state.
-                tuple(each for each in claim.obligations if each.code != WITHOUT_CLASS)
-                for _, intent, permit in permits
-                for claim in permit.body.claims
-                if intent.body.classes[claim.index].asset == asset
-            )
-        )
-        for asset in {asset for asset, _ in permitted}
-    }
-    for core, intent, permit in permits:
-        claims: list[Claim] = []
-        for claim in permit.body.claims:
-            group = intent.body.classes[claim.index]
-            items = {
-                i
-                for i in indices_of(claim.extent.items)
-                if (group.asset, group.items[i].partition) in permitted
-            }
-            if not items:
-                claims.append(claim)
-                continue
-            kept = set(permitted[group.asset, group.items[min(items)].partition].columns)
-            columns = {i for i, name in enumerate(group.columns) if column_as_written(name) in kept}
-            allowed = Outcome(
-                claim.mode, Extent(ranges_of(items), ranges_of(columns)), obligations[group.asset]
-            )
-            met = meet(claim.outcome(), allowed, full_extent(len(group.items), len(group.columns)))
-            claims.append(
-                msgspec.structs.replace(claim, mode=met.mode, extent=met.extent, obligations=met.obligations)
-            )
-        if tuple(claims) != permit.body.claims:
-            core.request(Narrowed(intent.id, tuple(claims)))

@@ -37,13 +37,13 @@ from comity.node.client.forms import (
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
-from comity.node.facts.answers import claimed_outputs, reason_of
+from comity.node.facts.answers import PERMITTED, claimed_outputs, reason_of
 from comity.node.facts.assets import asset_id
 from comity.node.facts.causes_shown import causes_shown
 from comity.node.facts.evidence import foreseen
 from comity.node.intents.drafting.authorities import Defaults, realm_foreseen
 from comity.node.intents.drafting.column_notes import with_notes
-from comity.node.intents.drafting.drafts import case_of, columns_made, is_governed, missing_inputs
+from comity.node.intents.drafting.drafts import case_of, columns_made, missing_inputs
 from comity.node.intents.drafting.ways import Chosen, draft_least_harmful, outcome_of
 from comity.node.messages.sentences import cause_sentence, need_sentence
 from comity.node.messages.terms import need_form
@@ -63,7 +63,7 @@ _NOBODY: Final = sha256(b"")
 
 
 def perhaps_read(form: StepForm) -> StepForm:
-    """The step with every input slot that `explain_step` may read.
+    """The step with every input slot that an explanation may read.
 
     If an input names no partition, it may stand for any partition of the outputs.
     """
@@ -93,7 +93,7 @@ def as_read(core: Core, form: StepForm) -> StepForm:
     return replace(form, inputs=inputs)
 
 
-def explain_step(
+def explain_share(
     core: Core,
     form: StepForm,
     defaults: Defaults,
@@ -102,7 +102,7 @@ def explain_step(
     *,
     supposes_inputs: bool = False,
 ) -> ExplainAnswer:
-    """Explain a step.
+    """Explain the share of a step that one coalition decides on.
 
     Args:
         supposes_inputs: whether inputs that were not made yet are supposed. By default, the step waits for them.
@@ -113,12 +113,9 @@ def explain_step(
     Raises:
         Refused: the step cannot become an intent.
     """
-    if not is_governed(core, form) or not form.outputs:
-        return ExplainAnswer(outcome="ungoverned")
-    asked = as_read(core, form)
-    lacking = not_made(core, asked) if supposes_inputs else {}
+    lacking = not_made(core, form) if supposes_inputs else {}
     try:
-        case, chosen = supposed_case(core, asked, defaults, dict.fromkeys(lacking), tier)
+        case, chosen = supposed_case(core, form, defaults, dict.fromkeys(lacking), tier)
     except Refused as exc:
         if exc.code != "input_without_lineage":
             raise
@@ -148,7 +145,7 @@ def supposed_case(
 
     Args:
         supposed: inputs that count as made, by their whole asset ids. None: in the state that policy gives them.
-        tier: as for `explain_step`.
+        tier: as for `explain_share`.
 
     Raises:
         Refused: the step cannot become an intent.
@@ -311,7 +308,7 @@ def reach_of(core: Core, judgement: Judgement, reachable: frozenset[str]) -> Rea
         parameters: dict[str, int | str] = {"votes": len(present), "quorum": epoch.quorum}
         cause = TermForm("no_quorum", parameters, message=cause_sentence("no_quorum", parameters))
         return Reach(causes=(cause,), outcome="held")
-    if outcome_of(judgement) not in ("execute", "restrict"):
+    if outcome_of(judgement) not in PERMITTED:
         return Reach()
     silent = sorted({owner for each in judgement.classes for owner in each.live} - present)
     if not silent:

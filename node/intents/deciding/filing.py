@@ -14,59 +14,26 @@ from comity.attestation.machines.pursuit import UNDECIDED
 from comity.attestation.machines.requester_events import Withdrawn
 from comity.node.client.forms import (
     ContextForm,
-    StepAnswer,
     StepForm,
     WithdrawalAnswer,
 )
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.intent_state import IntentState, decode_state
-from comity.node.facts.answers import UNGOVERNED, answer
-from comity.node.facts.assets import asset_id
 from comity.node.facts.evidence import has_device, is_aging, is_of_another
 from comity.node.facts.permit_use import doubtful, is_spoken_against
-from comity.node.facts.unnamed_runs import is_apart
 from comity.node.intents.drafting.attestations import attestation, replace_evidence
-from comity.node.intents.drafting.authorities import Defaults, realm_foreseen
-from comity.node.intents.drafting.drafts import RUN_CHARS, Draft, case_of, is_governed, is_observed, run_of
+from comity.node.intents.drafting.drafts import RUN_CHARS, Draft, case_of, run_of
 from comity.node.intents.drafting.shares import Share
-from comity.node.intents.drafting.ways import Chosen, draft_least_harmful
+from comity.node.intents.drafting.ways import Chosen
 from comity.node.store.port import IntentRow, RunRow
 from comity.protocol.execution import Intent, Permit, Start
 from comity.protocol.governance import Revocation
 from comity.protocol.records import decode_body
 from comity.protocol.verified import AnyRecord, VerifiedRecord
-from comity.protocol.ways import way_in
 
 ASKED_TOGETHER_MAX: Final = 64
 """Intents of one run that are asked for again together at most, after their permits ran out."""
-
-
-def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
-    """File a step's intent, or find the one that it resumes.
-
-    Raises:
-        Refused: as `draft`.
-    """
-    if is_observed(core, form) or not is_governed(core, form):
-        return UNGOVERNED
-    if not form.outputs:
-        # Nothing is made, so there is nothing to decide. The inputs are still verified.
-        realm = realm_foreseen(core, form.credential, form.ticket)
-        return StepAnswer(
-            intent="",
-            outcome="ungoverned",
-            governed_inputs=_governed_names(core, form),
-            way=way_in(realm),
-            apart=realm if is_apart(core, realm) else "",
-        )
-    if core.identity.member not in core.holdings.epoch.members:
-        left = f"{core.identity.member} has left the coalition: it is no member of epoch {core.holdings.epoch.number}"
-        raise Refused("member_left", left, 409, "comity coalition show")
-    chosen = draft_least_harmful(core, form, defaults)
-    intent = file_step(core, form, chosen, resumable(core, chosen.draft, form))
-    ask_if_lapsed(core, intent, form.context)
-    return answer(core, intent)
 
 
 def ask_if_lapsed(core: Core, intent: bytes, context: ContextForm | None) -> None:
@@ -131,17 +98,6 @@ def file_step(
         )
         _let_begin(core, drafted.intent.id, form.run)
     return drafted.intent.id
-
-
-def _governed_names(core: Core, form: StepForm) -> list[str]:
-    """The whole ids of a step's governed inputs. Nothing vouches for those that are under observation."""
-    governance, observed = core.holdings.governance(), core.observed()
-    names = {asset_id(core, entry.asset) for entry in form.inputs}
-    return sorted(
-        name
-        for name in names
-        if governance is not None and governance.governs(name) and not observed.covers(name)
-    )
 
 
 def resumable(core: Core, drafted: Draft, form: StepForm) -> bytes | None:

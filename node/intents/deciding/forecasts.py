@@ -1,4 +1,4 @@
-"""Explains a step in a node with any number of coalitions: the meet of what each of them would decide."""
+"""Explains a step: the meet of what each of its coalitions would decide."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from typing import Final
 from comity.node.client.forms import ExplainAnswer, PermittedOutput, StepForm, StepOutcome, TermForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
+from comity.node.facts.answers import PERMITTED
 from comity.node.facts.assets import asset_id
-from comity.node.intents.deciding.decisions import distinct, met_outputs, shares
-from comity.node.intents.deciding.explanations import as_read, explain_step
+from comity.node.intents.deciding.decisions import shares
+from comity.node.intents.deciding.explanations import as_read, explain_share
+from comity.node.intents.deciding.meet import distinct, met_outputs
 from comity.node.intents.drafting.authorities import Defaults, defaults_in
 from comity.node.intents.drafting.lists import with_lists
 from comity.node.intents.drafting.unconfirmed_lists import require_lists_of_step
@@ -24,7 +26,7 @@ def observed_shares(core: Core, form: StepForm, defaults: Defaults) -> Mapping[C
     return shares(list(core.coalitions), form, defaults) or {core: form}
 
 
-def explain_jointly(
+def explain_step(
     core: Core,
     form: StepForm,
     defaults: Defaults,
@@ -33,7 +35,7 @@ def explain_jointly(
     *,
     supposes_inputs: bool = False,
 ) -> ExplainAnswer:
-    """Explain a step, as `explain_step` does. `core` may be a copy under a draft of policies.
+    """Explain a step. The arguments are those of `explain_share`. `core` may be a copy under a draft of policies.
 
     Raises:
         Refused: the step cannot become an intent.
@@ -41,7 +43,7 @@ def explain_jointly(
     form = with_lists(core, form)
     said = _explained(core, form, defaults, reachable, tier, supposes_inputs=supposes_inputs)
     # A trial of a draft says what its rules would decide.
-    if said.outcome in ("execute", "restrict") and core in core.coalitions:
+    if said.outcome in PERMITTED and core in core.coalitions:
         try:
             require_lists_of_step(core, form, (term for each in said.outputs for term in each.obligations))
         except Refused as exc:
@@ -58,8 +60,6 @@ def _explained(
     *,
     supposes_inputs: bool,
 ) -> ExplainAnswer:
-    if not core.coalitions.are_several:
-        return explain_step(core, form, defaults, reachable, tier, supposes_inputs=supposes_inputs)
     cores = [core if each.coalition == core.coalition else each for each in core.coalitions]
     for each in cores:
         form = as_read(each, form)
@@ -70,7 +70,7 @@ def _explained(
             raise
         return _waiting(exc)
     said = [
-        explain_step(
+        explain_share(
             each, share, defaults_in(each, defaults), reachable, tier, supposes_inputs=supposes_inputs
         )
         for each, share in forms.items()
@@ -83,7 +83,7 @@ def _explained(
     outputs = list(met_outputs(asked, [each.outputs for each in said]).values())
     # Each coalition that defers needs one of its lifts.
     lifts = [each.lifts[0] for each in said if each.lifts]
-    can_lift = bool(lifts) and all(each.lifts or each.outcome in ("execute", "restrict") for each in said)
+    can_lift = bool(lifts) and all(each.lifts or each.outcome in PERMITTED for each in said)
     lifted = met_outputs(asked, [each.lifted[0] if each.lifted else each.outputs for each in said])
     return replace(
         said[0],

@@ -67,15 +67,20 @@ def _successor(core: Core, owner: str) -> Core:
     return _successor(later, owner) if later is not None and owner in later.holdings.epoch.members else core
 
 
-def newest_version(cores: Iterable[Core], asset: str, partition: str, realm: str) -> Version | None:
-    """The version of a slot with the highest generation in any coalition. Generations count across all of them."""
+def newest_heads(cores: Iterable[Core], asset: str, partition: str, realm: str) -> dict[Core, bytes]:
+    """The ids of the version of a slot with the highest generation. Generations count across all coalitions."""
     heads = {
         core: head
         for core in cores
         for head in standing_heads(core.store, core.holdings, asset, partition, realm)
     }
     highest = max((head.generation for head in heads.values()), default=0)
-    held = {core: core.holdings.get(h.actuation) for core, h in heads.items() if h.generation == highest}
+    return {core: head.actuation for core, head in heads.items() if head.generation == highest}
+
+
+def newest_version(cores: Iterable[Core], asset: str, partition: str, realm: str) -> Version | None:
+    """The records that `newest_heads` names; None if no coalition has one."""
+    held = {core: core.holdings.get(i) for core, i in newest_heads(cores, asset, partition, realm).items()}
     records = {core: made for core, made in held.items() if made is not None}
     return Version(records) if records else None
 

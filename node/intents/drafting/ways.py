@@ -18,6 +18,7 @@ from comity.node.client.forms import StepForm, TermForm, WayOutcome, WayTried
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.intent_state import decode_state
+from comity.node.facts.answers import PERMITTED
 from comity.node.facts.causes_shown import causes_shown
 from comity.node.facts.evidence import foreseen
 from comity.node.intents.drafting.authorities import Defaults, defaults_in
@@ -34,7 +35,6 @@ Tried: TypeAlias = tuple[WayTried, ...]
 
 _STAGED: Final[tuple[Way, ...]] = ("staged",)
 _RISING: Final = ("refuse", "defer", "confirm", "restrict", "execute")
-_GOES: Final = frozenset({"execute", "restrict"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,7 +185,7 @@ def _asked_for(core: Core, drafted: Draft, form: StepForm) -> IntentRow | None:
 
 def _choice(ways: tuple[Way, ...], outcomes: dict[Way, WayTried]) -> Way:
     for way in ways:
-        if outcomes[way].outcome in _GOES:
+        if outcomes[way].outcome in PERMITTED:
             return way
     for way in ways:
         if outcomes[way].outcome == "confirm":

@@ -20,7 +20,7 @@ from comity.node.client.launch_forms import EndedRunAnswer, LaunchedStep, Launch
 from comity.node.core.core import Core
 from comity.node.core.crossed import together
 from comity.node.core.heads import is_overtaken
-from comity.node.facts.answers import UNGOVERNED, WITHDRAWN
+from comity.node.facts.answers import UNGOVERNED, UNSETTLED, WITHDRAWN
 from comity.node.facts.assets import asset_id
 from comity.node.facts.evidence import has_device, is_challenged
 from comity.node.facts.held_runs import (
@@ -54,8 +54,6 @@ LACKING_MAX: Final = 64
 PARTITIONS_LISTED_MAX: Final = 8
 """Partitions of one asset that are shown."""
 
-_UNDECIDED: Final = frozenset({"defer", "held"})
-
 
 # Remembering and forgetting
 
@@ -71,7 +69,7 @@ def remember(core: Core, form: LaunchForm, answers: Iterable[tuple[LaunchedStep,
     whose = frozenset((origin, *form.resumes))
     before = _intents(known.steps) if known is not None else frozenset[str]()
     now = frozenset(each.intent for _, each in said if each.intent)
-    if not form.holds or all(each.outcome not in _UNDECIDED for _, each in said):
+    if not form.holds or all(each.outcome not in UNSETTLED for _, each in said):
         store_of_runs(core).forget_run(form.run)
         withdraw_unwanted(core, whose, before - now)
         return ""
@@ -203,7 +201,7 @@ def _sameness(form: LaunchForm, said: list[tuple[LaunchedStep, StepAnswer]]) -> 
         [u.step, u.purpose, [[o.asset, o.partition] for o in u.outputs]] for u in (*form.steps, *form.later)
     ]
     read = [[i.asset, i.partition] for u in form.steps for i in u.inputs]
-    waits = [[unit.step, each.intent] for unit, each in said if each.outcome in _UNDECIDED]
+    waits = [[unit.step, each.intent] for unit, each in said if each.outcome in UNSETTLED]
     whose = [form.job, form.code, form.configuration, form.purpose, form.credential, form.ticket]
     return sha256(msgspec.json.encode([whose, sorted(units), sorted(read), sorted(waits)]))
 
@@ -248,7 +246,7 @@ def standing_of(core: Core, run: str) -> RunStanding | None:
         _is_here(core, each) or _is_overtaken(core, each) or _is_observed(core, each) for each in held.steps
     ):
         return RunStanding(run, "ready", steps)
-    waits = any(said.outcome in _UNDECIDED for said in steps.values())
+    waits = any(said.outcome in UNSETTLED for said in steps.values())
     return RunStanding(run, "waits" if waits else "decided", steps)
 
 

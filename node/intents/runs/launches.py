@@ -22,10 +22,10 @@ from comity.node.client.launch_forms import (
 )
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
-from comity.node.facts.answers import UNGOVERNED
+from comity.node.facts.answers import PERMITTED, UNGOVERNED, UNSETTLED
 from comity.node.facts.evidence import has_device
 from comity.node.intents.deciding.decisions import Part, answer, drafted, is_under_observation, submit
-from comity.node.intents.deciding.forecasts import explain_jointly
+from comity.node.intents.deciding.forecasts import explain_step
 from comity.node.intents.drafting.authorities import Defaults
 from comity.node.intents.drafting.drafts import Draft, case_of
 from comity.node.intents.runs import holding
@@ -161,7 +161,7 @@ def submit_unit(
         if asked.context is not None and any(has_device(each, asked.context) for each in core.coalitions):
             # The run has no process yet that could attest. If nothing else is missing, the step asks by itself.
             everybody = frozenset(name for each in core.coalitions for name in each.holdings.epoch.members)
-            if explain_unit(core, form, unit, defaults, everybody).outcome in ("execute", "restrict"):
+            if explain_unit(core, form, unit, defaults, everybody).outcome in PERMITTED:
                 return UNGOVERNED
             asked = replace(asked, context=replace(asked.context, device=""))
         parts = drafted(core, asked, defaults) if form.recurring else []
@@ -206,7 +206,7 @@ def explain_unit(
     try:
         if is_under_observation(core, asked):
             return ExplainAnswer(outcome="ungoverned")
-        return explain_jointly(core, asked, defaults, reachable)
+        return explain_step(core, asked, defaults, reachable)
     except Refused as exc:
         return ExplainAnswer(
             outcome="defer" if exc.code in WAITING else "refuse", causes=[_term(exc)], needs=[]
@@ -225,7 +225,7 @@ def standing_of(core: Core, run: str) -> RunStanding:
                 steps[row.step] = answer(each, row.intent)
     if not steps:
         return RunStanding(run, "unknown")
-    waits = any(said.outcome in ("defer", "held") for said in steps.values())
+    waits = any(said.outcome in UNSETTLED for said in steps.values())
     return RunStanding(run, "waits" if waits else "decided", steps)
 
 

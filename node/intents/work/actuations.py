@@ -1,4 +1,11 @@
-"""Records what became of an output: it is promoted or discarded. The bridge hashes, and the node checks the permit."""
+"""Records that an output is promoted or discarded, in each coalition that has decided on it.
+
+The bridge hashes, and the node checks the permit. All coalitions check a request before the first one writes. The first
+is one with partners if there is any, and the bridge gets its ids and its sidecars. If the node stops between two
+stores, `comity.node.maintenance.twins` writes the missing records at its next start.
+
+Spec: docs/spec/crossing.md section 4.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +24,7 @@ from comity.node.client.forms import (
 )
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import Core
+from comity.node.core.crossed import together
 from comity.node.facts.assets import asset_id
 from comity.node.facts.permit_use import (
     permitted_slot,
@@ -25,6 +33,7 @@ from comity.node.facts.permit_use import (
     require_nothing_adverse,
     require_within,
 )
+from comity.node.intents.deciding.decisions import Linked, deciders_of
 from comity.node.intents.work.sidecars import sidecar_for
 from comity.node.messages.misfits import misfit
 from comity.node.messages.terms import cause_of
@@ -45,7 +54,7 @@ from comity.protocol.execution import (
 )
 from comity.protocol.extracts import source_of
 from comity.protocol.spelling import column_spelled
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 from comity.protocol.ways import way_in
 
 CHECKS_MAX: Final = 64
@@ -70,7 +79,50 @@ def actuate(core: Core, form: ActuationForm, *, repeats: bool = False) -> Actuat
     """
     if len(form.also) > STARTED_TOGETHER_MAX:
         raise Refused("form_invalid", f"also: more than {STARTED_TOGETHER_MAX} versions", 422)
-    versions = _recordable(core, form, repeats=repeats)
+    (first, own), *others = _deciders(core, form)
+    forms = [replace(v, intent=own.hex()) if v.intent == form.intent else v for v in (form, *form.also)]
+    twins: dict[Core, list[ActuationForm]] = {}
+    for each, its in others:
+        started = _starts(each, its, first, form)
+        twins[each] = [replace(v, intent=its.hex(), start=_start_of(started, v.partition)) for v in forms]
+    counts = (_count_recordable(each, listed, repeats=repeats) for each, listed in twins.items())
+    made = _recorded(first, forms[: min(counts, default=len(forms))], repeats=repeats)
+    for each, listed in twins.items():
+        left = listed[: len(made)]
+        while left:
+            del left[: len(_recorded(each, left, repeats=repeats))]
+    return replace(made[0], also=made[1:])
+
+
+def _deciders(core: Core, form: ActuationForm | DiscardForm) -> Linked:
+    return deciders_of(together(core, id_in_form(form.intent, "intent")), asset_id(core, form.asset))
+
+
+def _starts(
+    core: Core, intent: bytes, first: Core, form: ActuationForm | DiscardForm
+) -> list[VerifiedRecord[Start]]:
+    """The starts of an asset under an intent, by the run that has the start of a form. The newest comes first."""
+    named = first.holdings.get(id_in_form(form.start, "start"), Start)
+    if named is None:
+        raise Refused("start_unknown", "no such start of this intent", 404)
+    found = [
+        each
+        for permit in only(Permit, core.holdings.about(intent))
+        for each in only(Start, core.holdings.under(permit.id))
+        if each.member == core.identity.member
+        and (each.body.asset, each.body.run.run) == (named.body.asset, named.body.run.run)
+    ]
+    return sorted(found, key=lambda each: (each.header.at, each.body.attempt), reverse=True)
+
+
+def _start_of(started: Sequence[VerifiedRecord[Start]], partition: str) -> str:
+    """The id of the newest start of a partition; an id that no record has if there is none."""
+    return next((each.id for each in started if each.body.covers(partition)), bytes(32)).hex()
+
+
+def _recorded(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) -> list[ActuationAnswer]:
+    """Record versions in one coalition, as many as may be recorded and as one answer holds."""
+    versions = _recordable(core, forms, repeats=repeats)
     made: list[ActuationAnswer] = []
     size = longest = 0
     with core.store.batch(durable=True):
@@ -90,17 +142,16 @@ def actuate(core: Core, form: ActuationForm, *, repeats: bool = False) -> Actuat
             if len(done) < len(some):
                 break
     core.tell_news()
-    first, *also = made
-    return replace(first, also=also)
+    return made
 
 
-def count_recordable(core: Core, form: ActuationForm, *, repeats: bool = False) -> int:
+def _count_recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) -> int:
     """The number of versions that `actuate` could record. Nothing is written.
 
     Raises:
         Refused: as `actuate`.
     """
-    versions = _recordable(core, form, repeats=repeats)
+    versions = _recordable(core, forms, repeats=repeats)
     for count, each in enumerate(versions):
         try:
             _actuation(core, each, "promoted")
@@ -133,13 +184,13 @@ class _Version:
     held: AnyRecord | None = None
 
 
-def _recordable(core: Core, form: ActuationForm, *, repeats: bool) -> list[_Version]:
+def _recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) -> list[_Version]:
     """The versions of a request, up to the first that may not be recorded.
 
     Raises:
         Refused: as `actuate`, for the first version.
     """
-    asset, _, permit, intent = _begun(core, form)
+    asset, _, permit, intent = _begun(core, forms[0])
     if way_in(intent.header.realm) == "dry_run":
         raise Refused("not_permitted", "a dry run is verified and taken away: it promotes nothing")
     if source_of(asset) and core.holdings.edition >= Edition.THIRD:
@@ -151,7 +202,7 @@ def _recordable(core: Core, form: ActuationForm, *, repeats: bool) -> list[_Vers
     found: list[_Version] = []
     # No record of others arrives during this call, so one look serves all versions.
     looked = False
-    for each in (form, *form.also):
+    for each in forms:
         try:
             begun = _begun(core, each)
             if (begun[0], begun[2].id) != (asset, permit.id):
@@ -232,14 +283,33 @@ def discard(core: Core, form: DiscardForm, *, repeats: bool = False) -> DiscardA
     Raises:
         Refused: `start_unknown`, `permit_used`, `actuation_unwritable`.
     """
-    staged, said = discard_records(core, form, repeats=repeats)
+    (first, own), *others = _deciders(core, form)
+    forms = {first: replace(form, intent=own.hex())}
+    for each, its in others:
+        started = _start_of(_starts(each, its, first, form), form.partition)
+        forms[each] = replace(form, intent=its.hex(), start=started)
+    records = {each: _discard_records(each, asked, repeats=repeats) for each, asked in forms.items()}
+    stored = [_discarded(each, *signed) for each, signed in records.items()]
+    return stored[0]
+
+
+def discard_twin(core: Core, form: DiscardForm) -> None:
+    """Record in one coalition a discard that another one has recorded.
+
+    Raises:
+        Refused: as `discard`.
+    """
+    _discarded(core, *_discard_records(core, form, repeats=False))
+
+
+def _discarded(core: Core, staged: SignedRecord, said: SignedRecord) -> DiscardAnswer:
     admission = core.admit([staged, said], own=True, durable=True)
     if admission.rejected:
         raise Refused("actuation_unwritable", misfit(admission.rejected[0][1]), 422)
     return DiscardAnswer(actuation=staged.id.hex(), verification=said.id.hex())
 
 
-def discard_records(core: Core, form: DiscardForm, *, repeats: bool) -> tuple[SignedRecord, SignedRecord]:
+def _discard_records(core: Core, form: DiscardForm, *, repeats: bool) -> tuple[SignedRecord, SignedRecord]:
     """The actuation and the verification of a discard. Nothing is written.
 
     Raises:

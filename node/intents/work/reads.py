@@ -2,31 +2,33 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import replace
 from typing import Final
 
 from comity.attestation.machines.aftermath import taken_back
 from comity.node.client.forms import ReadAnswer, ReadForm, TermForm
 from comity.node.client.problems import id_in_form
 from comity.node.core.core import Core
+from comity.node.core.crossed import crossed_by, together
 from comity.node.core.heads import standing_heads
-from comity.node.facts.assets import asset_id
+from comity.node.facts.assets import asset_id, governs
 from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.facts.versions import lineage_problem
+from comity.node.intents.drafting.deciders import newest_heads
 from comity.node.intents.work.sidecars import admit_sidecar, sidecar_for
-from comity.node.intents.work.version_words import of_another, run_of, slot_words, version_words, whereabouts
+from comity.node.messages.escaping import named
 from comity.node.messages.terms import cause_form
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Actuation, Intent
-from comity.protocol.verified import AnyRecord
+from comity.protocol.execution import Actuation, Intent, RunReference, Start
+from comity.protocol.toml_values import date_of
+from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 _FAILED_CHECK: Final = frozenset({"observation_failed"})
 
 
-def read(core: Core, form: ReadForm, wanted: bytes | None = None) -> ReadAnswer:
-    """Whether the bytes of an input may be deserialised: a valid actuation has to say that they were made.
-
-    Args:
-        wanted: the version, if another coalition of this node has decided on it.
+def read(core: Core, form: ReadForm) -> ReadAnswer:
+    """Whether the bytes of an input may be deserialised. Each coalition with a record of the version has to admit them.
 
     Raises:
         Refused: the form is malformed. That the bytes are not admitted is an answer, not an error.
@@ -37,14 +39,57 @@ def read(core: Core, form: ReadForm, wanted: bytes | None = None) -> ReadAnswer:
         pointed = admit_sidecar(core, form.sidecar)
     except DecodeError as exc:
         return _not_admitted("sidecar_unreadable", detail=str(exc)[:200])
-    intent = core.requester.pursuit(id_in_form(form.intent, "intent")) if form.intent else None
-    if wanted is None and intent is not None:
-        wanted = read_by(core, intent.intent.body, asset, form.partition)
-    elif wanted is None:
-        heads = standing_heads(core.store, core.holdings, asset, form.partition, read_in(core, form))
-        wanted = heads[0].actuation if heads else pointed
-    if wanted is None:
+    wanted = _wanted(core, form, asset, pointed)
+    if not wanted:
         return _not_admitted("lineage_missing", asset=asset)
+    with_partners_first = sorted(wanted, key=lambda each: each.is_alone)
+    answers = [_verified(each, form, digest, wanted[each], pointed) for each in with_partners_first]
+    if refusal := next((each for each in answers if not each.admitted), None):
+        return refusal
+    unrecorded = [
+        each.name for each in core.coalitions.present() if each not in wanted and governs(each, asset)
+    ]
+    return replace(answers[0], unrecorded_in=unrecorded)
+
+
+def _wanted(core: Core, form: ReadForm, asset: str, pointed: bytes | None) -> dict[Core, bytes]:
+    """The version that has to be read, by its id in each coalition that has a record of it.
+
+    That is the version that the decision rested on. Without a decision it is the newest, or else that of the sidecar.
+    """
+    linked = together(core, id_in_form(form.intent, "intent")) if form.intent else []
+    intents = {
+        each: pursuit.intent for each, own in linked if (pursuit := each.requester.pursuit(own)) is not None
+    }
+    if intents:
+        return _decided_on(intents, asset, form.partition)
+    newest = newest_heads(core.coalitions, asset, form.partition, read_in(core, form))
+    if newest or pointed is None:
+        return newest
+    for each in core.coalitions.present():
+        governance = each.holdings.governance()
+        if governance is None or governance.governs(asset):
+            return {each: pointed}
+    return {core: pointed}
+
+
+def _decided_on(
+    intents: Mapping[Core, VerifiedRecord[Intent]], asset: str, partition: str
+) -> dict[Core, bytes]:
+    """The version of an input that the intents of a step name, or that has crossed into one of them."""
+    wanted: dict[Core, bytes] = {}
+    for core, intent in intents.items():
+        if (named := _read_by(core, intent.body, asset, partition)) is not None:
+            wanted[core] = named
+        for slot in (slot for slots in crossed_by(core, intent.id).values() for slot in slots):
+            if slot[1:3] == (asset, partition):
+                wanted = {holder: made.id for holder, made in core.coalitions.versions_in(slot)} | wanted
+    return wanted
+
+
+def _verified(core: Core, form: ReadForm, digest: bytes, wanted: bytes, pointed: bytes | None) -> ReadAnswer:
+    """Whether a valid actuation of one coalition says that the bytes were made."""
+    asset = asset_id(core, form.asset)
     actuation = core.holdings.get(wanted, Actuation)
     if actuation is None:
         return _not_admitted("lineage_missing", asset=asset)
@@ -53,7 +98,7 @@ def read(core: Core, form: ReadForm, wanted: bytes | None = None) -> ReadAnswer:
     if problem is not None:
         return ReadAnswer(admitted=False, actuation=wanted.hex(), causes=[cause_form(problem.cause)])
     if (actuation.body.asset, actuation.body.partition) != (asset, form.partition):
-        return of_another(actuation.body, asset, form.partition)
+        return _of_another(actuation.body, asset, form.partition)
     content = actuation.body.content
     if content.bound_by != "nothing" and (content.digest, content.size) != (digest, form.size):
         return _changed(core, form, actuation, pointed)
@@ -70,12 +115,12 @@ def read(core: Core, form: ReadForm, wanted: bytes | None = None) -> ReadAnswer:
 def _changed(core: Core, form: ReadForm, wanted: AnyRecord, pointed: bytes | None) -> ReadAnswer:
     """The answer for bytes that are not the wanted ones: of another slot or generation, or changed later."""
     body: Actuation = wanted.body
-    words = slot_words(body.asset, body.partition)
+    words = _slot_words(body.asset, body.partition)
     parameters: dict[str, int | str] = {"asset": body.asset, "writer": wanted.member}
     if body.partition:
         parameters["partition"] = body.partition
-    parameters |= {"generation": body.generation, "run": run_of(core, wanted).run}
-    message = f"the bytes of {words} are not those that {wanted.member} made: {version_words(core, wanted)}"
+    parameters |= {"generation": body.generation, "run": _run_of(core, wanted).run}
+    message = f"the bytes of {words} are not those that {wanted.member} made: {_version_words(core, wanted)}"
     cause = TermForm("content_changed", parameters, message=message)
     beside = core.holdings.get(pointed, Actuation)
     if beside is None:
@@ -86,9 +131,9 @@ def _changed(core: Core, form: ReadForm, wanted: AnyRecord, pointed: bytes | Non
         rolled_back = same_slot and _is_rolled_back(core, beside)
         if rolled_back or lineage_problem(core, beside) is None:
             if not same_slot:
-                return of_another(other, body.asset, body.partition)
-            where = whereabouts(core, beside, wanted)
-            found, needed = version_words(core, beside), version_words(core, wanted)
+                return _of_another(other, body.asset, body.partition)
+            where = _whereabouts(core, beside, wanted)
+            found, needed = _version_words(core, beside), _version_words(core, wanted)
             message = (
                 f"generation {other.generation} of {words} was rolled back, to generation {body.generation}"
                 if rolled_back
@@ -118,7 +163,7 @@ def read_in(core: Core, form: ReadForm) -> str:
     return form.realm or usual_realm(core)
 
 
-def read_by(core: Core, intent: Intent, asset: str, partition: str) -> bytes | None:
+def _read_by(core: Core, intent: Intent, asset: str, partition: str) -> bytes | None:
     """The actuation that the decision rested on. If there are several versions, only that one may be read."""
     inputs = intent.inputs()
     # Mostly it is the newest. A search would load the records of all partitions, for each partition.
@@ -128,3 +173,43 @@ def read_by(core: Core, intent: Intent, asset: str, partition: str) -> bytes | N
         if record is not None and (record.body.asset, record.body.partition) == (asset, partition):
             return actuation_id
     return None
+
+
+def _version_words(core: Core, made: AnyRecord) -> str:
+    """Name a version by its generation, its time and the run that made it. No record says where its file lies."""
+    run = _run_of(core, made)
+    step = f", step {named(run.step)}" if run.step else ""
+    body: Actuation = made.body
+    by = f"run {named(run.run)} of {named(run.orchestrator)}{step}"
+    return f"generation {body.generation}, made {date_of(made.header.at)} by {by}"
+
+
+def _whereabouts(core: Core, found: AnyRecord, wanted: AnyRecord) -> str:
+    """The end of the sentence that says that one version was found and another one is wanted."""
+    if wanted.member != core.identity.member:
+        return ""
+    is_newer = found.member == wanted.member and found.body.generation > wanted.body.generation
+    if is_newer and any(each.backup <= found.header.at <= each.at for each in core.restored.read()):
+        return ". This node was restored from a backup that is older than these bytes: make the asset again"
+    # Two programs may make one asset, each in a folder of its own.
+    return ", and lies where that run writes"
+
+
+def _run_of(core: Core, made: AnyRecord) -> RunReference:
+    """The run that made a version: the one that began the work. It may continue the run of the intent."""
+    started = core.holdings.get(made.body.start, Start)
+    return started.body.run if started is not None else RunReference(orchestrator="", run="")
+
+
+def _of_another(made: Actuation, asset: str, partition: str) -> ReadAnswer:
+    """The answer for genuine bytes of another asset or partition."""
+    wanted, found = _slot_words(asset, partition), _slot_words(made.asset, made.partition)
+    parameters: dict[str, int | str] = {"asset": asset, "made": made.asset}
+    if made.partition or partition:
+        parameters |= {"partition": partition, "made_partition": made.partition}
+    message = f"these are the genuine bytes of {found}, not of {wanted}"
+    return ReadAnswer(admitted=False, causes=[TermForm("lineage_of_another", parameters, message=message)])
+
+
+def _slot_words(asset: str, partition: str) -> str:
+    return f"partition {partition} of {asset}" if partition else asset

@@ -1,6 +1,8 @@
-"""Begins the work on outputs. The record of a start is on disk before the work begins.
+"""Begins the work on outputs, in each coalition that has decided on them. The starts are on disk before the work.
 
-Spec: docs/spec/execution.md section 11.
+All coalitions check a request before the first one writes. The bridge gets the ids of the first.
+
+Spec: docs/spec/execution.md section 11, and docs/spec/crossing.md section 4.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client.forms import STARTED_TOGETHER_MAX, StartAnswer, StartForm
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import Core
+from comity.node.core.crossed import together
 from comity.node.core.heads import standing
 from comity.node.facts.assets import asset_id
 from comity.node.facts.permit_use import (
@@ -25,6 +28,7 @@ from comity.node.facts.permit_use import (
     require_free_slot,
     require_nothing_adverse,
 )
+from comity.node.intents.deciding import decisions
 from comity.node.intents.deciding.filing import begun_by_others, may_begin
 from comity.node.intents.drafting.drafts import RUN_CHARS
 from comity.node.store.head_names import filed_as
@@ -65,7 +69,38 @@ def start(core: Core, form: StartForm, since: int | None = None) -> StartAnswer:
         Refused: `not_permitted`, `permit_expired`, `permit_used`, `permit_of_another_run`, `slot_taken`,
             `adverse_held`, `voted_twice`, `attempts_used`; nothing is begun then.
     """
-    beginning, ready = _checked(core, form, since)
+    linked, asset = together(core, id_in_form(form.intent, "intent")), asset_id(core, form.asset)
+    decisions.require_permitted(linked, (asset, form.partition))
+    deciders = decisions.deciders_of(linked, asset)
+    run = form.run or _common_run(deciders)
+    checked = {
+        each: _checked(each, replace(form, intent=own.hex(), run=run), since) for each, own in deciders
+    }
+    count = min(len(ready) for _, ready in checked.values())
+    begun = [_written(each, beginning, ready[:count]) for each, (beginning, ready) in checked.items()]
+    # The step goes on without the outputs that wait.
+    decisions.withdraw_undecided(linked)
+    return begun[0]
+
+
+def start_twin(core: Core, form: StartForm) -> None:
+    """Begin in one coalition the outputs that another one has begun.
+
+    Raises:
+        Refused: as `start`.
+    """
+    _written(core, *_checked(core, form, None))
+
+
+def _common_run(deciders: decisions.Linked) -> str:
+    """The run that may begin under all intents of a step. After a crash, a later run may have filed some of them."""
+    runs = [
+        asked.body.run.run for each, own in deciders if (asked := each.holdings.get(own, Intent)) is not None
+    ]
+    return next((run for run in runs if all(may_begin(*each, run) for each in deciders)), "")
+
+
+def _written(core: Core, beginning: _Beginning, ready: Sequence[_Ready]) -> StartAnswer:
     answers: list[StartAnswer] = []
     written: list[SignedRecord] = []
     with core.store.batch(durable=True):
@@ -78,15 +113,6 @@ def start(core: Core, form: StartForm, since: int | None = None) -> StartAnswer:
         core.admit(written, own=True)
     first, *also = answers
     return replace(first, also=also)
-
-
-def count_ready(core: Core, form: StartForm, since: int | None = None) -> int:
-    """The number of partitions that `start` would begin. Nothing is written.
-
-    Raises:
-        Refused: as `start`.
-    """
-    return len(_checked(core, form, since)[1])
 
 
 def _checked(core: Core, form: StartForm, since: int | None) -> tuple[_Beginning, list[_Ready]]:

@@ -24,7 +24,7 @@ from comity.node.audit.rows import OUTCOMES, Row
 from comity.node.audit.sheets import line_of
 from comity.node.audit.templates import templates
 from comity.node.client import ActuationForm, OutputForm, StartForm, WithheldForm
-from comity.node.core import votes_cast
+from comity.node.core import answering
 from comity.node.maintenance.pruning import carry_out, open_store, plan
 from comity.protocol.governance import AssetRule, ColumnClass
 from command_line import comity
@@ -200,7 +200,7 @@ async def test_nobody_changes_a_report_unseen_and_neither_does_its_node(place: P
 
 
 async def test_a_deleted_decision_is_found_and_named(place: Path, monkeypatch) -> None:
-    monkeypatch.setattr(votes_cast, "VOTED_MAX", 2)
+    monkeypatch.setattr(answering, "VOTED_MAX", 2)
     async with month(place, busy=False) as m:
         for name in "abcde":
             await make(m.north, await m.ask(name, f"plain/{name}"), b"x")

@@ -15,7 +15,7 @@ from comity.attestation.machines.gathering import certificate_records
 from comity.attestation.machines.holdings import Holdings
 from comity.node.client.forms import CheckForm, ReadForm, StartForm, TermForm, VerificationForm
 from comity.node.client.problems import Refused
-from comity.node.core import aftermath
+from comity.node.core import unsettled
 from comity.node.core.outgoing import Wake
 from comity.node.intents.work import reads, reports, starts
 from comity.node.intents.work.sidecars import sidecar_for
@@ -274,7 +274,7 @@ async def test_a_version_that_comes_after_the_word_against_its_input_is_marked(a
 async def test_many_descendants_are_marked_in_turns(
     autojump: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(aftermath, "LOOKS_PER_TURN_MAX", 2)
+    monkeypatch.setattr(unsettled, "LOOKS_PER_TURN_MAX", 2)
     world = World(FOUR)
     async with running(world) as nodes:
         north = nodes[NORTH]
@@ -430,7 +430,7 @@ async def test_a_mark_stays_while_nobody_knows_what_became_of_an_input(autojump:
 
 
 def test_what_is_left_to_look_at_wakes_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(aftermath, "LOOKS_PER_TURN_MAX", 1)
+    monkeypatch.setattr(unsettled, "LOOKS_PER_TURN_MAX", 1)
     world = World(FOUR)
     south = world[SOUTH]
     core = still(world, NORTH)

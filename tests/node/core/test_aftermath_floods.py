@@ -9,7 +9,7 @@ import pytest
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.machines.aftermath import MARKS_MAX, against
-from comity.node.core import aftermath
+from comity.node.core import unsettled
 from comity.node.core.core import Core
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation, Content, Metering, Observation
@@ -95,7 +95,7 @@ def test_who_goes_on_finding_an_input_wrong_and_sound_has_nobody_write_without_e
 def test_who_has_no_say_over_a_version_has_nobody_look_at_all_that_was_made_from_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(aftermath, "LOOKS_PER_TURN_MAX", 2)
+    monkeypatch.setattr(unsettled, "LOOKS_PER_TURN_MAX", 2)
     world = World(FOUR)
     core, source, made = used(world, 9)
     core.admit([world[BOARD].observe(source.id, "failed")])

@@ -191,7 +191,7 @@ async def test_what_waits_is_taken_up_after_a_restart_whatever_was_decided_since
 
 async def file(node: RunningNode, world: World, form: StepForm) -> StepAnswer:
     """Ask, and wait for no vote."""
-    return await node.service.call(lambda: steps.submit(node.core, form, defaults(world, node.name)))
+    return await node.service.call(lambda: decisions.submit(node.core, form, defaults(world, node.name)))
 
 
 def asked(core: Core, answer: StepAnswer) -> Pursuit:

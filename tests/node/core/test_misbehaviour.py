@@ -21,7 +21,6 @@ from comity.node.core.core import Core
 from comity.node.facts import versions
 from comity.node.facts.permit_use import is_spoken_against
 from comity.node.intents.deciding import decisions
-from comity.node.intents.deciding import filing as steps
 from comity.node.intents.drafting import authorities
 from comity.node.intents.work import actuations, starts
 from comity.node.views import node_state as views
@@ -57,7 +56,7 @@ def step(output: str) -> StepForm:
 async def decided(node: RunningNode, world: World, form: StepForm) -> StepAnswer:
     credential = world[node.name].credentials["automation/main"][1].id
     defaults = authorities.Defaults(purpose="care", credential=credential)
-    answer = await node.service.call(lambda: steps.submit(node.core, form, defaults))
+    answer = await node.service.call(lambda: decisions.submit(node.core, form, defaults))
     intent = bytes.fromhex(answer.intent)
 
     def settled() -> bool:

@@ -9,7 +9,7 @@ import trio.testing
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.machines import requester
 from comity.node.client.forms import OutputForm, StepForm
-from comity.node.intents.deciding import filing as steps
+from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import authorities
 from comity.node.store.port import QUERY_ROWS_MAX
 from comity.node.views import node_state as views
@@ -35,7 +35,7 @@ async def submit(
     defaults = authorities.Defaults(
         purpose="care", credential=world[NORTH].credentials["automation/main"][1].id
     )
-    answer = await node.service.call(lambda: steps.submit(node.core, form, defaults))
+    answer = await node.service.call(lambda: decisions.submit(node.core, form, defaults))
     return bytes.fromhex(answer.intent)
 
 

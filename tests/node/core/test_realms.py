@@ -12,7 +12,7 @@ import trio
 from comity.node.client.forms import InputForm, ReadForm, StepForm
 from comity.node.core.heads import standing_heads
 from comity.node.facts import published_assets, targets, unnamed_runs
-from comity.node.intents.deciding import filing
+from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting.authorities import Defaults
 from comity.node.intents.work import reads
 from comity.node.store.port import Head
@@ -109,7 +109,7 @@ async def test_a_check_in_a_preview_is_told_to_look_there(autojump: object) -> N
             credential = world[NORTH].credentials[who][1].id.hex()
             inputs = [InputForm("plain/a")]
             form = StepForm("dagster", "1", "check", "job", "00" * 32, [], inputs, credential=credential)
-            return filing.submit(north.core, form, Defaults("care", None))
+            return decisions.submit(north.core, form, Defaults("care", None))
 
         assert told("automation/main").apart == ""
         realm = told(PREVIEWS).apart

@@ -9,7 +9,7 @@ import trio
 
 from comity.attestation.machines.requester import HURRIES_MAX
 from comity.node.client.forms import InputForm, OutputForm, StepForm
-from comity.node.intents.deciding import filing as steps
+from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import authorities
 from comity.node.intents.work import actuations, starts
 from comity.protocol.identifiers import sha256
@@ -36,7 +36,7 @@ def form(output: str, *inputs: str) -> StepForm:
 async def submit(node: RunningNode, world: World, wanted: StepForm) -> bytes:
     credential = world[node.name].credentials["automation/main"][1].id
     defaults = authorities.Defaults(purpose="care", credential=credential)
-    answer = await node.service.call(lambda: steps.submit(node.core, wanted, defaults))
+    answer = await node.service.call(lambda: decisions.submit(node.core, wanted, defaults))
     return bytes.fromhex(answer.intent)
 
 

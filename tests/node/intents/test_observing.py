@@ -17,7 +17,7 @@ from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm
 from comity.node.client.observed import EVERYTHING, Observed
 from comity.node.client.problems import Refused
-from comity.node.intents.deciding.filing import submit
+from comity.node.intents.deciding.decisions import submit
 from comity.node.intents.drafting.authorities import Defaults
 from comity.node.intents.drafting.drafts import is_observed
 from comity.node.intents.runs.holding import remember

@@ -31,8 +31,7 @@ from comity.node.core.heads import standing_heads
 from comity.node.core.intent_state import TERMS_KEPT_MAX, IntentState, decode_state
 from comity.node.facts.answers import reason_of
 from comity.node.intents.deciding import decisions
-from comity.node.intents.deciding import filing as steps
-from comity.node.intents.deciding.explanations import explain_step
+from comity.node.intents.deciding.forecasts import explain_step
 from comity.node.intents.drafting import authorities
 from comity.node.intents.drafting.purposes import purpose_of
 from comity.node.intents.drafting.ways import _choice, ways_that_serve
@@ -94,7 +93,7 @@ def defaults(world: World, name: str) -> authorities.Defaults:
 
 
 async def asked(node: RunningNode, world: World, step: StepForm) -> StepAnswer:
-    answer = await node.service.call(lambda: steps.submit(node.core, step, defaults(world, node.name)))
+    answer = await node.service.call(lambda: decisions.submit(node.core, step, defaults(world, node.name)))
     intent = bytes.fromhex(answer.intent)
 
     def settled() -> bool:
@@ -211,7 +210,7 @@ async def test_what_is_made_apart_is_seen_there_alone(autojump: object) -> None:
 
         async def staged(run: str) -> bytes:
             answer = await north.service.call(
-                lambda: steps.submit(north.core, form("plain/a", run=run), production)
+                lambda: decisions.submit(north.core, form("plain/a", run=run), production)
             )
             intent = bytes.fromhex(answer.intent)
             await until(lambda: decisions.answer(north.core, intent).outcome == "execute")
@@ -262,7 +261,7 @@ async def test_what_was_wrong_apart_is_over_once_it_was_made_for_all(autojump: o
         await until(lambda: [each.newest for each in own_wrong(north.core)] == [True])
         production = authorities.Defaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
         anew = await north.service.call(
-            lambda: steps.submit(north.core, form("plain/a", run="2"), production)
+            lambda: decisions.submit(north.core, form("plain/a", run="2"), production)
         )
         await until(lambda: decisions.answer(north.core, bytes.fromhex(anew.intent)).outcome == "execute")
         await made(north, decisions.answer(north.core, bytes.fromhex(anew.intent)))
@@ -289,7 +288,7 @@ async def test_a_step_goes_on_in_the_way_in_which_it_was_asked_for(autojump: obj
     async with running(world) as nodes:
         north = nodes[NORTH]
         production = authorities.Defaults("survival_study", world[NORTH].credentials["automation/main"][1].id)
-        answer = await north.service.call(lambda: steps.submit(north.core, form("plain/a"), production))
+        answer = await north.service.call(lambda: decisions.submit(north.core, form("plain/a"), production))
         intent = bytes.fromhex(answer.intent)
         await until(lambda: decisions.answer(north.core, intent).outcome == "execute")
         await made(north, decisions.answer(north.core, intent))
@@ -320,7 +319,7 @@ async def test_every_answer_says_which_ways_were_looked_at(autojump: object) -> 
         assert [way for way, _, _ in tried(first)] == ["dry_run", "isolated", "staged"]
         assert first.ways[0].causes[0].message
         assert first.way_reason == "it is the least harmful way that would be permitted"
-        again = await north.service.call(lambda: steps.submit(north.core, step, defaults(world, NORTH)))
+        again = await north.service.call(lambda: decisions.submit(north.core, step, defaults(world, NORTH)))
         assert (again.intent, again.ways, again.way_reason) == (first.intent, first.ways, first.way_reason)
         shown = views.intent(north.core, bytes.fromhex(first.intent))
         assert [each["way"] for each in shown["ways"]] == ["dry_run", "isolated", "staged"]
@@ -409,7 +408,7 @@ async def test_a_step_that_can_work_in_no_way_that_serves_is_told_so(autojump: o
     world = world_of("dry_run", "isolated")
     core = still(world, NORTH)
     with pytest.raises(Refused) as caught:
-        steps.submit(core, form("plain/a", isolates=False), defaults(world, NORTH))
+        decisions.submit(core, form("plain/a", isolates=False), defaults(world, NORTH))
     assert caught.value.code == "way_not_possible"
     assert "dry_run, isolated" in caught.value.message
 

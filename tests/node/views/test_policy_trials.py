@@ -17,7 +17,7 @@ from comity.node.client.governance_forms import (
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.outgoing import OutgoingAsk
-from comity.node.intents.deciding import filing
+from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting.authorities import Defaults
 from comity.node.views.policy_trials import PAGE_DECISIONS, drafted, try_decisions
 from comity.protocol.encoding import encode
@@ -46,7 +46,7 @@ def decide(core: Core, world: World, output: str) -> None:
     """A step that this organization decides alone."""
     credential = world[NORTH].credentials["automation/main"][1].id
     form = StepForm("dagster", "run", output, "job", DIGEST, outputs=[OutputForm(output)], context=CONTEXT)
-    filing.submit(core, form, Defaults("care", credential))
+    decisions.submit(core, form, Defaults("care", credential))
     for message in core.drain():
         if isinstance(message, OutgoingAsk):
             core.vote_for_self(message)

@@ -22,7 +22,6 @@ from comity.node.client.forms import (
 )
 from comity.node.client.problems import Refused
 from comity.node.intents.deciding import decisions
-from comity.node.intents.deciding import filing as steps
 from comity.node.intents.drafting import authorities
 from comity.node.intents.work.actuations import actuate
 from comity.node.intents.work.starts import start
@@ -61,7 +60,7 @@ async def decided(node: RunningNode, world: World, output: str, *inputs: str, **
     )
     credential = world[node.name].credentials["automation/main"][1].id
     defaults = authorities.Defaults("care", credential)
-    answer = await node.service.call(partial(steps.submit, node.core, form, defaults))
+    answer = await node.service.call(partial(decisions.submit, node.core, form, defaults))
     intent = bytes.fromhex(answer.intent)
 
     def settled() -> bool:
