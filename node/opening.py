@@ -36,10 +36,12 @@ from comity.node.telemetry.metrics import Metrics
 from comity.node.telemetry.watched_core import WatchedCore
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ComityError, ConfigError, StoreError, VerificationError
+from comity.protocol.execution import Actuation
 from comity.protocol.identifiers import DIGEST_BYTES
 from comity.protocol.limits import ASK_AHEAD_S
 from comity.protocol.records import decode_body
 from comity.protocol.toml_values import date_of
+from comity.protocol.verified import only
 
 if TYPE_CHECKING:
     pass
@@ -207,7 +209,7 @@ class _HomeCore(WatchedCore):
         own = (each for each in admission.admitted if each.member == self.identity.member)
         if self.keeper is not None:
             with _as_store_error():
-                self.keeper.add(each.body.asset for each in own if each.header.kind == "actuation")
+                self.keeper.add(each.body.asset for each in only(Actuation, own))
         return admission
 
 

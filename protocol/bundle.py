@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -24,8 +24,8 @@ from comity.protocol.execution import Ask, Intent
 from comity.protocol.governance import Epoch
 from comity.protocol.identifiers import Digest
 from comity.protocol.limits import BUNDLE_BYTES_MAX, BUNDLE_RECORDS_MAX, BUNDLE_TARGETS_MAX, RECORD_BYTES_MAX
+from comity.protocol.records import DecodedRecord, R
 from comity.protocol.relied import relied_on
-from comity.protocol.verified import VerifiedRecord
 
 _RecordBytes = Annotated[bytes, msgspec.Meta(max_length=RECORD_BYTES_MAX)]
 
@@ -89,7 +89,7 @@ def _record(data: bytes, what: str, index: int) -> SignedRecord:
         raise DecodeError(f"{what} {index}: {exc}") from exc
 
 
-def dependencies(record: VerifiedRecord[Any]) -> tuple[bytes, ...]:
+def dependencies(record: DecodedRecord[Form]) -> tuple[bytes, ...]:
     """The ids of the records without which this one cannot be checked, sorted.
 
     An intent does not depend on its inputs, because the ask names the records that it relies on. An ask also depends on
@@ -97,7 +97,7 @@ def dependencies(record: VerifiedRecord[Any]) -> tuple[bytes, ...]:
 
     Every bundle depends on the epoch's taxonomy and policies, so they are not listed here.
     """
-    body: Form = record.body
+    body = record.body
     wanted: set[bytes] = set()
     if record.authority is not None:
         wanted.add(record.authority)
@@ -110,14 +110,12 @@ def dependencies(record: VerifiedRecord[Any]) -> tuple[bytes, ...]:
     return tuple(sorted(wanted - {record.id}))
 
 
-def credentials_of(records: Iterable[VerifiedRecord[Any]]) -> tuple[bytes, ...]:
+def credentials_of(records: Iterable[DecodedRecord[Form]]) -> tuple[bytes, ...]:
     """The credentials of the intents among records. The inputs that an ask relies on were made under them."""
     return tuple(record.body.credential for record in records if isinstance(record.body, Intent))
 
 
-def closure(
-    targets: Iterable[bytes], find: Callable[[bytes], VerifiedRecord[Any] | None]
-) -> Iterator[tuple[bytes, VerifiedRecord[Any] | None]]:
+def closure(targets: Iterable[bytes], find: Callable[[bytes], R | None]) -> Iterator[tuple[bytes, R | None]]:
     """The ids of everything that the targets depend on, each with its record. None if a record could not be found."""
     queue = sorted(set(targets))
     seen = set(queue)
@@ -129,7 +127,7 @@ def closure(
             continue
         named = dependencies(record)
         if isinstance(record.body, Ask):
-            relied, lacking = relied_on(record, find(record.body.intent), find)
+            relied, lacking = relied_on(record.body, find(record.body.intent), find)
             named += (*relied, *lacking, *credentials_of(relied.values()))
         for dependency in named:
             if dependency not in seen:
@@ -138,10 +136,10 @@ def closure(
 
 
 def close(
-    targets: Iterable[bytes], find: Callable[[bytes], VerifiedRecord[Any] | None]
-) -> tuple[dict[bytes, VerifiedRecord[Any]], tuple[bytes, ...]]:
+    targets: Iterable[bytes], find: Callable[[bytes], R | None]
+) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
     """Everything that the targets depend on, and the ids that could not be found."""
-    found: dict[bytes, VerifiedRecord[Any]] = {}
+    found: dict[bytes, R] = {}
     missing: list[bytes] = []
     for record_id, record in closure(targets, find):
         if record is None:

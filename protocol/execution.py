@@ -120,6 +120,10 @@ class ItemClass(Form, frozen=True):
     column_notes: Annotated[tuple[ColumnNote, ...], msgspec.Meta(max_length=COLUMNS_MAX)] = ()
     crossings: Annotated[tuple[Crossing, ...], msgspec.Meta(max_length=CROSSINGS_MAX)] = ()
 
+    def all_inputs(self) -> frozenset[bytes]:
+        """The ids of the actuations that any of its items reads."""
+        return frozenset(chain(self.inputs, *(item.inputs for item in self.items if item.inputs)))
+
     def index_of(self, partition: str) -> int | None:
         """The index of the item for a partition; None if there is none.
 
@@ -173,8 +177,7 @@ class Intent(Form, frozen=True):
 
     def inputs(self) -> frozenset[bytes]:
         """The ids of all actuations that the work reads."""
-        of_items = (item.inputs for group in self.classes for item in group.items if item.inputs)
-        return frozenset(chain(*(group.inputs for group in self.classes), *of_items))
+        return frozenset(chain.from_iterable(group.all_inputs() for group in self.classes))
 
 
 class LaunchTicket(Form, frozen=True):

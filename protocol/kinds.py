@@ -185,6 +185,8 @@ _TABLE: Final = (
 
 KINDS: Final = MappingProxyType({kind.name: kind for kind in _TABLE})
 """Every kind by its name."""
+KIND_OF: Final = MappingProxyType({kind.form: kind.name for kind in _TABLE})
+"""The name of every kind, by the form of its body."""
 
 
 def kinds_with(trait: Trait) -> tuple[str, ...]:

@@ -9,19 +9,19 @@ Spec: docs/spec/decision.md section 1.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TypeAlias
 
+from comity.protocol.encoding import Form
 from comity.protocol.execution import Actuation, Ask, Intent, Permit
-from comity.protocol.verified import AnyRecord, VerifiedRecord
-
-Find: TypeAlias = Callable[[bytes], AnyRecord | None]
+from comity.protocol.records import DecodedRecord, R
 
 
-def lineage_of(actuations: Iterable[bytes], find: Find) -> tuple[dict[bytes, AnyRecord], tuple[bytes, ...]]:
+def lineage_of(
+    actuations: Iterable[bytes], find: Callable[[bytes], R | None]
+) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
     """The lineage of some actuations, by id, and the ids of its missing records."""
-    found: dict[bytes, AnyRecord | None] = {}
+    found: dict[bytes, R | None] = {}
 
-    def look(record_id: bytes) -> AnyRecord | None:
+    def look(record_id: bytes) -> R | None:
         if record_id not in found:
             found[record_id] = find(record_id)
         return found[record_id]
@@ -47,17 +47,17 @@ def lineage_of(actuations: Iterable[bytes], find: Find) -> tuple[dict[bytes, Any
 
 
 def relied_on(
-    ask: VerifiedRecord[Ask], intent: AnyRecord | None, find: Find
-) -> tuple[dict[bytes, AnyRecord], tuple[bytes, ...]]:
+    ask: Ask, intent: DecodedRecord[Form] | None, find: Callable[[bytes], R | None]
+) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
     """The records that an ask relies on, by id, and the ids of those that are missing.
 
     Args:
         intent: the one that the ask is for, if it is known.
     """
-    named = {i: find(i) for i in ask.body.relied}
+    named = {i: find(i) for i in ask.relied}
     held = {i: record for i, record in named.items() if record is not None}
     missing = named.keys() - held.keys()
-    if ask.body.lineage and intent is not None and isinstance(intent.body, Intent):
+    if ask.lineage and intent is not None and isinstance(intent.body, Intent):
         lineage, lacking = lineage_of(intent.body.inputs(), find)
         held |= lineage
         missing |= set(lacking)

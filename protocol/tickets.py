@@ -27,6 +27,8 @@ def is_second_run(one: AnyRecord, other: AnyRecord, ticket: AnyRecord) -> bool:
     """Whether two intents of one member are under one ticket that names no run, for different runs."""
     return (
         isinstance(ticket.body, LaunchTicket)
+        and isinstance(one.body, Intent)
+        and isinstance(other.body, Intent)
         and not ticket.body.run
         and one.member == other.member
         and ticket_named(one) == ticket_named(other) == ticket.id

@@ -7,52 +7,31 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, TypeAlias, TypeGuard, TypeVar
+from typing import Literal, TypeAlias, TypeGuard
 
 from comity.protocol.encoding import Form
-from comity.protocol.envelope import Header, SignedRecord
+from comity.protocol.errors import LocalProtocolError
+from comity.protocol.execution import Permit, Refusal
 from comity.protocol.limits import INT_MAX
-
-B_co = TypeVar("B_co", bound=Form, covariant=True)
-B = TypeVar("B", bound=Form)
+from comity.protocol.records import B, B_co, DecodedRecord
 
 Role: TypeAlias = Literal["members", "organization", "ballot", "node", "subject"]
 
 
 @dataclass(frozen=True, slots=True)
-class VerifiedRecord(Generic[B_co]):
+class VerifiedRecord(DecodedRecord[B_co]):
     """A record whose signature verified under a key that its author answers for.
 
     Attributes:
-        record: the record as it came.
-        body: its body in the form of its kind.
         role: which sort of the author's keys signed it.
         root_key: the id of the organization's key that the authority over the signing key comes from.
         valid_from, valid_until: when the signing key was in force, by every record between it and that root.
     """
 
-    record: SignedRecord
-    body: B_co
     role: Role
     root_key: bytes
     valid_from: int = 0
     valid_until: int = INT_MAX
-
-    @property
-    def id(self) -> bytes:
-        return self.record.id
-
-    @property
-    def header(self) -> Header:
-        return self.record.header
-
-    @property
-    def member(self) -> str:
-        return self.record.header.member
-
-    @property
-    def authority(self) -> bytes | None:
-        return self.record.header.authority
 
     def in_force(self, t: int) -> bool:
         """Whether the signing key was in force at `t`: from the first second to before the last."""
@@ -61,14 +40,29 @@ class VerifiedRecord(Generic[B_co]):
     def is_adverse(self) -> bool:
         return self.record.kind.is_adverse(self.record.header.outcome)
 
+    def as_a(self, form: type[B]) -> VerifiedRecord[B]:
+        """The same record, for a caller that knows its kind from an earlier check.
 
-AnyRecord: TypeAlias = VerifiedRecord[Any]
+        Raises:
+            LocalProtocolError: it is of another kind.
+        """
+        if not is_a(self, form):
+            raise LocalProtocolError(f"a record of kind {self.header.kind} was taken for {form.__name__}")
+        return self
+
+
+AnyRecord: TypeAlias = VerifiedRecord[Form]
 """A verified record of whatever kind."""
+Decision: TypeAlias = VerifiedRecord[Permit | Refusal]
 
 
 def is_a(record: AnyRecord | None, form: type[B]) -> TypeGuard[VerifiedRecord[B]]:
     """Whether there is a record, and its body has the form of a kind."""
     return record is not None and isinstance(record.body, form)
+
+
+def is_decision(record: AnyRecord | None) -> TypeGuard[Decision]:
+    return record is not None and isinstance(record.body, Permit | Refusal)
 
 
 def only(form: type[B], records: Iterable[AnyRecord | None]) -> list[VerifiedRecord[B]]:

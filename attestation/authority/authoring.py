@@ -21,6 +21,7 @@ from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import PRODUCTION
 from comity.protocol.kinds import KINDS
 from comity.protocol.limits import SALT_BYTES
+from comity.protocol.records import B
 from comity.protocol.verified import VerifiedRecord
 
 NO_SALT = bytes(SALT_BYTES)
@@ -105,7 +106,7 @@ class Author:
         )
 
     def write_verified(
-        self, directory: KeyDirectory, kind: str, body: Form, at: int, **header: Any
-    ) -> VerifiedRecord[Any]:
+        self, directory: KeyDirectory, kind: str, body: B, at: int, **header: Any
+    ) -> VerifiedRecord[B]:
         """As `write`, and verify the record: a node trusts its own records no more than those of others."""
-        return verify(self.write(kind, body, at, **header), directory)
+        return verify(self.write(kind, body, at, **header), directory).as_a(type(body))

@@ -21,7 +21,7 @@ from comity.protocol.identifiers import pattern_matches, pattern_within
 from comity.protocol.limits import CHAIN_MAX
 from comity.protocol.outcome import Need
 from comity.protocol.tickets import ticket_named
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
 
 Relied: TypeAlias = Mapping[bytes, AnyRecord]
 
@@ -80,7 +80,7 @@ def read_chain(
         link = relied.get(wanted)
         if link is None:
             return defer("credential_missing", Need(code="credential", parameters={"id": short(wanted)}))
-        if not isinstance(link.body, Credential):
+        if not is_a(link, Credential):
             return refuse("credential_wrong", id=short(wanted))
         if links:
             problem = _link_problem(links[-1], link)
@@ -175,9 +175,8 @@ def ticket_for(
     if own.subject_kind == "automation" and key_id(own.key) == intent.header.key:
         return None
     problems: list[Finding] = []
-    for record_id in sorted(relied):
-        record = relied[record_id]
-        if isinstance(record.body, LaunchTicket) and record.authority == chain.links[0].id:
+    for record in only(LaunchTicket, map(relied.get, sorted(relied))):
+        if record.authority == chain.links[0].id:
             problem = _ticket_problem(record, intent, chain, t)
             if problem is None:
                 return record

@@ -20,10 +20,10 @@ from comity.attestation.authority.signing import SUITES, key_id, key_problem
 from comity.attestation.authority.verification import KeyDirectory, verify, verify_epoch
 from comity.protocol.envelope import SignedRecord, assemble, decode_record
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.governance import Commit, Epoch, Member, PublicKey
+from comity.protocol.governance import Commit, Epoch, Member, Prepare, PublicKey
 from comity.protocol.limits import INT_MAX
 from comity.protocol.records import decode_body
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import VerifiedRecord
 
 BALLOT_KEYS: Final = "ballot_keys"
 """The field of an epoch that every reader has to know: an older one would wait for a unanimous successor."""
@@ -101,7 +101,7 @@ class EpochState:
             return False
         return certificate.header.at >= self.listed_since.get(member, INT_MAX)
 
-    def counts(self, said: AnyRecord) -> bool:
+    def counts(self, said: VerifiedRecord[Prepare | Commit]) -> bool:
         """Whether a `prepare` or `commit` is by a key that speaks for its member (`is_voice`)."""
         brought = said.body.certificate
         certificate = decode_record(brought) if brought else None
@@ -248,7 +248,7 @@ def commits_of(
         said: dict[str, tuple[bool, SignedRecord]] = {}
         for is_certified, _, commit in sorted(ballots[ballot], key=lambda each: each[:2]):
             with suppress(VerificationError, DecodeError):
-                if current.counts(verify(commit, directory)):
+                if current.counts(verify(commit, directory).as_a(Commit)):
                     said.setdefault(commit.header.member, (is_certified, commit))
         if len(said) >= current.quorum:
             first = sorted(said, key=lambda member: (said[member][0], member))[: current.quorum]

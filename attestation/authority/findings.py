@@ -7,11 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any
 
 from comity.protocol.execution import Actuation
 from comity.protocol.outcome import Cause, Extent, Mode, Need, Outcome, Parameter, normal, union
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.verified import AnyRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +27,7 @@ def short(record_id: bytes) -> str:
     return record_id.hex()[:16]
 
 
-def version_named(made: VerifiedRecord[Any] | None) -> dict[str, Parameter]:
+def version_named(made: AnyRecord | None) -> dict[str, Parameter]:
     """The parameters that name a version of an asset. Empty if the record is missing or is not an actuation."""
     if made is None or not isinstance(made.body, Actuation):
         return {}

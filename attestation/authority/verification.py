@@ -40,7 +40,7 @@ from comity.protocol.identifiers import member_of
 from comity.protocol.kinds import KINDS
 from comity.protocol.limits import INT_MAX
 from comity.protocol.records import decode_body
-from comity.protocol.verified import Role, VerifiedRecord
+from comity.protocol.verified import AnyRecord, Role, VerifiedRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +88,7 @@ class KeyDirectory:
             own = key_id(key)
             self._of_ballots[member.id, own] = KnownKey(member.id, key, "ballot", own)
 
-    def admit(self, verified: VerifiedRecord[Any]) -> None:
+    def admit(self, verified: AnyRecord) -> None:
         """Add the key that a verified node certificate or credential vouches for."""
         body = verified.body
         if isinstance(body, NodeCertificate | Credential):
@@ -123,9 +123,7 @@ class KeyDirectory:
         return next((i for i in _authorities_shown(record) if i not in self._vouched), None)
 
 
-def verify(
-    record: SignedRecord, directory: KeyDirectory, *, verified_before: bool = False
-) -> VerifiedRecord[Any]:
+def verify(record: SignedRecord, directory: KeyDirectory, *, verified_before: bool = False) -> AnyRecord:
     """Verify a record of any kind but an epoch under the keys of a directory.
 
     Args:

@@ -21,6 +21,7 @@ from comity.protocol.encoding import encode
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.execution import Vote
 from comity.protocol.identifiers import sha256
+from comity.protocol.verified import only
 
 NEWEST: Final = max(Edition)
 _RELEASED: Final = {
@@ -60,13 +61,10 @@ def results_digest(data: bytes, edition: Edition = NEWEST) -> bytes:
     """SHA-256 over the judgements of every vote of a bundle, in the order of their ids."""
     held, governances = read_unpinned(data, edition)
     results: list[bytes] = []
-    for record_id in sorted(held):
-        vote = held[record_id]
-        if not isinstance(vote.body, Vote):
-            continue
+    for vote in only(Vote, map(held.get, sorted(held))):
         judgement = judge(case_of(vote, held, governances[vote.body.epoch]))
         if isinstance(judgement, Fault):
-            raise LocalProtocolError(f"conformance vector {record_id.hex()[:16]}: {judgement.code}")
+            raise LocalProtocolError(f"conformance vector {vote.id.hex()[:16]}: {judgement.code}")
         results.append(encode({"expires": judgement.expires, "working": judgement.working}))
     return sha256(b"".join(results))
 

@@ -31,12 +31,12 @@ from comity.protocol.accountability import Misbehaviour
 from comity.protocol.bundle import Bundle, close, decode_bundle, governing_bodies
 from comity.protocol.contradictions import Slot, accused_by, slot_of
 from comity.protocol.editions import Edition
-from comity.protocol.encoding import encode
+from comity.protocol.encoding import Form, encode
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.execution import Actuation, Ask, Intent, Permit, Refusal, Start, Vote
 from comity.protocol.relied import relied_on
 from comity.protocol.toml_values import date_of
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
 
 Told: TypeAlias = Callable[[str, int, int], object]
 """Receives progress: the name of the stage, how many of its steps are done, and how many there are."""
@@ -134,10 +134,12 @@ def verify_bundle(
     )
 
 
-def _crossed_into(carrying: Iterable[Any], held: Mapping[bytes, AnyRecord]) -> set[str]:
+def _crossed_into(carrying: Iterable[Form], held: Mapping[bytes, AnyRecord]) -> set[str]:
     made = {(body.intent, body.asset) for body in carrying if isinstance(body, Actuation)}
     intents = {intent for intent, _ in made}
-    crossed = {(i, group.asset) for i in intents for group in held[i].body.classes if group.crossings}
+    crossed = {
+        (i, group.asset) for i in intents for group in held[i].as_a(Intent).body.classes if group.crossings
+    }
     return {asset for _, asset in made & crossed}
 
 
@@ -154,7 +156,7 @@ def _members_changed(epochs: Iterable[EpochState], pinned: int) -> Iterator[Memb
             yield MembersChanged(after.number, after.body.started, joined, left, rekeyed)
 
 
-def _notes(carrying: Iterable[Any], epochs: dict[bytes, EpochState]) -> Iterator[str]:
+def _notes(carrying: Iterable[Form], epochs: dict[bytes, EpochState]) -> Iterator[str]:
     """Notes on permits of an epoch from after the next epoch was drafted.
 
     Either the members signed the next epoch slowly, or somebody used old keys.
@@ -294,8 +296,7 @@ def _inputs_of(permit: Permit, held: dict[bytes, AnyRecord]) -> tuple[bytes, ...
     if not isinstance(intent, Intent) or not isinstance(ask, Ask):
         return ()
     classes = [intent.classes[c.index] for c in permit.claims if c.index < len(intent.classes)]
-    named = {i for group in classes for i in group.inputs}
-    named |= {i for group in classes for item in group.items for i in item.inputs}
+    named = {i for group in classes for i in group.all_inputs()}
     return tuple(named if ask.lineage else named.intersection(ask.relied))
 
 
@@ -318,14 +319,14 @@ def _check(
             epoch = epochs.get(body.epoch)
             intent = held[body.intent]
             ask = held[body.ask]
-            if epoch is None or not isinstance(intent.body, Intent) or not isinstance(ask.body, Ask):
+            if epoch is None or not is_a(intent, Intent) or not is_a(ask, Ask):
                 raise VerificationError("permit_wrong", "names no intent, ask or epoch", record.id)
             if ask.body.intent != intent.id or ask.body.t != body.t or ask.member != intent.member:
                 raise VerificationError("ask_mixed", "the ask is not about the intent", record.id)
-            if isinstance(body, Permit):
+            if is_a(record, Permit):
                 _raise(certificates.problem(record, intent, held, epoch), record)
             else:
-                _raise(refusal_problem(record, intent, held, epoch), record)
+                _raise(refusal_problem(record.as_a(Refusal), intent, held, epoch), record)
         case Start():
             permit = held[body.permit]
             if not isinstance(permit.body, Permit) or permit.member != record.member:
@@ -335,13 +336,13 @@ def _check(
             if record.header.at >= permit.body.expires:
                 raise VerificationError("permit_expired", "started after the permit's end", record.id)
         case Actuation():
-            _check_actuation(record, held, epochs, certificates)
+            _check_actuation(record.as_a(Actuation), held, epochs, certificates)
         case _:
             pass
 
 
 def _check_actuation(
-    record: AnyRecord,
+    record: VerifiedRecord[Actuation],
     held: dict[bytes, AnyRecord],
     epochs: dict[bytes, EpochState],
     certificates: Certificates,
@@ -379,7 +380,7 @@ def _rejudge(
     compiled: dict[tuple[bytes, bytes], Governance] = {}
     judged: _Judged = {}
     count = 0
-    votes = [held[i] for i in sorted(carrying) if isinstance(held[i].body, Vote)]
+    votes = only(Vote, map(held.get, sorted(carrying)))
     for vote in votes:
         told("judging votes again", count, len(votes))
         engine = vote.body.engine
@@ -398,15 +399,15 @@ def _rejudge(
 
 def case_of(vote: VerifiedRecord[Vote], held: dict[bytes, AnyRecord], governance: Governance) -> Case:
     """The case that a vote was cast on, from the records of a bundle."""
-    ask = held[vote.body.ask]
-    relied, _ = relied_on(ask, held[vote.body.intent], held.get)
+    ask, intent = held[vote.body.ask].as_a(Ask), held[vote.body.intent].as_a(Intent)
+    relied, _ = relied_on(ask.body, intent, held.get)
     relied.pop(vote.body.intent, None)
-    authorities = {r.authority for r in (held[vote.body.intent], ask, *relied.values())}
+    authorities = {r.authority for r in (intent, ask, *relied.values())}
     authorities |= {i for under in authorities_of_inputs(relied, held.get).values() for i in under}
     against = tuple(held[i] for i in vote.body.adverse)
     return Case(
         governance=governance,
-        intent=held[vote.body.intent],
+        intent=intent,
         ask=ask,
         relied=relied,
         candidates=against,

@@ -29,14 +29,14 @@ from comity.attestation.judgement.reporting_rights import (
 )
 from comity.protocol.accountability import Misbehaviour
 from comity.protocol.contradictions import slot_of
-from comity.protocol.execution import Actuation, Intent, Observation, Verification
+from comity.protocol.execution import Actuation, Ask, Intent, Observation, Verification
 from comity.protocol.governance import Credential, OwnerPolicy, Suspension
 from comity.protocol.kinds import kinds_with
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, CHAIN_MAX
 from comity.protocol.outcome import Parameter
 from comity.protocol.state import ORGANIZATION, TAKING_BACK, number_key
 from comity.protocol.tickets import is_second_run, ticket_named
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
 
 _LAPSING: Final = kinds_with("lapses")
 _REVOCABLE: Final = kinds_with("revocable")
@@ -125,7 +125,7 @@ def authorities_of_inputs(
 def weigh_adverse(
     candidates: Iterable[AnyRecord],
     intent: AnyRecord,
-    ask: AnyRecord | None,
+    ask: VerifiedRecord[Ask] | None,
     relied: Mapping[bytes, AnyRecord],
     known: Mapping[bytes, AnyRecord],
     speakers: Speakers,
@@ -163,13 +163,13 @@ def weigh_adverse(
             if record.id not in relied and len(effects.ids) == ADVERSE_PER_VOTE_MAX:
                 # A record that the vote cannot name has no effect: anyone who judges again sees only named records.
                 continue
-            if isinstance(record.body, Misbehaviour):
+            if is_a(record, Misbehaviour):
                 hit = _prove(record, relied, ask, effects)
             elif record.is_adverse():
                 subjects = reported if reporting else concerned
                 hit = _count(record, subjects, everything, speakers, effects, t)
                 hit = _mark(record, under, everything, effects, t) or hit
-            elif isinstance(record.body, Intent):
+            elif is_a(record, Intent):
                 hit = _second_run(record, intent, relied, effects)
             else:
                 hit = places.effect_of(record, effects)
@@ -339,7 +339,7 @@ def _mark(
 def _prove(
     proof: VerifiedRecord[Misbehaviour],
     relied: Mapping[bytes, AnyRecord],
-    ask: AnyRecord | None,
+    ask: VerifiedRecord[Ask] | None,
     effects: _Effects,
 ) -> bool:
     """Apply a proof of misbehaviour to the records that it shows. Returns whether the proof had an effect.

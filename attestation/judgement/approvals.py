@@ -19,7 +19,7 @@ from comity.attestation.authority.findings import Finding
 from comity.protocol.execution import Intent, Observation
 from comity.protocol.governance import Taxonomy
 from comity.protocol.outcome import Cause, Mode
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.verified import VerifiedRecord, only
 
 DECLINED: Final = "approval_declined"
 """The claim of a person who declines to give an approval. It counts neither for nor against the intent."""
@@ -38,9 +38,8 @@ def approvals_for(
     """The authority classes whose holders approved an intent, and notes on approvals that do not count."""
     classes: set[str] = set()
     notes: dict[str, Finding] = {}
-    for record_id in sorted(relied):
-        record = relied[record_id]
-        if not isinstance(record.body, Observation) or record.body.claim != "approval":
+    for record in only(Observation, map(relied.get, sorted(relied))):
+        if record.body.claim != "approval":
             continue
         found = _approver(record, intent, requester, relied, epoch, taxonomy, t)
         if isinstance(found, Chain):

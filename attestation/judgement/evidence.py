@@ -29,7 +29,7 @@ from comity.protocol.execution import Attestation, Challenge, ContextMeasurement
 from comity.protocol.governance import Endorsement, PublicKey, ReferenceValues
 from comity.protocol.identifiers import sha256
 from comity.protocol.limits import ASK_AHEAD_S, CHALLENGE_AGE_S_MAX, ENDORSEMENTS_MAX
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 
 AFFIRMING: Final = 2
 NONE: Final = 0
@@ -73,9 +73,8 @@ class _Held:
     def references(self) -> list[VerifiedRecord[ReferenceValues]]:
         return [
             record
-            for _, record in sorted(self.relied.items())
-            if isinstance(record.body, ReferenceValues)
-            and record.member in self.epoch.body.publishers
+            for record in only(ReferenceValues, map(self.relied.get, sorted(self.relied)))
+            if record.member in self.epoch.body.publishers
             and record.header.key in self.epoch.organization_keys(record.member)
             and (record.body.not_after == 0 or self.t < record.body.not_after)
         ]
@@ -90,10 +89,8 @@ class _Held:
         """The challenges of other members that evidence is bound to."""
         return [
             record
-            for i in evidence.challenges
-            if (record := self.relied.get(i)) is not None
-            and isinstance(record.body, Challenge)
-            and record.member != self.requester
+            for record in only(Challenge, map(self.relied.get, evidence.challenges))
+            if record.member != self.requester
             and record.root_key in self.epoch.organization_keys(record.member)
             and record.in_force(self.t)
         ]

@@ -16,13 +16,14 @@ from typing import Final, TypeAlias
 
 from comity.attestation.authority.findings import Finding, refuse
 from comity.attestation.judgement.case import Case, CompiledPolicy, Governance
+from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.judgement.crossing import Crossed
 from comity.attestation.judgement.lineage import Input, Parent, Source, transitions_for
 from comity.attestation.policy.engine import ColumnFacts
 from comity.protocol.column_classes import PLAIN, ClassedColumns, classes_withheld, column_key, keys_of
 from comity.protocol.editions import Edition
 from comity.protocol.encoding import encode
-from comity.protocol.execution import Intent, ItemClass, Permit
+from comity.protocol.execution import Actuation, Intent, ItemClass, Permit
 from comity.protocol.governance import AssetRule
 from comity.protocol.identifiers import sha256
 from comity.protocol.limits import COLUMN_CLASSES_BYTES_MAX, TERMS_MAX, VOTE_BYTES_MAX
@@ -160,8 +161,7 @@ def inherited(
         elif made is not None and made.permit in relied:
             # The version may be older than the entry of its asset, or than this edition.
             _add(classed, listing(governance, made.asset))
-            permit, intent = relied[made.permit].body, relied[made.intent].body
-            declared = _permitted(made.asset, permit, intent) if classed else set[str]()
+            declared = _permitted(made, relied) if classed else set[str]()
             if classed and (names := declared or made.content.columns):
                 has = {column_key(name) for name in names}
                 # The state of declared columns has judged each by its own name already.
@@ -175,16 +175,13 @@ def inherited(
     return came
 
 
-def _permitted(asset: str, permit: Permit, intent: Intent) -> set[str]:
-    """The declared columns of an asset that a permit allows. Empty if some of its versions declare none."""
-    found: set[str] = set()
-    for claim in permit.claims:
-        group = intent.classes[claim.index]
-        if group.asset == asset:
-            if not group.columns:
-                return set()
-            found.update(group.columns[i] for i in indices_of(claim.extent.columns) if i < len(group.columns))
-    return found
+def _permitted(made: Actuation, relied: Mapping[bytes, AnyRecord]) -> set[str]:
+    """The declared columns of a version's asset that its permit allows. Empty if some of the versions declare none."""
+    intent, permit = relied[made.intent].as_a(Intent).body, relied[made.permit].as_a(Permit).body
+    of_asset = [each for each in permitted_classes(intent, permit.claims) if each.group.asset == made.asset]
+    if not all(each.group.columns for each in of_asset):
+        return set()
+    return {name for each in of_asset for name in each.columns_kept()}
 
 
 def _add(classed: Classed, more: Mapping[Label, set[bytes]]) -> None:

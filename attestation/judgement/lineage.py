@@ -7,10 +7,8 @@ valid. The governance state then comes from the voters, not from the writer. By 
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from itertools import chain
 from typing import Protocol, TypeAlias
 
 import msgspec
@@ -19,8 +17,8 @@ from comity.attestation.authority.credentials import Relied
 from comity.attestation.authority.epochs import EpochState, successor_of
 from comity.attestation.authority.findings import Finding, defer, refuse, short, version_named
 from comity.attestation.authority.signing import ED25519, verify_signature
+from comity.attestation.judgement.claims import PermittedItem, item_filled
 from comity.attestation.judgement.tally import is_superseded, permit_problem
-from comity.protocol.column_classes import column_key, keys_withheld
 from comity.protocol.editions import BOUNDS, Edition
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.evidence import output_statement
@@ -28,8 +26,8 @@ from comity.protocol.execution import Actuation, Claim, Intent, ItemClass, Permi
 from comity.protocol.governance import Consent, OwnerPolicy, PublicKey
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import PRODUCTION, pattern_matches
-from comity.protocol.outcome import Need, Obligation, Outcome, indices_of, union
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.outcome import Need, Obligation, Outcome, union
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
 
 Epochs: TypeAlias = Mapping[bytes, EpochState]
 CertificateProblem: TypeAlias = Callable[
@@ -113,10 +111,10 @@ def read_input(
     actuation = relied.get(actuation_id)
     if actuation is None:
         return defer("lineage_missing", Need(code="record", parameters={"id": short(actuation_id)}))
-    body = actuation.body
     state = actuation.header.governance
-    if not isinstance(body, Actuation) or state is None or actuation.header.outcome != "promoted":
+    if not is_a(actuation, Actuation) or state is None or actuation.header.outcome != "promoted":
         return refuse("input_not_promoted", id=short(actuation_id), **version_named(actuation))
+    body = actuation.body
     permit, intent = relied.get(body.permit), relied.get(body.intent)
     for wanted in (body.permit, body.intent, body.start):
         if wanted not in relied:
@@ -154,7 +152,7 @@ def actuation_problem(
     Args:
         certificate_problem: `permit_problem`, or a function that asks more, or remembers its answers.
     """
-    if not isinstance(permit.body, Permit) or not isinstance(intent.body, Intent):
+    if not is_a(permit, Permit) or not is_a(intent, Intent):
         return refuse("lineage_wrong", asset=actuation.body.asset)
     epoch = epochs.get(permit.body.epoch)
     if epoch is None:
@@ -167,10 +165,10 @@ def actuation_problem(
     problem = _start_problem(actuation, permit, intent.body, held)
     if problem is not None:
         return problem
-    claim = claim_for(permit.body, intent.body, actuation.body)
-    if claim is None or actuation.member != intent.member:
+    permitted = item_filled(actuation.body, intent.body, permit.body)
+    if permitted is None or actuation.member != intent.member:
         return refuse("not_permitted", asset=actuation.body.asset)
-    return _content_problem(actuation, claim, intent.body, held)
+    return _content_problem(actuation, permitted, held)
 
 
 def _start_problem(
@@ -197,72 +195,27 @@ def _start_problem(
     return None
 
 
-def claim_for(permit: Permit, intent: Intent, actuation: Actuation) -> Claim | None:
-    """The claim that covers an actuation's slot, or None."""
-    for claim in permit.claims:
-        if claim.index >= len(intent.classes):
-            return None
-        group = intent.classes[claim.index]
-        if group.asset != actuation.asset:
-            continue
-        ranges = claim.extent.items
-        if ranges and ranges[-1][1] >= len(group.items):
-            return None
-        if any(first <= i <= last for i in _places(group, actuation) for first, last in ranges):
-            return claim
-    return None
-
-
-def _places(group: ItemClass, made: Actuation) -> Iterator[int]:
-    """The indices of the items in a class that an actuation fills, the likely index first.
-
-    Nodes list items in the order of their partitions, so a binary search finds the likely index. That matters when
-    thousands of items are permitted together, because each of them is looked up.
-    """
-    likely = bisect_left(group.items, made.partition, key=lambda item: item.partition)
-    for index in chain(
-        (likely,), (i for i, item in enumerate(group.items) if item.partition == made.partition)
-    ):
-        item = group.items[index] if index < len(group.items) else None
-        if item is not None and (item.partition, item.generation, item.previous) == (
-            made.partition,
-            made.generation,
-            made.previous,
-        ):
-            yield index
-
-
 def _is_of_parent(
     made: AnyRecord | None, child: VerifiedRecord[Actuation], intent: Intent, group: ItemClass
 ) -> bool:
     """Whether a record is a version that the same work made, of an asset that the child's class is made from."""
-    if made is None or not isinstance(made.body, Actuation) or made.header.outcome != "promoted":
+    if not is_a(made, Actuation) or made.header.outcome != "promoted":
         return False
     parents = {intent.classes[i].asset for i in group.parents if i < len(intent.classes)}
     return made.body.permit == child.body.permit and made.body.asset in parents
 
 
-def columns_beyond(columns: Iterable[str], claim: Claim, group: ItemClass) -> list[str]:
-    """The columns that a claim does not allow, ascending."""
-    if group.columns:
-        allowed = {group.columns[i] for i in indices_of(claim.extent.columns) if i < len(group.columns)}
-        return sorted(set(columns) - allowed)
-    withheld = keys_withheld(claim.state.column_classes, claim.obligations)
-    return sorted(name for name in columns if column_key(name) in withheld) if withheld else []
-
-
 def _content_problem(
-    actuation: VerifiedRecord[Actuation], claim: Claim, intent: Intent, held: Mapping[bytes, AnyRecord]
+    actuation: VerifiedRecord[Actuation], permitted: PermittedItem, held: Mapping[bytes, AnyRecord]
 ) -> Finding | None:
     """Why the content, inputs or governance state of an actuation differ from what the claim allows, or None."""
-    group = intent.classes[claim.index]
-    body = actuation.body
-    if beyond := columns_beyond(body.content.columns, claim, group):
+    body, group, claim = actuation.body, permitted.group, permitted.claim
+    if beyond := permitted.columns_beyond(body.content.columns):
         return refuse("column_not_permitted", asset=body.asset, column=beyond[0])
     others = set(body.inputs).difference(group.inputs)
     if others:
-        others -= {i for item in group.items for i in item.inputs}
-    if any(not _is_of_parent(held.get(each), actuation, intent, group) for each in others):
+        others -= group.all_inputs()
+    if any(not _is_of_parent(held.get(each), actuation, permitted.intent, group) for each in others):
         return refuse("lineage_wrong", asset=body.asset)
     if actuation.header.governance != state_after(claim):
         return refuse("governance_state_wrong", asset=body.asset)
@@ -331,13 +284,12 @@ def transitions_for(
 ) -> tuple[VerifiedRecord[Transition], ...]:
     """The transitions named in the ask that hold for one output at t."""
     return tuple(
-        relied[i]
-        for i in sorted(relied)
-        if isinstance(relied[i].body, Transition)
-        and relied[i].header.key in epoch.organization_keys(relied[i].member)
-        and relied[i].body.not_before <= t < relied[i].body.not_after
-        and pattern_matches(relied[i].body.asset, asset)
-        and relied[i].body.purpose in ("", purpose)
+        record
+        for record in only(Transition, map(relied.get, sorted(relied)))
+        if record.header.key in epoch.organization_keys(record.member)
+        and record.body.not_before <= t < record.body.not_after
+        and pattern_matches(record.body.asset, asset)
+        and record.body.purpose in ("", purpose)
     )
 
 
@@ -358,10 +310,7 @@ def was_member(epochs: Iterable[EpochState], organization: str) -> bool:
 def owner_policies(relied: Relied, epoch: EpochState) -> dict[str, VerifiedRecord[OwnerPolicy]]:
     """The newest owner policy of each member among the records named."""
     newest: dict[str, VerifiedRecord[OwnerPolicy]] = {}
-    for record_id in sorted(relied):
-        record = relied[record_id]
-        if not isinstance(record.body, OwnerPolicy):
-            continue
+    for record in only(OwnerPolicy, map(relied.get, sorted(relied))):
         if record.header.key not in epoch.organization_keys(record.member):
             continue
         held = newest.get(record.member)

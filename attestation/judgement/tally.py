@@ -36,7 +36,7 @@ from comity.protocol.outcome import (
     supports,
     union,
 )
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
 
 VoteRecord: TypeAlias = VerifiedRecord[Vote]
 
@@ -95,9 +95,9 @@ def vote_problem(
     vote: AnyRecord, ask: bytes, intent: VerifiedRecord[Intent], t: int, epoch: EpochState
 ) -> Finding | None:
     """Why a record is no vote for this ask under this epoch, or None."""
-    body = vote.body
-    if not isinstance(body, Vote):
+    if not is_a(vote, Vote):
         return refuse("vote_wrong", id=short(vote.id))
+    body = vote.body
     if body.ask != ask or body.intent != intent.id or body.t != t:
         return refuse("vote_spliced", id=short(vote.id), member=vote.member)
     problem = _epoch_problem(vote, epoch)
@@ -393,6 +393,7 @@ def permit_problem(
             return problem
         if vote.member in voters or vote.header.key in keys:
             return refuse("vote_twice", member=vote.member)
+        vote = vote.as_a(Vote)
         problem = _claims_problem(body, vote)
         if problem is not None:
             return problem
@@ -462,7 +463,7 @@ def refusal_problem(
         problem = vote_problem(vote, body.ask, intent, body.t, epoch)
         if problem is not None:
             return problem
-        if any(judgement.outcome.mode is not Mode.REFUSE for judgement in vote.body.judgements):
+        if any(judgement.outcome.mode is not Mode.REFUSE for judgement in vote.as_a(Vote).body.judgements):
             return refuse("claim_unsupported", member=vote.member)
         if vote.header.key in keys:
             return refuse("vote_twice", member=vote.member)

@@ -10,14 +10,14 @@ Spec: docs/spec/weighting.md.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 from comity.attestation.authority.credentials import Chain
 from comity.protocol.encoding import Form
 from comity.protocol.execution import Observation, Verification
 from comity.protocol.governance import Credential, Taxonomy
 from comity.protocol.identifiers import Code, Natural, ShortText
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.verified import AnyRecord
 
 ONE: Final = 1_000_000
 
@@ -49,8 +49,8 @@ def weigh(
     chain: Chain,
     taxonomy: Taxonomy,
     tier: int,
-    relied: Mapping[bytes, VerifiedRecord[Any]],
-    heard: Mapping[bytes, VerifiedRecord[Any]],
+    relied: Mapping[bytes, AnyRecord],
+    heard: Mapping[bytes, AnyRecord],
     subjects: frozenset[bytes],
     observation_weight: int,
 ) -> tuple[int, tuple[Support, ...]]:
@@ -79,7 +79,7 @@ def weigh(
     return combine([support.weight for support in supports]), tuple(supports)
 
 
-def _approving(heard: Mapping[bytes, VerifiedRecord[Any]], subjects: frozenset[bytes]) -> set[str]:
+def _approving(heard: Mapping[bytes, AnyRecord], subjects: frozenset[bytes]) -> set[str]:
     """The members that reported a passed check for one of the subjects. Each member counts once.
 
     A weight that such a record states for itself is not read: authors do not decide how much their word is worth.

@@ -37,7 +37,7 @@ class Accused:
         self._written[proof.member, member, proof.body.rule] += 1
         self._of.setdefault(member, set()).add(proof.id)
         if proof.body.rule == "two_votes":
-            for vote in (verify(each, directory) for each in shown):
+            for vote in (verify(each, directory).as_a(Vote) for each in shown):
                 self._twice.setdefault(vote.body.epoch, []).append(vote)
             self._discounted.clear()
 

@@ -17,7 +17,7 @@ from comity.attestation.machines.holdings import Holdings
 from comity.protocol.contradictions import proof_of, rule_of
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation, Ask, Permit, Vote
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import AnyRecord, is_a, only
 
 PROOFS_OF_RULE_MAX: Final = {"two_asks": 16, "two_actuations": 256}
 """The most proofs of one rule that a node writes against one member. A proof may have up to a megabyte.
@@ -66,7 +66,7 @@ def accuse(holdings: Holdings, author: Author, now: int) -> tuple[Contradiction,
 
 def _is_enough(holdings: Holdings, author: str, one: AnyRecord, other: AnyRecord) -> bool:
     """Whether another proof would show nothing new, or this node has already written the most proofs that it writes."""
-    if isinstance(one.body, Vote):
+    if is_a(one, Vote) and is_a(other, Vote):
         epochs = [e for vote in (one, other) if (e := holdings.epochs.get(vote.body.epoch)) is not None]
         return all(
             one.member in holdings.discounted(e.id) or not any(is_cast_under(v, e) for v in (one, other))
@@ -86,9 +86,7 @@ def _is_about_something(holdings: Holdings, one: AnyRecord, other: AnyRecord) ->
             intent = holdings.get(one.body.intent)
             return intent is not None and intent.member == one.member
         case Actuation():
-            permits = (holdings.get(each.body.permit) for each in (one, other))
-            return all(
-                p is not None and isinstance(p.body, Permit) and p.member == one.member for p in permits
-            )
+            permits = (holdings.get(each.body.permit, Permit) for each in only(Actuation, (one, other)))
+            return all(permit is not None and permit.member == one.member for permit in permits)
         case _:
             return True

@@ -18,14 +18,15 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.findings import short
 from comity.attestation.judgement.adverse import ANCESTOR_FAILED, Adverse, weigh_adverse
+from comity.attestation.judgement.claims import read_version
 from comity.attestation.judgement.reporting_rights import Speakers
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.voter import adverse_to
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Actuation, Intent, Metering, Observation, Permit
+from comity.protocol.execution import Actuation, Intent, Metering, Observation
 from comity.protocol.governance import Revocation
-from comity.protocol.outcome import Obligation, indices_of
+from comity.protocol.outcome import Obligation
 from comity.protocol.values import LISTS, VALUE_OBLIGATIONS
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 from comity.protocol.ways import APART
@@ -119,17 +120,14 @@ def standing_version(holdings: Holdings, newest: bytes) -> bytes | None:
     return next((before.id for before in _before(holdings, made) if not taken_back(holdings, before)), None)
 
 
-def _before(holdings: Holdings, made: AnyRecord) -> Iterator[AnyRecord]:
+def _before(holdings: Holdings, made: Made) -> Iterator[Made]:
     """The earlier versions of the same realm that a version replaced, the newest first, if they are held.
 
     A chain by an older node may lead through previews. These are skipped, because production never replaces a preview.
     """
     realm = made.header.realm
     for _ in range(VERSIONS_BACK_MAX):
-        body = made.body
-        found = (
-            holdings.get(body.previous, Actuation) if isinstance(body, Actuation) and body.previous else None
-        )
+        found = holdings.get(made.body.previous, Actuation)
         if found is None:
             return
         made = found
@@ -199,27 +197,19 @@ def _can_be_put_back(holdings: Holdings, made: Made, now: int) -> bool:
     for before in _before(holdings, made):
         if not taken_back(holdings, before):
             found = against(holdings, before, now)
-            return found is not None and not found.codes and _is_held_to(holdings, before, made, intent.body)
+            return found is not None and not found.codes and _is_held_to(holdings, before, made)
     return False
 
 
-def _is_held_to(holdings: Holdings, before: AnyRecord, made: Made, intent: Intent) -> bool:
+def _is_held_to(holdings: Holdings, before: Made, made: Made) -> bool:
     """Whether an earlier version keeps to the permit of a later one. Policy may have become stricter between them."""
     kept, wanted = (
         state.restrictions if (state := each.header.governance) is not None else () for each in (before, made)
     )
     if not all(any(_is_as_strict(one, other) for one in kept) for other in wanted):
         return False
-    permit = holdings.get(made.body.permit, Permit)
-    claims = permit.body.claims if permit is not None else ()
-    withheld = {
-        column
-        for claim in claims
-        if (group := intent.classes[claim.index]).asset == made.body.asset
-        and any(item.partition == made.body.partition for item in group.items)
-        for index, column in enumerate(group.columns)
-        if index not in indices_of(claim.extent.columns)
-    }
+    permitted = read_version(made.body, holdings.get)
+    withheld = set(permitted.columns_withheld(holdings.get) if permitted is not None else ())
     return withheld.isdisjoint(before.body.content.columns)
 
 

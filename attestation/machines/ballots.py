@@ -17,7 +17,7 @@ from typing import NamedTuple
 from comity.attestation.authority.epochs import EpochState
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.governance import Commit, Prepare
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import AnyRecord, is_a
 
 
 class Choice(NamedTuple):
@@ -84,8 +84,10 @@ class Ballots:
 
     def add(self, record: AnyRecord) -> None:
         """Take a verified `prepare` or `commit`. Others, and those by keys without a say in this epoch, are ignored."""
+        if not (is_a(record, Prepare) or is_a(record, Commit)):
+            return
         body = record.body
-        if not isinstance(body, Prepare | Commit) or body.previous != self.epoch.id:
+        if body.previous != self.epoch.id:
             return
         if record.header.subject != (body.epoch,):
             # `commits_of` would not count it.

@@ -20,15 +20,8 @@ from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.voter import adverse_to
 from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import (
-    Actuation,
-    Attestation,
-    Intent,
-    Observation,
-    Start,
-    Transition,
-    Verification,
-)
+from comity.protocol.execution import Actuation, Attestation, Intent, Observation, Transition, Verification
+from comity.protocol.governance import Credential, Endorsement, OwnerPolicy, ReferenceValues
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.limits import (
     ADVERSE_PER_VOTE_MAX,
@@ -39,7 +32,7 @@ from comity.protocol.limits import (
     RELIED_MAX,
 )
 from comity.protocol.relied import lineage_of
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
 
 NAMES_SPARED: Final = ADVERSE_PER_VOTE_MAX // 2
 """Adverse records that votes may name because of favourable records by others.
@@ -110,7 +103,7 @@ def gather(
         lineage = {}
     states = (made.header.governance for i in inputs if (made := holdings.get(i, Actuation)) is not None)
     owners = {owner for state in states if state is not None for owner in state.owners}
-    for record in holdings.state.of_kind("owner_policy"):
+    for record in holdings.every(OwnerPolicy):
         if record.member in owners and not holdings.state.successors(record):
             take(record)
     at_hand = _helpful(intent, inputs, owners, chosen, holdings, t)
@@ -219,7 +212,7 @@ def _evidence(chosen: Mapping[bytes, AnyRecord]) -> list[Attestation]:
 def _reference_values(chosen: Mapping[bytes, AnyRecord], holdings: Holdings, t: int) -> list[AnyRecord]:
     """The publishers' reference values for the software at hand, and then for its kind of machine, the newest first."""
     evidence, publishers = _evidence(chosen), holdings.epoch.body.publishers
-    published = [r for r in holdings.state.of_kind("reference_values") if r.member in publishers]
+    published = [r for r in holdings.every(ReferenceValues) if r.member in publishers]
     software = [r for r in published if any(names_software(r.body, each.context) for each in evidence)]
     kinds = {each.type for each in evidence}
     machines = (r for r in published if r.body.type in kinds and not 0 < r.body.not_after <= t)
@@ -228,13 +221,13 @@ def _reference_values(chosen: Mapping[bytes, AnyRecord], holdings: Holdings, t: 
 
 def _endorsements(
     chosen: Mapping[bytes, AnyRecord], intent: AnyRecord, holdings: Holdings, t: int
-) -> list[AnyRecord]:
+) -> list[VerifiedRecord[Endorsement]]:
     """Endorsements by the requester or a publisher: those that the evidence needs, and then the newest."""
     kinds = {each.type for each in _evidence(chosen)} - {"software"}
     authors = {intent.member, *holdings.epoch.body.publishers}
     found = [
         record
-        for record in (holdings.state.of_kind("endorsement") if kinds else ())
+        for record in (holdings.every(Endorsement) if kinds else ())
         if record.member in authors and record.body.type in kinds and t < record.body.not_after
     ]
     found.sort(key=lambda record: record.header.at, reverse=True)
@@ -256,13 +249,13 @@ def has_approval_set_aside(records: Iterable[SignedRecord], holdings: Holdings) 
     )
 
 
-def chain_of(credential: bytes, holdings: Holdings) -> list[AnyRecord]:
+def chain_of(credential: bytes, holdings: Holdings) -> list[VerifiedRecord[Credential]]:
     """A credential and the credentials above it, up to the first one that is not held."""
-    links: list[AnyRecord] = []
+    links: list[VerifiedRecord[Credential]] = []
     wanted: bytes | None = credential
     while wanted is not None and len(links) < CHAIN_MAX:
-        link = holdings.get(wanted)
-        if link is None or link.header.kind != "credential":
+        link = holdings.get(wanted, Credential)
+        if link is None:
             break
         links.append(link)
         wanted = link.authority
@@ -273,16 +266,12 @@ def certificate_of(actuation_id: bytes, holdings: Holdings) -> list[AnyRecord]:
     """An actuation and the records that check it. Records that are not held are left out."""
     found, _ = lineage_of((actuation_id,), holdings.get)
     made = found.get(actuation_id)
-    return list(found.values()) if made is not None and isinstance(made.body, Actuation) else []
+    return list(found.values()) if is_a(made, Actuation) else []
 
 
 def certificate_records(holdings: Holdings, actuation: bytes) -> list[SignedRecord]:
     """The records that a consumer needs to check an actuation: certificate, start, and authorities over the keys."""
     found: dict[bytes, AnyRecord] = {r.id: r for r in certificate_of(actuation, holdings)}
-    body = found[actuation].body if actuation in found else None
-    start = holdings.get(body.start, Start) if isinstance(body, Actuation) else None
-    if start is not None:
-        found[start.id] = start
     for record in tuple(found.values()):
         if record.authority is not None:
             for authority in authorities(holdings, record.authority):
@@ -295,16 +284,15 @@ def authorities(holdings: Holdings, record_id: bytes) -> list[AnyRecord]:
     record = holdings.get(record_id)
     if record is None:
         return []
-    return chain_of(record_id, holdings) if record.header.kind == "credential" else [record]
+    return [*chain_of(record_id, holdings)] if record.header.kind == "credential" else [record]
 
 
-def transitions_in(holdings: Holdings, intent: Intent) -> list[AnyRecord]:
+def transitions_in(holdings: Holdings, intent: Intent) -> list[VerifiedRecord[Transition]]:
     """Transitions that apply to at least one of the intent's outputs."""
     return [
         record
-        for record in holdings.state.of_kind("transition")
-        if isinstance(record.body, Transition)
-        and any(pattern_matches(record.body.asset, group.asset) for group in intent.classes)
+        for record in holdings.every(Transition)
+        if any(pattern_matches(record.body.asset, group.asset) for group in intent.classes)
     ]
 
 
@@ -316,8 +304,8 @@ def _observations(subjects: Iterable[bytes], holdings: Holdings) -> list[Verifie
     return [
         record
         for subject in subjects
-        for record in holdings.about(subject)
-        if isinstance(record.body, Observation) and not record.is_adverse() and record.body.claim != DECLINED
+        for record in only(Observation, holdings.about(subject))
+        if not record.is_adverse() and record.body.claim != DECLINED
     ]
 
 

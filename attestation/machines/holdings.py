@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any, Final, overload
+from typing import Final, cast, overload
 
 from comity.attestation.authority.epochs import EpochState, found, succeed
 from comity.attestation.authority.parking import WaitingRecords
@@ -35,12 +35,13 @@ from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
 from comity.protocol.governance import Credential, NodeCertificate, OwnerPolicy, Policy, Taxonomy
 from comity.protocol.identifiers import sha256
-from comity.protocol.kinds import kinds_with
+from comity.protocol.kinds import KIND_OF, kinds_with
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, ASK_AHEAD_S
+from comity.protocol.records import B
 from comity.protocol.state import TAKING_BACK, State
 from comity.protocol.tickets import TicketOfMember, is_second_run
 from comity.protocol.unread_records import read_brief
-from comity.protocol.verified import AnyRecord, B, VerifiedRecord, is_a, only
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
 
 _READ_LATER: Final = kinds_with("read_later")
 PERMITS_READ_MAX: Final = 1_024
@@ -260,13 +261,13 @@ class Holdings:
             judged_by: the engine and its edition. By default, the engine with which this member judges in that epoch.
         """
         body = epoch.body
-        taxonomy = self._body_of("taxonomy", body.taxonomy)
+        taxonomy = self.body_of(Taxonomy, body.taxonomy)
         if not isinstance(taxonomy, Taxonomy):
             return None
         bundles: list[CompiledPolicy] = []
         engine, edition = judged_by or engine_for(body.engines, self.engines)
         for digest in body.policies:
-            policy = self._body_of("policy", digest)
+            policy = self.body_of(Policy, digest)
             if not isinstance(policy, Policy):
                 return None
             try:
@@ -284,9 +285,10 @@ class Holdings:
         record_id = self._by_body.get((kind, digest))
         return self.get(record_id) if record_id is not None else None
 
-    def _body_of(self, kind: str, digest: bytes) -> Any:
-        record = self.with_body(kind, digest)
-        return record.body if record is not None else None
+    def body_of(self, form: type[B], digest: bytes) -> B | None:
+        """The taxonomy or policy with this digest."""
+        record = self.with_body(KIND_OF[form], digest)
+        return record.body if is_a(record, form) else None
 
     # Records
 
@@ -460,7 +462,7 @@ class Holdings:
             self._contradicts(verified, min(claims))
             self._contradicts(verified, max(claims))
         self.launches.add(verified)
-        if isinstance(verified.body, Misbehaviour):
+        if is_a(verified, Misbehaviour):
             self.accused.add(verified, self.directory)
         self.acknowledged.add(verified)
         self._news.add(verified)
@@ -560,6 +562,10 @@ class Holdings:
     def get_all(self, ids: Iterable[bytes | None], form: type[B]) -> list[VerifiedRecord[B]]:
         """Those of some records that are held and of one kind, in the order of `ids`."""
         return only(form, map(self.get, ids))
+
+    def every(self, form: type[B]) -> list[VerifiedRecord[B]]:
+        """The governance records of one kind, in the order of their ids."""
+        return cast("list[VerifiedRecord[B]]", self.state.of_kind(KIND_OF[form]))
 
     def slot_rivals(self, record: AnyRecord) -> tuple[AnyRecord, ...]:
         """Other promoted actuations of the same slot, held or stored. If there is one, neither counts as lineage."""

@@ -12,13 +12,11 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from comity.protocol.encoding import Form
 from comity.protocol.envelope import SignedRecord
-from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Intent
-from comity.protocol.records import decode_body
+from comity.protocol.records import decoded
 from comity.protocol.tickets import TicketOfMember, ticket_named
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import AnyRecord, is_a
 
 RUNS_PER_TICKET_MAX: Final = 2
 TICKETS_HELD_MAX: Final = 16_384
@@ -39,11 +37,11 @@ class Launches:
     def add(self, record: AnyRecord) -> TicketOfMember | None:
         """Add an intent. Returns its ticket if it is the first intent of one of the runs that are kept."""
         ticket = ticket_named(record)
-        if ticket is None:
+        if ticket is None or not is_a(record, Intent):
             return None
         key = (record.member, ticket)
         runs = self._of(key)
-        run: str = record.body.run.run
+        run = record.body.run.run
         if run in runs:
             return key if runs[run] == record.id else None
         if len(runs) == RUNS_PER_TICKET_MAX:
@@ -54,7 +52,7 @@ class Launches:
     def others(self, record: AnyRecord) -> tuple[bytes, ...]:
         """Ids of intents under the same ticket for other runs."""
         ticket = ticket_named(record)
-        if ticket is None:
+        if ticket is None or not is_a(record, Intent):
             return ()
         runs = self._of((record.member, ticket))
         return tuple(sorted(known for run, known in runs.items() if run != record.body.run.run))
@@ -68,18 +66,8 @@ class Launches:
         if runs is None:
             runs = self._runs[key] = {}
             for stored in self._load(key) if self._load is not None else ():
-                body = _intent_of(stored)
-                if body is not None:
-                    runs.setdefault(body.run.run, stored.id)
+                if (intent := decoded(stored, Intent)) is not None:
+                    runs.setdefault(intent.body.run.run, stored.id)
             while len(self._runs) > TICKETS_HELD_MAX and self._load is not None:
                 self._runs.popitem(last=False)
         return runs
-
-
-def _intent_of(stored: SignedRecord) -> Intent | None:
-    """The body of a stored intent; None if the body was erased or is not an intent."""
-    try:
-        body: Form = decode_body(stored)
-    except DecodeError:
-        return None
-    return body if isinstance(body, Intent) else None

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from comity.attestation.judgement.adverse import takes_back
 from comity.attestation.machines.holdings import Holdings
 from comity.protocol.governance import NodeCertificate
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 
 def certificates_in_force(holdings: Holdings, now: int) -> list[VerifiedRecord[NodeCertificate]]:
@@ -19,13 +17,11 @@ def certificates_in_force(holdings: Holdings, now: int) -> list[VerifiedRecord[N
     If an organization has given up a key, certificates by the old key count until it has certified a node with its
     current key. Other members learn of the new certificate over the old connections.
     """
-    given = holdings.state.of_kind("node_certificate")
+    given = holdings.every(NodeCertificate)
     moved_on = {record.member for record in given if is_rooted(record, holdings)}
     found: list[VerifiedRecord[NodeCertificate]] = []
     for record in given:
         body = record.body
-        if not isinstance(body, NodeCertificate):
-            continue
         if record.member not in holdings.epoch.members or not body.not_before <= now < body.not_after:
             continue
         if record.member in moved_on and not is_rooted(record, holdings):
@@ -42,9 +38,9 @@ def ended_certificates(holdings: Holdings, now: int) -> list[VerifiedRecord[Node
     """
     served = {record.member for record in certificates_in_force(holdings, now)}
     newest: dict[str, VerifiedRecord[NodeCertificate]] = {}
-    for record in sorted(holdings.state.of_kind("node_certificate"), key=_age):
+    for record in sorted(holdings.every(NodeCertificate), key=_age):
         absent = record.member in holdings.epoch.members and record.member not in served
-        if absent and isinstance(record.body, NodeCertificate) and is_rooted(record, holdings):
+        if absent and is_rooted(record, holdings):
             newest[record.body.node] = record
     return [
         record
@@ -60,23 +56,22 @@ def former_certificates(holdings: Holdings, now: int) -> list[VerifiedRecord[Nod
     could bring them a new certificate.
     """
     newest: dict[str, VerifiedRecord[NodeCertificate]] = {}
-    for record in sorted(holdings.state.of_kind("node_certificate"), key=_age):
-        has_left = record.member not in holdings.epoch.members
-        if has_left and isinstance(record.body, NodeCertificate):
+    for record in sorted(holdings.every(NodeCertificate), key=_age):
+        if record.member not in holdings.epoch.members:
             newest[record.body.node] = record
     return [record for record in newest.values() if not _is_taken_back(record, holdings, now)]
 
 
-def _age(record: VerifiedRecord[Any]) -> tuple[int, int, bytes]:
+def _age(record: AnyRecord) -> tuple[int, int, bytes]:
     return record.header.at, record.header.number, record.id
 
 
-def _is_taken_back(certificate: VerifiedRecord[Any], holdings: Holdings, now: int) -> bool:
+def _is_taken_back(certificate: AnyRecord, holdings: Holdings, now: int) -> bool:
     said = holdings.state.adverse_about({certificate.id})
     return any(takes_back(each, certificate, {}, now) for each in said)
 
 
-def is_rooted(certificate: VerifiedRecord[Any], holdings: Holdings) -> bool:
+def is_rooted(certificate: AnyRecord, holdings: Holdings) -> bool:
     """Whether the newest epoch gives the organization the key that signed a certificate."""
     return certificate.root_key in holdings.epoch.organization_keys(certificate.member)
 

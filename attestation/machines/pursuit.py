@@ -17,7 +17,7 @@ from comity.protocol.governance import Endorsement, OwnerPolicy, ReferenceValues
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.limits import ASK_AGE_S_MAX, ASK_BACKOFF_S_MAX, ASK_BACKOFF_S_MIN, ASKS_PER_INTENT_MAX
 from comity.protocol.outcome import Cause, Need
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
 
 Standing: TypeAlias = Literal["asking", "permitted", "refused", "deferred", "held", "expired", "withdrawn"]
 """The standing of an intent. `held` means that fewer members than a quorum answered.
@@ -80,7 +80,7 @@ class Pursuit:
 
     def evidence(self) -> VerifiedRecord[Attestation] | None:
         """The evidence that the next ask names."""
-        return next((record for record in self.offered if isinstance(record.body, Attestation)), None)
+        return next((record for record in self.offered if is_a(record, Attestation)), None)
 
     def is_old(self, now: float) -> bool:
         return now - self.intent.header.at > ASK_AGE_S_MAX

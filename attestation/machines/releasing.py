@@ -20,10 +20,10 @@ from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.policy.releases import EVERYBODY, releasable
 from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation, Intent, Observation
+from comity.protocol.execution import Actuation, Intent, Observation, Transition
 from comity.protocol.governance import Suspension
 from comity.protocol.identifiers import sha256
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 
 RELEASED_TO: Final = "released_to"
 """The claim of an agreement to copies (outcome `approved`), and of the record that a copy is made (`observed`)."""
@@ -106,15 +106,12 @@ def lacking(
     )
 
 
-def agreements(holdings: Holdings, records: Iterable[AnyRecord], t: int) -> Iterator[AnyRecord]:
+def agreements(
+    holdings: Holdings, records: Iterable[AnyRecord], t: int
+) -> Iterator[VerifiedRecord[Observation]]:
     """Those of the records that agree to copies at t."""
-    for each in records:
-        if (
-            isinstance(each.body, Observation)
-            and each.body.claim == RELEASED_TO
-            and each.header.outcome == "approved"
-            and _holds(holdings, each, t)
-        ):
+    for each in only(Observation, records):
+        if each.body.claim == RELEASED_TO and each.header.outcome == "approved" and _holds(holdings, each, t):
             yield each
 
 
@@ -127,7 +124,7 @@ def _is_for(record: AnyRecord, member: str) -> bool:
     )
 
 
-def _holds(holdings: Holdings, record: AnyRecord, t: int) -> bool:
+def _holds(holdings: Holdings, record: VerifiedRecord[Observation], t: int) -> bool:
     """Whether an agreement has not ended, and neither it nor the authority over its key was taken back."""
     if not record.header.at <= t < record.body.not_after:
         return False
@@ -151,12 +148,12 @@ def _classes(
     holdings: Holdings, governance: Governance, record: AnyRecord, made: VerifiedRecord[Actuation], t: int
 ) -> tuple[str, ...]:
     """The classes of authority for which a person has approved. Nobody approves copies of their own work."""
-    state, intent = made.header.governance, holdings.get(made.body.intent)
+    state, intent = made.header.governance, holdings.get(made.body.intent, Intent)
     if record.role != "subject" or record.authority is None or state is None or intent is None:
         return ()
     links = {link.id: link for link in chain_of(record.authority, holdings)}
     chain = read_chain(record.authority, links, governance.epoch, governance.taxonomy, t)
-    if not isinstance(chain, Chain) or not isinstance(intent.body, Intent):
+    if not isinstance(chain, Chain):
         return ()
     requester = Chain(tuple(chain_of(intent.body.credential, holdings)))
     if chain.subjects & requester.subjects or chain.keys & requester.keys:
@@ -165,9 +162,11 @@ def _classes(
     return chain.classes if beyond is None else ()
 
 
-def _transitions(holdings: Holdings, asset: str, purpose: str, t: int) -> Iterator[AnyRecord]:
+def _transitions(
+    holdings: Holdings, asset: str, purpose: str, t: int
+) -> Iterator[VerifiedRecord[Transition]]:
     """The transitions that hold for an asset at t."""
-    held = {each.id: each for each in holdings.state.of_kind("transition")}
+    held = {each.id: each for each in holdings.every(Transition)}
     return (
         each
         for each in transitions_for(asset, purpose, held, holdings.epoch, t)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -65,7 +65,7 @@ from comity.protocol.limits import (
 )
 from comity.protocol.outcome import Mode, union
 from comity.protocol.relied import lineage_of
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import VerifiedRecord
 
 NEWS_GAP_S: Final = 1.0
 """Least time between two asks of one intent when news arrives: t is a whole second and never used twice."""
@@ -87,6 +87,8 @@ OVER_KEPT_MAX: Final = 64
 
 _SOON: Final = frozenset({"epoch_changing", "epoch_other", "starting"})
 """Codes of members that vote again after a few seconds."""
+
+_Decided = TypeVar("_Decided", Permit, Refusal)
 
 
 class Requester:
@@ -391,7 +393,7 @@ class Requester:
         stored = (*pursuit.signed_votes(), pursuit.refusal.record)
         return (StoreOwn(stored), *self._settle(pursuit, "refused"))
 
-    def _write(self, pursuit: Pursuit, kind: str, body: Permit | Refusal, at: int = 0) -> AnyRecord:
+    def _write(self, pursuit: Pursuit, kind: str, body: _Decided, at: int = 0) -> VerifiedRecord[_Decided]:
         record = self._author.write_verified(
             self._holdings.directory,
             kind,

@@ -215,7 +215,7 @@ class Succession:
         if own is None or listed is None:
             return None
         signer = self._author.signer
-        given = [r for r in self._holdings.state.of_kind("node_certificate") if r.member == member]
+        given = [r for r in self._holdings.every(NodeCertificate) if r.member == member]
         had = {record.body.node for record in given if key_id(record.body.key) == listed}
         if key_id(own.body.key) != signer.key_id or (had or {r.body.node for r in given}) != {own.body.node}:
             return None

@@ -39,7 +39,7 @@ from comity.protocol.limits import ASK_AHEAD_S, ASK_PAST_S, FETCH_IDS_MAX, LACKE
 from comity.protocol.outcome import Cause, Mode, Outcome, full_extent
 from comity.protocol.records import decode_body
 from comity.protocol.relied import relied_on
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +150,7 @@ class Voter:
         kept = tuple(r.record for r in admission.admitted)
         effects: list[Effect] = [StoreRecords(kept)] if kept else []
         ask = self._holdings.peek(ask_id)
-        if ask is None or not isinstance(ask.body, Ask):
+        if not is_a(ask, Ask):
             directory = self._holdings.directory
             missing = tuple(i for r in admission.parked if (i := directory.wants(r)) is not None)
             code = "records_missing" if missing else "ask_unreadable"
@@ -207,7 +207,7 @@ class Voter:
         if ask.body.t < epoch.body.started:
             return Decline(ask.id, "epoch_other", f"epoch {epoch.number} begins after t")
         intent = self._holdings.get(ask.body.intent)
-        relied, lacking = relied_on(ask, intent, self._holdings.get)
+        relied, lacking = relied_on(ask.body, intent, self._holdings.get)
         # Anyone who judges again needs the credentials of the intents, too: if one was taken back, an input is marked.
         authorities = (i for i in credentials_of(relied.values()) if self._holdings.get(i) is None)
         first = () if intent is not None else (ask.body.intent,)
@@ -215,7 +215,7 @@ class Voter:
         if intent is None or missing:
             named = LACKED_IDS_MAX if ask.body.lineage else FETCH_IDS_MAX
             return Decline(ask.id, "records_missing", f"{len(missing)} records", missing[:named])
-        if not isinstance(intent.body, Intent):
+        if not is_a(intent, Intent):
             return Decline(ask.id, "ask_unreadable", "the intent is no intent")
         relied.pop(intent.id, None)
         return build_case(governance, self._holdings, intent, ask, relied)

@@ -8,10 +8,7 @@ from typing import Final
 
 from comity.attestation.authority.verification import verify
 from comity.attestation.machines.gathering import chain_of
-from comity.node.client.agent_forms import (
-    ROWS_MAX,
-    AgentForm,
-)
+from comity.node.client.agent_forms import ROWS_MAX, AgentForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.facts.agents import requests_of, start_of_day, suspended_until
@@ -27,7 +24,7 @@ from comity.protocol.governance import Credential
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.tickets import tickets_in
 from comity.protocol.toml_values import date_of
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import VerifiedRecord, is_a
 
 TICKET_AGE_S: Final = 300
 """How far the time of a call's ticket may be from the node's: as far as the clocks of members."""
@@ -134,22 +131,23 @@ def agent_of(core: Core, form: AgentForm) -> Agent:
     return agent
 
 
-def agent_under(core: Core, text: str) -> tuple[Agent, list[AnyRecord]]:
+def agent_under(core: Core, text: str) -> tuple[Agent, list[VerifiedRecord[LaunchTicket]]]:
     """The agent that has signed some tickets, and the tickets.
 
     Raises:
         ValueError, DecodeError, VerificationError: they are not the tickets of one agent of this organization.
     """
     cores = {each.coalition: each for each in core.coalitions}
-    credentials: dict[Core, AnyRecord] = {}
-    tickets: list[AnyRecord] = []
+    credentials: dict[Core, VerifiedRecord[Credential]] = {}
+    tickets: list[VerifiedRecord[LaunchTicket]] = []
     for record in tickets_in(base64.b64decode(text, validate=True))[: len(cores)]:
         there = cores.get(record.header.coalition or b"", core)
         held = there.holdings.get(record.header.authority, Credential)
-        tickets.append(verify(record, there.holdings.directory))
-        if held is None or not isinstance(tickets[-1].body, LaunchTicket):
+        ticket = verify(record, there.holdings.directory)
+        if held is None or not is_a(ticket, LaunchTicket):
             raise ValueError("a record is not the launch ticket of a credential")
         credentials[there] = held
+        tickets.append(ticket)
     holders = {(each.member, each.body.subject_kind, each.body.subject) for each in credentials.values()}
     if [holder[:2] for holder in holders] != [(core.identity.member, "agent")]:
         raise ValueError(f"they are not of one agent of {core.identity.member}")

@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from comity.attestation.judgement.claims import read_version
 from comity.attestation.judgement.following import labels_of, listing, packed
 from comity.node.agents.delegations import Agent
 from comity.node.client.agent_forms import JOB
@@ -33,14 +34,14 @@ from comity.node.intents.drafting.deciders import Version, newest_version
 from comity.node.store.agent_requests import AgentRequest
 from comity.node.store.head_names import assets_below, filed_as
 from comity.protocol.editions import Edition
-from comity.protocol.execution import Intent, Permit
+from comity.protocol.execution import Actuation, Intent
 from comity.protocol.extracts import ORCHESTRATOR, extract_of, source_of
 from comity.protocol.identifiers import PRODUCTION, AssetId, member_of, sha256
 from comity.protocol.limits import INPUTS_MAX
 from comity.protocol.outcome import Obligation, union
 from comity.protocol.spelling import column_as_written, column_spelled
 from comity.protocol.values import REPLACEMENTS, columns_of
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord
 
 TABLES_MAX: Final = 64
 """Tables of one statement."""
@@ -56,11 +57,11 @@ class Table:
     asset: str
     versions: dict[str, Version]
 
-    def records(self) -> list[tuple[Core, AnyRecord]]:
+    def records(self) -> list[tuple[Core, VerifiedRecord[Actuation]]]:
         """One record of each version, with the core that holds it."""
         return [next(iter(each.records.items())) for each in self.versions.values()]
 
-    def newest(self) -> tuple[Core, AnyRecord]:
+    def newest(self) -> tuple[Core, VerifiedRecord[Actuation]]:
         return max(self.records(), key=lambda each: each[1].header.at)
 
     def cores(self) -> frozenset[Core]:
@@ -87,8 +88,12 @@ class Table:
     def opened(self) -> Opened:
         """The table as the runner needs it."""
         is_own = self.newest()[1].member == self.newest()[0].identity.member
-        under = {(core, made.body.intent, made.body.permit) for core, made in self.records()}
-        each_met = [self._obligations(*each) for each in under]
+        each_met: list[tuple[Obligation, ...]] = []
+        for core, made in self.records():
+            permitted = read_version(made.body, core.holdings.get)
+            obligations = permitted.claim.obligations if permitted is not None else ()
+            if obligations not in each_met:
+                each_met.append(obligations)
         met = [term for term in union(*each_met) if all(term in each for each in each_met)]
         path = self.asset.partition("/")[2]
         terms = list(map(obligation_for_bridge, met))
@@ -104,13 +109,6 @@ class Table:
         kept = [name for name in permitted.columns if name.casefold() not in replaced]
         newest = Table(self.asset, {made.body.partition: self.versions[made.body.partition]})
         return Described(newest.opened(), made.id.hex(), realm, replace(permitted, columns=kept))
-
-    def _obligations(self, core: Core, intent: bytes, permit: bytes) -> tuple[Obligation, ...]:
-        asked, decided = core.holdings.get(intent, Intent), core.holdings.get(permit, Permit)
-        if asked is None or decided is None:
-            return ()
-        claims = (each for each in decided.body.claims if asked.body.classes[each.index].asset == self.asset)
-        return next((each.obligations for each in claims), ())
 
 
 def partitions_of(agent: Agent, asset: str) -> list[str]:

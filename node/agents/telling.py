@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
+from comity.attestation.judgement.claims import causes_in, read_version
 from comity.node.agents.delegations import Agent
 from comity.node.agents.tables import Table, sql_name, versions_of
 from comity.node.client.agent_forms import (
@@ -34,15 +35,15 @@ from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.causes_shown import causes_shown
 from comity.node.facts.credential_states import credential_state
 from comity.node.facts.entitlements import classes_held
-from comity.node.formats.facts import class_of
 from comity.node.intents.drafting.deciders import Version
 from comity.node.messages.catalogue import page_for
 from comity.node.views import lineage as ancestry
 from comity.node.views.agents import IN_FORCE
-from comity.protocol.execution import Actuation, Vote
+from comity.protocol.execution import Actuation
 from comity.protocol.extracts import source_of
+from comity.protocol.governance import Credential
 from comity.protocol.identifiers import member_of, pattern_matches
-from comity.protocol.outcome import Mode, union
+from comity.protocol.outcome import Mode
 from comity.protocol.toml_values import date_of
 
 ASSETS_MAX: Final = 200
@@ -79,7 +80,7 @@ def _who(agent: Agent, need: TermForm, assets: Sequence[str]) -> list[str]:
         people = {
             held.body.subject
             for core in agent.credentials
-            for held in core.holdings.state.of_kind("credential")
+            for held in core.holdings.every(Credential)
             if "approve" in held.body.actions
             and held.body.subject not in own
             and wanted in classes_held(core, held.body.classes)
@@ -139,21 +140,16 @@ def newest_of(agent: Agent, name: str) -> tuple[Core, bytes]:
 def why_made(core: Core, version: bytes) -> WhyAnswer:
     """The votes under which a version was made, as far as they are held here."""
     made = core.holdings.get(version, Actuation)
-    permit, intent = (
-        core.holdings.get(getattr(made.body, n)) if made else None for n in ("permit", "intent")
-    )
-    if made is None or permit is None or intent is None:
+    permitted = read_version(made.body, core.holdings.get) if made is not None else None
+    if made is None or permitted is None:
         return WhyAnswer(message="the records of the decision have not arrived at this node")
-    place = class_of(intent.body, made.body.asset, made.body.partition)
-    votes = core.holdings.get_all(permit.body.votes, Vote)
-    outcomes = {vote.member: vote.body.judgements[place].outcome for vote in votes}
-    causes = causes_shown(core, union(*(each.causes for each in outcomes.values())))
-    is_whole = all(each.mode is Mode.EXECUTE for each in permit.body.claims if each.index == place)
+    intent, outcomes = permitted.intent, permitted.outcomes(core.holdings.get)
+    causes = causes_shown(core, causes_in(outcomes.values()))
     return WhyAnswer(
-        outcome="execute" if is_whole else "restrict",
-        message=f"made at {date_of(made.header.at)} by {intent.body.requester}, for {intent.body.purpose}",
+        outcome="execute" if permitted.claim.mode is Mode.EXECUTE else "restrict",
+        message=f"made at {date_of(made.header.at)} by {intent.requester}, for {intent.purpose}",
         because=[AgentReason(each.code, each.in_words()) for each in causes],
-        votes={member: str(outcome.mode) for member, outcome in sorted(outcomes.items())},
+        votes={member: str(outcome.mode) for member, outcome in outcomes.items()},
     )
 
 
@@ -183,7 +179,7 @@ def _is_told(agent: Agent, asset: str, version: str) -> bool:
     """Whether a version is recorded in a coalition in which an agent may know its asset."""
     made = bytes.fromhex(version)
     holder = agent.core.coalitions.holder(made, agent.core)
-    record = holder.holdings.get(made)
+    record = holder.holdings.get(made, Actuation)
     twins = agent.core.coalitions.twins(holder, record) if record is not None else ()
     return any(agent.may_know(core, asset) for core in (holder, *(core for core, _ in twins)))
 

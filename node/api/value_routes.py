@@ -31,7 +31,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.execution import Actuation, Intent, Start
 from comity.protocol.extracts import source_of
 from comity.protocol.values import LISTS, OWN, PSEUDONYM, SHARED, WITHOUT_LISTED
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord
 
 _SHARES: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
 
@@ -115,7 +115,7 @@ def _is_met(found: PermitValues, answer: StepAnswer, kind: str) -> bool:
     )
 
 
-def _key(core: Core, home: Home, asked: AnyRecord, kind: str) -> bytes:
+def _key(core: Core, home: Home, asked: VerifiedRecord[Intent], kind: str) -> bytes:
     purpose = asked.body.purpose
     key = (
         _shared(core, home, asked) if kind == SHARED else data_keys.derived_key(home, f"pseudonym {purpose}")
@@ -123,7 +123,7 @@ def _key(core: Core, home: Home, asked: AnyRecord, kind: str) -> bytes:
     return data_keys.in_realm(key, realm_of_keys(core, asked))
 
 
-def _shared(core: Core, home: Home, asked: AnyRecord) -> bytes:
+def _shared(core: Core, home: Home, asked: VerifiedRecord[Intent]) -> bytes:
     """The key that is shared in the coalitions of a step. Those with partners count, if their rules ask for one."""
     purpose = asked.body.purpose
     deciding = [each for each, _ in together(core, asked.id)]

@@ -142,7 +142,7 @@ def _read_in(core: Core, worker: WorkerToken, run: str) -> frozenset[bytes]:
     """The versions that the worker's intents of a run rest on."""
     # No other id belongs to a run, and the store could not look for it.
     rows = core.store.intents(run=run[:RUN_CHARS]) if run.isprintable() else ()
-    intents = (core.holdings.get(row.intent) for row in rows if is_within(core, worker, row.intent))
+    intents = (core.holdings.get(row.intent, Intent) for row in rows if is_within(core, worker, row.intent))
     return frozenset[bytes]().union(*(intent.body.inputs() for intent in intents if intent is not None))
 
 

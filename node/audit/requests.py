@@ -13,15 +13,15 @@ from typing import Any, Final
 import msgspec
 
 from comity.attestation.judgement.approvals import DECLINED
+from comity.attestation.judgement.claims import PermittedClass, mode_without_claim
 from comity.attestation.machines.releasing import MEMBER
 from comity.node.audit.findings import Findings
 from comity.node.audit.past import Past
 from comity.node.audit.rows import UNSEEN, Row, Texts
 from comity.node.store.history import Stored
-from comity.protocol.column_classes import column_key, keys_withheld
-from comity.protocol.execution import Actuation, Ask, Claim, ClassJudgement, ItemClass, Vote
+from comity.protocol.execution import Actuation, Ask, ClassJudgement, ItemClass, Vote
 from comity.protocol.governance_state import GovernanceState
-from comity.protocol.outcome import Cause, Extent, Mode, Need, indices_of, ranges_count
+from comity.protocol.outcome import Cause, Mode, Need, ranges_count
 from comity.protocol.spelling import assets_as_written, column_as_written
 from comity.protocol.toml_values import date_of
 
@@ -71,10 +71,6 @@ def in_order(texts: Iterable[str]) -> Texts:
 
 def _add_text(row: Row, *sentences: str) -> None:
     row.text = " ".join(dict.fromkeys(filter(None, (row.text, *sentences))))
-
-
-def _inputs_of(group: ItemClass) -> set[bytes]:
-    return {*group.inputs, *(each for item in group.items for each in item.inputs)}
 
 
 def _with_makers(past: Past, versions: Iterable[Stored | None]) -> Iterator[Stored | None]:
@@ -274,7 +270,7 @@ class Request:
         """Add the findings on the request, its credential, its ticket and its inputs, and on some more records."""
         past, intent = self.past, self.intent
         own = map(past.find, (intent.body.credential, *intent.header.subject))
-        inputs = _with_makers(past, map(past.find, _inputs_of(group)))
+        inputs = _with_makers(past, map(past.find, group.all_inputs()))
         # An ask also names the inputs of the other assets of its intent.
         others = (e for e in more if e and (e.header.kind != "actuation" or e.body.intent == intent.id))
         self.matter.add_findings(row, (intent, *own, *inputs, *others), at, past, self.findings)
@@ -311,18 +307,17 @@ class Request:
         else:
             row.own_word = "One organization decided alone." if len(votes) == 1 else ""
             # A permit may leave out some assets of its intent.
-            is_refused = decision.header.kind == "refusal" or any(
-                j.outcome.mode is Mode.REFUSE for j in judged
-            )
-            row.outcome = str(claim.mode) if claim is not None else "refuse" if is_refused else "defer"
+            left_out = mode_without_claim(each.outcome for each in judged)
+            is_refusal = decision.header.kind == "refusal"
+            row.outcome = str(claim.mode if claim is not None else Mode.REFUSE if is_refusal else left_out)
             row.decision = decision.id.hex()
         if claim is not None and claim.mode is Mode.RESTRICT:
-            said += self._add_restrictions(row, group, claim)
+            said += self._add_restrictions(row, PermittedClass(group, claim))
         _add_text(row, *said)
 
     def _add_inputs(self, row: Row, group: ItemClass, epoch: bytes) -> None:
         names, classes = set[str](), set[str]()
-        for each in _inputs_of(group):
+        for each in group.all_inputs():
             made = self.past.find(each)
             if made is None or not isinstance(made.body, Actuation):
                 names.add("a version that is not held")
@@ -339,17 +334,11 @@ class Request:
             classes |= _classes(self.past, b"", "", crossing.state, ())
         row.inputs, row.input_classes = in_order(map(assets_as_written, names)), in_order(classes)
 
-    def _add_restrictions(self, row: Row, group: ItemClass, claim: Claim) -> list[str]:
+    def _add_restrictions(self, row: Row, permitted: PermittedClass) -> list[str]:
         """Add what a permit leaves out. Returns the sentences of its obligations."""
-        extent: Extent = claim.extent
-        kept = indices_of(extent.columns)
-        row.columns_withheld = tuple(name for i, name in enumerate(group.columns) if i not in kept)
-        if not group.columns and (keys := keys_withheld(claim.state.column_classes, claim.obligations)):
-            # The permit withholds a class. The records of the inputs have the names of its columns.
-            read = (made.body for each in _inputs_of(group) if (made := self.past.find(each)) is not None)
-            names = (name for body in read if isinstance(body, Actuation) for name in body.content.columns)
-            row.columns_withheld = in_order(name for name in names if column_key(name) in keys)
-        row.partitions_withheld = len(group.items) - ranges_count(extent.items)
+        claim = permitted.claim
+        row.columns_withheld = tuple(permitted.columns_withheld(self.past.find))
+        row.partitions_withheld = len(permitted.group.items) - ranges_count(claim.extent.items)
         row.obligations = tuple(
             " ".join((each.code, *(f"{name}={value}" for name, value in sorted(each.parameters.items()))))
             for each in claim.obligations

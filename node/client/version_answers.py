@@ -95,7 +95,8 @@ class PermittedAs(TypedDict, total=False):
     mode: str
     """`execute` or `restrict`. Missing if this node does not hold the permit."""
     columns_withheld: list[str]
-    """The declared columns that the permit does not allow. Missing if this node does not hold the permit."""
+    """The declared columns that the permit does not allow. If the asset declares none: the columns of its inputs that
+    the permit withholds by their class. Missing if this node does not hold the permit."""
     obligations: list[Term]
     """The conditions of the permit. Missing if this node does not hold the permit."""
 

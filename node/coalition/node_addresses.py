@@ -60,7 +60,7 @@ def state_addresses(core: Core, addresses: tuple[str, ...]) -> None:
 def _newest(core: Core) -> dict[str, VerifiedRecord[Address]]:
     """The record of each node with the highest number. Records with the same number do not count."""
     found: dict[str, VerifiedRecord[Address]] = {}
-    for record in core.holdings.state.of_kind("address"):
+    for record in core.holdings.every(Address):
         certificate = core.holdings.get(record.authority, NodeCertificate)
         if certificate is None or core.holdings.state.rivals(record):
             continue

@@ -33,8 +33,9 @@ from comity.node.messages.escaping import named
 from comity.node.messages.terms import require_code
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.governance import Comment, Epoch
+from comity.protocol.governance import Comment, Epoch, Policy
 from comity.protocol.limits import SIGNING_S_MAX
+from comity.protocol.verified import is_a
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import EpochProposal, ProposedChange
@@ -145,7 +146,7 @@ def _policy_parts(core: Core, epoch: Epoch) -> dict[str, object] | None:
     parts: dict[str, object] = {}
     for digest in epoch.policies:
         record = core.holdings.with_body("policy", digest)
-        if record is None:
+        if not is_a(record, Policy):
             return None
         policy, name = record.body, record.header.name
         for rule in read_statements(policy.rules).statements:

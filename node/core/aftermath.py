@@ -12,7 +12,7 @@ from comity.node.core.heads import standing_heads
 from comity.node.store.port import Store
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord
 
 log = structlog.get_logger("comity.node")
 
@@ -53,8 +53,8 @@ def aftermath_to_publish(core: BaseCore) -> list[SignedRecord]:
     return said
 
 
-def newest_of(store: Store, holdings: Holdings, version: AnyRecord) -> bytes | None:
+def newest_of(store: Store, holdings: Holdings, version: VerifiedRecord[Actuation]) -> bytes | None:
     """The version that counts as the newest in the slot of a version."""
-    body: Actuation = version.body
+    body = version.body
     heads = standing_heads(store, holdings, body.asset, body.partition, version.header.realm)
     return heads[0].actuation if heads else None

@@ -56,4 +56,4 @@ def taken_challenge(core: Core, member: str, answer: bytes) -> VerifiedRecord[Ch
     if abs(core.clock.now() - record.header.at) > RENEW_S:
         return None
     core.admit([record], tell=False)
-    return core.holdings.peek(record.id)
+    return core.holdings.get(record.id, Challenge)

@@ -24,9 +24,10 @@ from comity.node.store.port import Store, about_of_all, launch_subject, slot_sub
 from comity.protocol.contradictions import Slot, slot_of
 from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord
+from comity.protocol.execution import Actuation
 from comity.protocol.governance import NodeCertificate
 from comity.protocol.tickets import TicketOfMember
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord
 
 
 class BaseCore(ABC):
@@ -93,8 +94,8 @@ C = TypeVar("C", bound=BaseCore)
 def certificate_end(core: BaseCore) -> int | None:
     """When the certificate ends that the node uses in a coalition."""
     authority = core.identity.author.authority
-    held = core.holdings.get(authority) if authority is not None else None
-    return held.body.not_after if held is not None and isinstance(held.body, NodeCertificate) else None
+    held = core.holdings.get(authority, NodeCertificate)
+    return held.body.not_after if held is not None else None
 
 
 class Coalitions(Generic[C]):
@@ -184,16 +185,16 @@ class Coalitions(Generic[C]):
             return otherwise
         return next((each for each in self.beside(otherwise) if each.store.holds([record])), otherwise)
 
-    def versions_in(self, slot: Slot) -> list[tuple[C, AnyRecord]]:
+    def versions_in(self, slot: Slot) -> list[tuple[C, VerifiedRecord[Actuation]]]:
         """The records of one version, each with the core that holds it."""
         held = (
-            (core, core.holdings.get(i))
+            (core, core.holdings.get(i, Actuation))
             for core in self._cores
             for i in sorted(core.holdings.promoted_in(slot))
         )
         return [(core, made) for core, made in held if made is not None]
 
-    def twins(self, core: C, made: AnyRecord) -> list[tuple[C, AnyRecord]]:
+    def twins(self, core: C, made: VerifiedRecord[Actuation]) -> list[tuple[C, VerifiedRecord[Actuation]]]:
         """The records of a version of this organization in the other coalitions that it takes part in."""
         slot = slot_of(made) if self.are_several and made.member == core.identity.member else None
         found = self.versions_in(slot) if slot is not None else []

@@ -65,6 +65,7 @@ from comity.protocol.contradictions import slot_of
 from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError, VerificationError
+from comity.protocol.execution import Actuation, Ask
 from comity.protocol.frames import (
     DeclineFrame,
     OfferFrame,
@@ -77,7 +78,7 @@ from comity.protocol.frames import (
 from comity.protocol.kinds import kinds_with
 from comity.protocol.records import decode_body
 from comity.protocol.relied import lineage_of
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import AnyRecord, is_a
 
 log = structlog.get_logger("comity.node")
 
@@ -411,7 +412,7 @@ class Core(BaseCore):
         """
         for record in records:
             slot = slot_of(record)
-            if slot is not None:
+            if slot is not None and is_a(record, Actuation):
                 self.store.file_under(slot_subject(self.coalition, *slot), record.id)
                 crossed = (key_of(each) for _, each in crossed_into(self, record))
                 for used in (*record.body.inputs, *crossed):
@@ -468,7 +469,7 @@ class Core(BaseCore):
         for record in records:
             mine = record.header.key == self.identity.author.signer.key_id
             ask = self.holdings.peek(record.id) if record.header.kind == "ask" else None
-            if mine and ask is not None:
+            if mine and is_a(ask, Ask):
                 kept = self.store.ask_once(ask.body.intent, ask.body.t, record)
                 usable = usable and kept.id == record.id
             else:

@@ -17,10 +17,10 @@ from comity.node.core.coalitions import BaseCore, C
 from comity.node.core.intent_state import IntentState, decode_state
 from comity.protocol.contradictions import Slot, slot_of
 from comity.protocol.encoding import encode
-from comity.protocol.execution import Intent, Observation, Verification
+from comity.protocol.execution import Actuation, Intent, Observation, Verification
 from comity.protocol.identifiers import sha256
 from comity.protocol.outcome import Cause
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord, is_a
 
 ELSEWHERE: Final = Cause(code="found_wrong_elsewhere")
 """The only reason that one coalition is told for what was found in another."""
@@ -49,7 +49,7 @@ def crossed_by(core: BaseCore, intent: bytes) -> dict[bytes, list[Slot]]:
     return {bytes.fromhex(origin): slots for origin, slots in state_of(core, intent).crossed.items()}
 
 
-def crossed_into(core: BaseCore, made: AnyRecord) -> Iterator[tuple[bytes, Slot]]:
+def crossed_into(core: BaseCore, made: VerifiedRecord[Actuation]) -> Iterator[tuple[bytes, Slot]]:
     """The versions of other coalitions that a version of this organization is made from, each with its origin."""
     is_own = made.member == core.identity.member
     intent = core.holdings.get(made.body.intent, Intent) if is_own else None
@@ -64,7 +64,7 @@ def key_of(slot: Slot) -> bytes:
     return sha256(encode(list(slot)))
 
 
-def wrong_origin(core: BaseCore, made: AnyRecord) -> bytes | None:
+def wrong_origin(core: BaseCore, made: VerifiedRecord[Actuation]) -> bytes | None:
     """The origin of a version that was found wrong in another coalition, and that a version is made from."""
     now, others = core.clock.now(), core.coalitions.beside(core)
     return next(
@@ -77,7 +77,7 @@ def wrong_origin(core: BaseCore, made: AnyRecord) -> bytes | None:
     )
 
 
-def pass_on(core: BaseCore, version: AnyRecord) -> None:
+def pass_on(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
     """Have the other coalitions look at what was made from a version. If it failed here, say so of its twins."""
     slot, now = slot_of(version), core.clock.now()
     if slot is None or not core.coalitions.are_several or not core.holdings.adverse_about({version.id}):
@@ -96,17 +96,19 @@ def pass_on(core: BaseCore, version: AnyRecord) -> None:
             other.publish([said])
 
 
-def checks_of(core: BaseCore, version: AnyRecord) -> dict[str, list[AnyRecord]]:
+def checks_of(
+    core: BaseCore, version: VerifiedRecord[Actuation]
+) -> dict[str, list[VerifiedRecord[Observation]]]:
     """The results that this organization's node has recorded for a version, by check, also the withdrawn ones."""
-    found: dict[str, list[AnyRecord]] = {}
+    found: dict[str, list[VerifiedRecord[Observation]]] = {}
     for each in (*core.holdings.about(version.id), *core.holdings.adverse_about({version.id})):
         is_own = each.member == core.identity.member and each.role == "node"
-        if is_own and isinstance(each.body, Observation) and each.body.claim == ASSET_CHECK:
+        if is_own and is_a(each, Observation) and each.body.claim == ASSET_CHECK:
             found.setdefault(str(each.body.parameters.get("check", "")), []).append(each)
     return found
 
 
-def _pass_on_checks(core: BaseCore, version: AnyRecord) -> None:
+def _pass_on_checks(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
     """Record a failed check for the twins that lack it. After a restore, only a partner may have sent it back."""
     for other, twin in core.coalitions.twins(core, version):
         there = checks_of(other, twin)
@@ -121,12 +123,14 @@ def _pass_on_checks(core: BaseCore, version: AnyRecord) -> None:
                 other.publish([said])
 
 
-def _standing(core: BaseCore, reports: list[AnyRecord]) -> list[AnyRecord]:
+def _standing(
+    core: BaseCore, reports: list[VerifiedRecord[Observation]]
+) -> list[VerifiedRecord[Observation]]:
     """The reports that were not withdrawn."""
     against = core.holdings.adverse_about
     return [r for r in reports if all(each.header.kind != "revocation" for each in against({r.id}))]
 
 
-def _has_failed(core: BaseCore, version: AnyRecord) -> bool:
+def _has_failed(core: BaseCore, version: VerifiedRecord[Actuation]) -> bool:
     found = against(core.holdings, version, core.clock.now())
     return found is not None and FAILED in found.codes

@@ -22,7 +22,7 @@ from comity.node.store.port import Head, Store
 from comity.protocol.execution import Actuation, Intent, ItemClass, LaunchTicket, Permit
 from comity.protocol.governance import Credential
 from comity.protocol.identifiers import PRODUCTION
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
 from comity.protocol.ways import APART
 
 
@@ -36,7 +36,7 @@ def heads_among(holdings: Holdings, coalition: bytes, arrived: Iterable[AnyRecor
         for actuation in _actuations_of(holdings, record):
             if actuation.id not in seen and _is_carried(holdings, coalition, actuation):
                 seen.add(actuation.id)
-                body: Actuation = actuation.body
+                body = actuation.body
                 for name in names_raised(body.asset, actuation.header.realm):
                     yield Head(coalition, name, body.partition, body.generation, actuation.id)
 
@@ -116,15 +116,14 @@ def standing(holdings: Holdings, head: Head) -> Head | None:
     return Head(head.coalition, head.asset, head.partition, made.body.generation, made.id)
 
 
-def _actuations_of(holdings: Holdings, record: AnyRecord) -> list[AnyRecord]:
+def _actuations_of(holdings: Holdings, record: AnyRecord) -> list[VerifiedRecord[Actuation]]:
     """The actuations that a new record may make heads: the record itself, those under a permit, those of an intent."""
-    body = record.body
-    if isinstance(body, Actuation):
+    if is_a(record, Actuation):
         return [record]
-    if isinstance(body, Permit):
-        return [found for found in holdings.about(record.id) if isinstance(found.body, Actuation)]
-    if isinstance(body, Intent):
-        permits = [found for found in holdings.about(record.id) if isinstance(found.body, Permit)]
+    if is_a(record, Permit):
+        return only(Actuation, holdings.about(record.id))
+    if is_a(record, Intent):
+        permits = only(Permit, holdings.about(record.id))
         return [each for permit in permits for each in _actuations_of(holdings, permit)]
     return []
 

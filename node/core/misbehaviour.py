@@ -9,6 +9,7 @@ import structlog
 from comity.attestation.authority.authoring import Author
 from comity.attestation.machines.accuser import accuse
 from comity.attestation.machines.holdings import Holdings
+from comity.protocol import accountability
 from comity.protocol.envelope import SignedRecord
 
 if TYPE_CHECKING:
@@ -40,13 +41,11 @@ def proofs_held(holdings: Holdings) -> dict[str, Misbehaviour]:
     """The proofs held against each member: their number, and the first `PROOFS_SHOWN_MAX` by id."""
     held: dict[str, Misbehaviour] = {}
     for member, ids in holdings.accused.proofs().items():
-        first = [holdings.state.get(i) for i in sorted(ids)[:PROOFS_SHOWN_MAX]]
+        first = holdings.get_all(sorted(ids)[:PROOFS_SHOWN_MAX], accountability.Misbehaviour)
         held[member] = {
             "count": len(ids),
             "proofs": [
-                {"id": r.id.hex(), "rule": r.body.rule, "by": r.member, "at": r.header.at}
-                for r in first
-                if r is not None
+                {"id": r.id.hex(), "rule": r.body.rule, "by": r.member, "at": r.header.at} for r in first
             ],
         }
     return held

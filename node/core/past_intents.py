@@ -18,10 +18,10 @@ from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.pursuit import UNDECIDED, Pursuit, Standing, pause_after
 from comity.node.core.intent_state import decode_state
 from comity.node.store.port import IntentRow, Store, about_of_all
-from comity.protocol.execution import Ask, Intent, Permit, Refusal
+from comity.protocol.execution import Ask, Intent, Permit, Refusal, Vote
 from comity.protocol.governance import NodeCertificate
 from comity.protocol.outcome import Cause, Need, union
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, is_decision, only
 
 WAITED: Final = ("deferred", "held")
 """The standings of intents that wait for something. People may know of these intents."""
@@ -49,7 +49,7 @@ class PastIntent:
     @property
     def asked(self) -> dict[int, VerifiedRecord[Ask]]:
         """The asks for it, by their t."""
-        return {record.body.t: record for record in self.own if isinstance(record.body, Ask)}
+        return {record.body.t: record for record in only(Ask, self.own)}
 
 
 def past_intents(store: Store, holdings: Holdings, author: Author) -> Iterator[PastIntent]:
@@ -62,8 +62,8 @@ def past_intents(store: Store, holdings: Holdings, author: Author) -> Iterator[P
         author: the node's key.
     """
     for row in store.intents(status=UNDECIDED, limit=UNDER_WAY_MAX):
-        intent = holdings.get(row.intent)
-        if intent is None or not isinstance(intent.body, Intent):
+        intent = holdings.get(row.intent, Intent)
+        if intent is None:
             continue
         if intent.header.at > store.copied:
             yield _past(row, intent, store, holdings, author)
@@ -74,7 +74,7 @@ def past_intents(store: Store, holdings: Holdings, author: Author) -> Iterator[P
 def past_pursuit(store: Store, holdings: Holdings, author: Author, intent_id: bytes) -> Pursuit | None:
     """A finished intent of this node, in its last state; None if there is no such intent."""
     row = store.intent(intent_id)
-    intent = holdings.get(intent_id) if row is not None and row.status not in UNDECIDED else None
+    intent = holdings.get(intent_id, Intent) if row is not None and row.status not in UNDECIDED else None
     if row is None or intent is None or intent.header.at <= store.copied:
         return None
     past = _past(row, intent, store, holdings, author)
@@ -94,16 +94,16 @@ def past_pursuit(store: Store, holdings: Holdings, author: Author, intent_id: by
         pursuit.votes = _votes_on(pursuit, store, holdings)
         pursuit.causes, pursuit.needs = _lacked(pursuit, holdings)
         return pursuit
-    decisions = [record for record in past.own if isinstance(record.body, Permit | Refusal)]
+    decisions = filter(is_decision, past.own)
     decision = max(decisions, key=lambda record: (record.body.t, record.header.at, record.id), default=None)
     if decision is None:
         return None
-    if isinstance(decision.body, Permit):
+    if is_a(decision, Permit):
         pursuit.permit = decision
     else:
-        pursuit.refusal = decision
+        pursuit.refusal = decision.as_a(Refusal)
     pursuit.ask = asked.get(decision.body.t)
-    carrying = [vote for i in decision.body.votes if (vote := holdings.get(i)) is not None]
+    carrying = holdings.get_all(decision.body.votes, Vote)
     pursuit.votes = _votes_on(pursuit, store, holdings) | {vote.member: vote for vote in carrying}
     pursuit.causes = union(*(judged.outcome.causes for vote in carrying for judged in vote.body.judgements))
     return pursuit
@@ -118,7 +118,7 @@ def _votes_on(pursuit: Pursuit, store: Store, holdings: Holdings) -> dict[str, V
     said = about_of_all(store, intent.id, epoch.members, "vote")
     # Only votes that name the ask are verified, because members may have written many votes.
     named = (vote.id for vote in said if vote.body_bytes is not None and ask.id in vote.body_bytes)
-    held = [vote for i in named if (vote := holdings.get(i)) is not None]
+    held = holdings.get_all(named, Vote)
     return {vote.member: vote for vote in countable(held, ask, intent, epoch)}
 
 
@@ -131,7 +131,9 @@ def _lacked(pursuit: Pursuit, holdings: Holdings) -> tuple[tuple[Cause, ...], tu
     return (result.causes, result.needs) if isinstance(result, Undecided) else ((), ())
 
 
-def _past(row: IntentRow, intent: AnyRecord, store: Store, holdings: Holdings, author: Author) -> PastIntent:
+def _past(
+    row: IntentRow, intent: VerifiedRecord[Intent], store: Store, holdings: Holdings, author: Author
+) -> PastIntent:
     said = store.about(row.intent, member=author.member, execution=True)
     about = [record for each in said if (record := holdings.get(each.id)) is not None]
     state = decode_state(row.state)
@@ -153,10 +155,7 @@ def _is_of_node(record: AnyRecord, holdings: Holdings, author: Author) -> bool:
     """Whether this node wrote a record, with its current key or with an earlier one."""
     if record.header.key == author.signer.key_id:
         return True
-    now, then = (
-        holdings.get(authority) if authority is not None else None
-        for authority in (author.authority, record.authority)
-    )
+    now, then = (holdings.get(authority) for authority in (author.authority, record.authority))
     return (
         now is not None
         and then is not None

@@ -22,8 +22,8 @@ from comity.attestation.machines.gathering import chain_of
 from comity.node.core.coalitions import BaseCore
 from comity.node.store.port import Cursor
 from comity.protocol.envelope import SignedRecord
-from comity.protocol.governance import PublicKey, Revocation, Suspension
-from comity.protocol.verified import AnyRecord
+from comity.protocol.governance import Credential, PublicKey, Revocation, Suspension
+from comity.protocol.verified import VerifiedRecord, is_a
 
 if TYPE_CHECKING:
     from comity.attestation.machines.holdings import Holdings
@@ -34,7 +34,8 @@ _COUNTED: Final = ("credential", "revocation", "suspension")
 _NOTED: Final = "taken back elsewhere"
 """The name under which a store keeps the states that other coalitions give its credentials."""
 
-TakenBack: TypeAlias = dict[PublicKey, list[tuple[AnyRecord, AnyRecord]]]
+_TakingBack: TypeAlias = VerifiedRecord[Revocation | Suspension]
+TakenBack: TypeAlias = dict[PublicKey, list[tuple[_TakingBack, VerifiedRecord[Credential]]]]
 """Revocations and suspensions, each with its credential, by the key of that credential."""
 
 
@@ -59,7 +60,7 @@ class Restore(msgspec.Struct, frozen=True):
         header = record.header
         return (header.at, header.number) > (self.at, self.number) or header.key.hex() == self.key
 
-    def doubts(self, credential: AnyRecord) -> bool:
+    def doubts(self, credential: VerifiedRecord[Credential]) -> bool:
         """Whether a credential is that of a person or an agent, and from before the restore."""
         return credential.body.subject_kind != "automation" and not self.predates(credential.record)
 
@@ -73,8 +74,10 @@ def taken_back_in(coalitions: Iterable[Holdings], member: str) -> TakenBack:
     """The revocations and suspensions of an organization's credentials."""
     found: TakenBack = {}
     for holdings in coalitions:
-        own = {each.id: each for each in holdings.state.of_kind("credential") if each.member == member}
+        own = {each.id: each for each in holdings.every(Credential) if each.member == member}
         for said in holdings.adverse_about(own):
+            if not (is_a(said, Revocation) or is_a(said, Suspension)):
+                continue
             for target in (own[i] for i in said.header.subject if i in own):
                 if takes_back(said, target, credentials_above([target], holdings.get), None):
                     found.setdefault(target.body.key, []).append((said, target))
@@ -82,7 +85,11 @@ def taken_back_in(coalitions: Iterable[Holdings], member: str) -> TakenBack:
 
 
 def carried_over(
-    restores: Sequence[Restore], taken: TakenBack, holdings: Holdings, credential: AnyRecord, now: int
+    restores: Sequence[Restore],
+    taken: TakenBack,
+    holdings: Holdings,
+    credential: VerifiedRecord[Credential],
+    now: int,
 ) -> str:
     """`revoked` or `suspended` if a credential's own record of that may be lost; otherwise empty."""
     found = [
@@ -98,18 +105,25 @@ def carried_over(
     return "revoked" if any(isinstance(said.body, Revocation) for said, _ in found) else "suspended"
 
 
-def _with_earlier_keys(holdings: Holdings, credential: AnyRecord) -> Iterator[AnyRecord]:
+def _with_earlier_keys(
+    holdings: Holdings, credential: VerifiedRecord[Credential]
+) -> Iterator[VerifiedRecord[Credential]]:
     """A credential, and those for automation that it continues under a new key. A restore signs these again."""
     yield credential
     while credential.body.subject_kind == "automation" and credential.body.previous:
-        before = holdings.get(credential.body.previous)
-        if before is None or before.header.kind != "credential" or before.body.key == credential.body.key:
+        before = holdings.get(credential.body.previous, Credential)
+        if before is None or before.body.key == credential.body.key:
             return
         yield (credential := before)
 
 
 def _applies(
-    restores: Sequence[Restore], said: AnyRecord, target: AnyRecord, link: AnyRecord, *, is_earlier: bool
+    restores: Sequence[Restore],
+    said: _TakingBack,
+    target: VerifiedRecord[Credential],
+    link: VerifiedRecord[Credential],
+    *,
+    is_earlier: bool,
 ) -> bool:
     """Whether a revocation or suspension of one credential may have had a twin for another one of the same key."""
     at, issued = said.header.at, link.header.at
@@ -160,19 +174,17 @@ class Restored:
         """Note the states that other coalitions give credentials."""
         core = self._core
         if self.read() and not core.coalitions.out and self._counts_noted != (counts := self._counted()):
-            states = {
-                each.id.hex(): self.state_of(each) for each in core.holdings.state.of_kind("credential")
-            }
+            states = {each.id.hex(): self.state_of(each) for each in core.holdings.every(Credential)}
             noted = msgspec.json.encode({name: state for name, state in states.items() if state})
             core.store.set_cursor(_NOTED, core.coalition, Cursor(noted, 0))
             self._counts_noted = counts
 
-    def waiting_link(self, credential: bytes) -> AnyRecord | None:
+    def waiting_link(self, credential: bytes) -> VerifiedRecord[Credential] | None:
         """The first link of a credential's chain that waits for the operator; None if there is none."""
         restore = self.unconfirmed()
         return next(filter(restore.doubts, self._chain(credential)), None) if restore is not None else None
 
-    def state_of(self, credential: AnyRecord) -> str:
+    def state_of(self, credential: VerifiedRecord[Credential]) -> str:
         """As `carried_over`, by the records of all coalitions. For one that is out, the last note counts."""
         core, restores = self._core, self.read()
         if not restores or credential.member != core.identity.member:
@@ -194,6 +206,6 @@ class Restored:
             self.waiting_link(credential) is not None or any(map(self.state_of, self._chain(credential)))
         )
 
-    def _chain(self, credential: bytes) -> list[AnyRecord]:
+    def _chain(self, credential: bytes) -> list[VerifiedRecord[Credential]]:
         core = self._core
         return [link for link in chain_of(credential, core.holdings) if link.member == core.identity.member]

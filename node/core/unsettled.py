@@ -11,7 +11,7 @@ from comity.attestation.machines.holdings import Holdings
 from comity.node.store.port import Store, used_subject
 from comity.protocol.execution import Actuation
 from comity.protocol.state import TAKING_BACK
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 LOOKS_PER_TURN_MAX: Final = 32
 """Versions that are looked at before the node does something else. Each takes at most a millisecond or two."""
@@ -71,7 +71,9 @@ class Unsettled:
             if len(found) == LOOKS_PER_TURN_MAX:
                 self._used[version] = found[-1].place
 
-    def take(self, holdings: Holdings, store: Store) -> tuple[list[AnyRecord], list[AnyRecord]]:
+    def take(
+        self, holdings: Holdings, store: Store
+    ) -> tuple[list[VerifiedRecord[Actuation]], list[VerifiedRecord[Actuation]]]:
         """A few versions with new adverse records, and a few versions whose inputs are to be looked at."""
         while self._authors:
             member, _ = self._authors.popitem(last=False)
@@ -83,7 +85,6 @@ class Unsettled:
         return _first(self._wrong, holdings), _first(self._made, holdings)
 
 
-def _first(waiting: OrderedDict[bytes, None], holdings: Holdings) -> list[AnyRecord]:
+def _first(waiting: OrderedDict[bytes, None], holdings: Holdings) -> list[VerifiedRecord[Actuation]]:
     chosen = [waiting.popitem(last=False)[0] for _ in range(min(LOOKS_PER_TURN_MAX, len(waiting)))]
-    held = (holdings.get(i) for i in chosen)
-    return [record for record in held if record is not None and isinstance(record.body, Actuation)]
+    return holdings.get_all(chosen, Actuation)

@@ -9,9 +9,9 @@ from comity.node.store.agent_requests import AgentRequests
 from comity.node.store.port import DAY_S
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.extracts import extract_of, source_of
-from comity.protocol.governance import Suspension
+from comity.protocol.governance import Credential, Suspension
 from comity.protocol.identifiers import pattern_within
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 
 def requests_of(core: Core) -> AgentRequests:
@@ -31,7 +31,7 @@ def suspensions(core: Core, credential: AnyRecord) -> list[int]:
     return [each.body.until for each in said if isinstance(each.body, Suspension)]
 
 
-def suspended_until(core: Core, credential: AnyRecord) -> int:
+def suspended_until(core: Core, credential: VerifiedRecord[Credential]) -> int:
     until = max(suspensions(core, credential), default=0)
     return until if core.clock.now() < until < credential.body.not_after else 0
 

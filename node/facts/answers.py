@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from comity.attestation.judgement.case import Governance
+from comity.attestation.judgement.claims import causes_in, mode_without_claim, outcomes_on, permitted_classes
 from comity.attestation.judgement.tally import refused_classes
 from comity.attestation.machines.pursuit import Pursuit
 from comity.node.client.forms import LeftOut, PermittedOutput, SlotForm, StepAnswer, TermForm, WayTried
@@ -21,12 +22,12 @@ from comity.node.facts.unconfirmed import approvers_waiting
 from comity.node.facts.undeclared_columns import classed_keys, with_ended
 from comity.node.facts.unnamed_runs import is_apart
 from comity.node.messages.terms import cause_form, need_form, obligation_form
-from comity.protocol.column_classes import WITHOUT_CLASS, keys_withheld
+from comity.protocol.column_classes import WITHOUT_CLASS
 from comity.protocol.editions import Edition
 from comity.protocol.execution import Actuation, Claim, Intent, Permit, Vote
-from comity.protocol.outcome import Cause, Mode, Need, Obligation, full_extent, indices_of, union
+from comity.protocol.outcome import Cause, Mode, Need, Obligation, indices_of, union
 from comity.protocol.spelling import column_as_written
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord
 from comity.protocol.ways import way_in
 
 PERMITTED: Final = frozenset({"execute", "restrict"})
@@ -110,7 +111,7 @@ def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: b
     )
 
 
-def _for_bridge(core: Core, asked: AnyRecord, permit: Permit) -> list[PermittedOutput]:
+def _for_bridge(core: Core, asked: VerifiedRecord[Intent], permit: Permit) -> list[PermittedOutput]:
     """The outputs of a permit, with the classes that follow into them and those that end there."""
     outputs = claimed_outputs(asked.body, permit.claims, core.holdings.governance())
     return with_ended(core, outputs, asked.body.classes, crossed_by(core, asked.id))
@@ -130,19 +131,16 @@ def _left_out(core: Core, pursuit: Pursuit, claims: Iterable[Claim]) -> list[Lef
     left: list[LeftOut] = []
     for index, group in enumerate(pursuit.intent.body.classes):
         if index not in claimed:
-            outcomes = [vote.body.judgements[index].outcome for vote in pursuit.votes.values()]
-            causes = union(*(outcome.causes for outcome in outcomes))
+            outcomes = outcomes_on(index, pursuit.votes.values()).values()
             needs = union(*(outcome.needs for outcome in outcomes))
-            is_refused = any(outcome.mode is Mode.REFUSE for outcome in outcomes)
-            said = causes_shown(core, causes, "refuse" if is_refused else "defer")
+            said = causes_shown(core, causes_in(outcomes), mode_without_claim(outcomes).value)
             left.append(LeftOut(group.asset, said, [need_form(need) for need in needs]))
     return left
 
 
 def _input_names(core: Core, intent: Intent) -> list[str]:
     """The whole ids of the inputs that an intent rests on: their bytes are verified before use."""
-    inputs = (core.holdings.get(i) for i in intent.inputs())
-    return sorted({r.body.asset for r in inputs if r is not None and isinstance(r.body, Actuation)})
+    return sorted({made.body.asset for made in core.holdings.get_all(intent.inputs(), Actuation)})
 
 
 def _votes(core: Core, pursuit: Pursuit) -> dict[str, str]:
@@ -156,11 +154,6 @@ def _votes(core: Core, pursuit: Pursuit) -> dict[str, str]:
         else:
             said[member] = pursuit.declined.get(member, "silent")
     return said
-
-
-def permitted_outputs(intent: Intent, permit: Permit) -> list[PermittedOutput]:
-    """A permit in the form that the bridge gets: one entry per permitted item."""
-    return claimed_outputs(intent, permit.claims)
 
 
 def obligation_for_bridge(obligation: Obligation) -> TermForm:
@@ -178,15 +171,10 @@ def claimed_outputs(
 ) -> list[PermittedOutput]:
     """Claims in the form that the bridge gets: one entry per item. With the governance, they name the classes."""
     outputs: list[PermittedOutput] = []
-    for claim in claims:
-        group = intent.classes[claim.index]
-        full = full_extent(len(group.items), len(group.columns))
-        columns = [column_as_written(group.columns[i]) for i in sorted(indices_of(claim.extent.columns))]
-        keys = (
-            b""
-            if group.columns
-            else b"".join(sorted(keys_withheld(claim.state.column_classes, claim.obligations)))
-        )
+    for permitted in permitted_classes(intent, claims):
+        group, claim = permitted.group, permitted.claim
+        columns = list(map(column_as_written, permitted.columns_kept()))
+        keys = b"".join(sorted(permitted.keys_withheld()))
         obligations = [each for each in claim.obligations if not keys or each.code != WITHOUT_CLASS]
         classed = classed_keys(governance, group, claim.state) if governance is not None else []
         outputs.extend(
@@ -195,7 +183,7 @@ def claimed_outputs(
                 partition=group.items[index].partition,
                 mode="execute" if claim.mode is Mode.EXECUTE else "restrict",
                 columns=columns,
-                all_columns=claim.extent.columns == full.columns and not keys,
+                all_columns=len(columns) == len(group.columns) and not keys,
                 obligations=[obligation_for_bridge(obligation) for obligation in obligations],
                 withheld_keys=keys.hex(),
                 classed=classed,

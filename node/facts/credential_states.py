@@ -8,14 +8,15 @@ from typing import TYPE_CHECKING
 from comity.attestation.machines.gathering import chain_of
 from comity.node.core.core import Core
 from comity.node.facts.revocations import state_of
-from comity.protocol.verified import AnyRecord
+from comity.protocol.governance import Credential
+from comity.protocol.verified import VerifiedRecord
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import CredentialState
 
 
 def credential_state(
-    core: Core, record: AnyRecord, replaced: Mapping[bytes, int], now: int
+    core: Core, record: VerifiedRecord[Credential], replaced: Mapping[bytes, int], now: int
 ) -> CredentialState:
     """The state of a credential.
 
@@ -37,19 +38,21 @@ def replaced_since(core: Core, now: int) -> dict[bytes, int]:
     of them does not count any more, it replaces nothing.
     """
     found: dict[bytes, int] = {}
-    for record in core.holdings.state.of_kind("credential"):
+    for record in core.holdings.every(Credential):
         if not record.body.previous or _why_ended(core, record, now):
             continue
         later = record
-        while (before := core.holdings.get(later.body.previous)) is not None and before.id not in found:
-            if (before.member, getattr(before.body, "subject", "")) != (later.member, later.body.subject):
+        while (
+            before := core.holdings.get(later.body.previous, Credential)
+        ) is not None and before.id not in found:
+            if (before.member, before.body.subject) != (later.member, later.body.subject):
                 break
             found[before.id] = max(later.header.at, later.body.not_before)
             later = before
     return found
 
 
-def _why_ended(core: Core, record: AnyRecord, now: int) -> str:
+def _why_ended(core: Core, record: VerifiedRecord[Credential], now: int) -> str:
     """`revoked`, `suspended`, `expired` or `void`; empty if the credential counts, or will count."""
     links = chain_of(record.id, core.holdings)
     if taken := next((state for link in links if (state := state_of(core, link))), ""):

@@ -19,7 +19,8 @@ from comity.node.facts.causes_shown import with_modes
 from comity.node.facts.entitlements import author_of, classes_held, why_not_counted, words_on
 from comity.node.facts.standings import is_open, partner_view
 from comity.node.messages.escaping import named
-from comity.protocol.verified import AnyRecord
+from comity.protocol.execution import Intent, Observation
+from comity.protocol.verified import VerifiedRecord
 
 if TYPE_CHECKING:
     from comity.node.client.answers import DeclinedApproval, KnownOfIntent, Term
@@ -30,7 +31,7 @@ SHOWN_MAX: Final = 16
 """People who are shown as having declined one intent, the newest first: more than are asked for one."""
 
 
-def declined(core: Core, intent: AnyRecord, wanted: AbstractSet[str]) -> list[DeclinedApproval]:
+def declined(core: Core, intent: VerifiedRecord[Intent], wanted: AbstractSet[str]) -> list[DeclinedApproval]:
     """The people who declined to approve an open intent, the newest first: by whom, as what, when, and the reason.
 
     The newest statement of each person counts. A later approval replaces a decline, even if that approval has expired
@@ -47,13 +48,15 @@ def declined(core: Core, intent: AnyRecord, wanted: AbstractSet[str]) -> list[De
     return sorted(entitled, key=lambda row: (row["at"], row["record"]), reverse=True)[:SHOWN_MAX]
 
 
-def _standing(core: Core, words: Iterable[AnyRecord], intent: AnyRecord) -> list[AnyRecord]:
+def _standing(
+    core: Core, words: Iterable[VerifiedRecord[Observation]], intent: VerifiedRecord[Intent]
+) -> list[VerifiedRecord[Observation]]:
     """The records by which a person has declined since their last approval, the newest first.
 
     Empty if the person's approval would not count. Records dated more than `AHEAD_S` ahead are skipped, because they
     would hide what the person says later.
     """
-    found: list[AnyRecord] = []
+    found: list[VerifiedRecord[Observation]] = []
     latest = core.clock.now() + AHEAD_S
     for each in words:
         if each.header.at > latest:
@@ -66,7 +69,7 @@ def _standing(core: Core, words: Iterable[AnyRecord], intent: AnyRecord) -> list
     return found
 
 
-def _row(core: Core, records: list[AnyRecord]) -> DeclinedApproval:
+def _row(core: Core, records: list[VerifiedRecord[Observation]]) -> DeclinedApproval:
     """One person's decline, by the newest of its records. To take it back, all of them are taken back."""
     record = records[0]
     return {
@@ -92,7 +95,7 @@ def _cause(subject: str, classes: str, member: str, reason: str) -> TermForm:
     )
 
 
-def partner_told(core: Core, intent: AnyRecord) -> KnownOfIntent:
+def partner_told(core: Core, intent: VerifiedRecord[Intent]) -> KnownOfIntent:
     """A partner's intent as `partner_view` shows it, and the people who declined to approve it."""
     known = partner_view(core, intent)
     rows = declined(core, intent, classes_wanted(known["needs"]))

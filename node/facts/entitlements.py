@@ -115,11 +115,7 @@ def credentials_for(core: Core, public: str) -> list[VerifiedRecord[Credential]]
         Refused: `form_invalid`.
     """
     key = key_of(public)
-    found = [
-        record
-        for record in core.holdings.state.of_kind("credential")
-        if isinstance(record.body, Credential) and record.body.key == key
-    ]
+    found = [record for record in core.holdings.every(Credential) if record.body.key == key]
     own = core.identity.member
     mine = newest_of_each((record for record in found if record.member == own), CREDENTIALS_MAX)
     return [*mine, *newest_of_each((record for record in found if record.member != own), CREDENTIALS_MAX)]
@@ -252,13 +248,13 @@ def _sentence(
 # Approvals that are held
 
 
-def approvals_of(core: Core, intent: AnyRecord) -> list[AnyRecord]:
+def approvals_of(core: Core, intent: VerifiedRecord[Intent]) -> list[VerifiedRecord[Observation]]:
     """The approvals of an intent that are held, the newest first."""
     said = (each for words in words_on(core, intent) for each in words if each.body.claim == "approval")
     return sorted(said, key=lambda r: (r.header.at, r.id), reverse=True)
 
 
-def words_on(core: Core, intent: AnyRecord) -> list[list[AnyRecord]]:
+def words_on(core: Core, intent: VerifiedRecord[Intent]) -> list[list[VerifiedRecord[Observation]]]:
     """The statements of people on an intent under their credentials: for each key and credential, the newest first.
 
     The number for each person is limited, so that nobody's statements hide another person's.
@@ -272,12 +268,8 @@ def words_on(core: Core, intent: AnyRecord) -> list[list[AnyRecord]]:
         person = header.key, header.authority or b""
         if (person in people or len(people) < PEOPLE_MAX) and len(people[person]) < WORDS_MAX:
             people[person].append(each)
-    return [_read(core, words) for people in members.values() for words in people.values()]
-
-
-def _read(core: Core, words: list[SignedRecord]) -> list[AnyRecord]:
-    found = (core.holdings.get(each.id) for each in words)
-    return [each for each in found if each is not None and isinstance(each.body, Observation)]
+    of_people = (words for people in members.values() for words in people.values())
+    return [core.holdings.get_all((each.id for each in words), Observation) for words in of_people]
 
 
 def _age(record: SignedRecord) -> tuple[int, bool, bytes]:
@@ -289,7 +281,7 @@ def _age(record: SignedRecord) -> tuple[int, bool, bytes]:
     return record.header.at, record.header.outcome == "approved", record.id
 
 
-def approval_state(core: Core, record: AnyRecord, intent: AnyRecord) -> str:
+def approval_state(core: Core, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent]) -> str:
     """The state of an approval now: `counts`, `withdrawn`, `expired`, `of something else`, or `does not count`.
 
     An approval is also `withdrawn` if the approver's credential was taken back. The state does not say whether the
@@ -302,12 +294,14 @@ def _state_for(why: Cause | str) -> str:
     return _STATES.get(why, "does not count") if isinstance(why, str) else "does not count"
 
 
-def why_not_counted(core: Core, record: AnyRecord, intent: AnyRecord) -> Cause | str:
+def why_not_counted(
+    core: Core, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent]
+) -> Cause | str:
     """The reason why an approval does not count now, as in `approval_not_counted`; empty if it counts.
 
     For a record by which somebody declines, it is the reason why an approval by the same person would not count.
     """
-    body: Observation = record.body
+    body = record.body
     links = chain_of(record.authority, core.holdings) if record.authority is not None else []
     if state_of(core, record) or any(state_of(core, link) for link in links):
         return "withdrawn"
@@ -328,12 +322,14 @@ def _said_not_counted(why: Cause | str) -> str:
     return told or (cause_sentence(code, why.parameters) if isinstance(why, Cause) else "") or code
 
 
-def approvals_shown(core: Core, intent: AnyRecord) -> list[ApprovalSummary]:
+def approvals_shown(core: Core, intent: VerifiedRecord[Intent]) -> list[ApprovalSummary]:
     """The approvals of an intent, each with its author, its end and its state."""
     return [approval_row(core, record, intent) for record in approvals_of(core, intent)]
 
 
-def approval_row(core: Core, record: AnyRecord, intent: AnyRecord) -> ApprovalSummary:
+def approval_row(
+    core: Core, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent]
+) -> ApprovalSummary:
     """One approval in short."""
     why = why_not_counted(core, record, intent)
     return {
@@ -380,7 +376,7 @@ def approvals_by(core: Core, public: str) -> Json:
         for each in _said_by(core, member):
             if each.header.key != signer or each.header.outcome != "approved":
                 continue
-            record = core.holdings.get(each.id)
+            record = core.holdings.get(each.id, Observation)
             asked = core.holdings.get(each.header.subject[0], Intent) if each.header.subject else None
             if record is None or asked is None:
                 continue

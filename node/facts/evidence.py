@@ -12,6 +12,7 @@ from comity.node.core.challenges import RENEW_S
 from comity.node.core.core import Core
 from comity.protocol.editions import Edition
 from comity.protocol.execution import ContextMeasurement
+from comity.protocol.governance import OwnerPolicy
 
 
 def appraises_devices(core: Core) -> bool:
@@ -38,7 +39,7 @@ def rules_read_freshness(core: Core) -> bool:
     """Whether a rule of the coalition or of an owner may depend on `context.fresh`."""
     governance = core.holdings.governance()
     texts = [bundle.policy.rules for bundle in governance.bundles] if governance is not None else []
-    texts += [record.body.rules for record in core.holdings.state.of_kind("owner_policy")]
+    texts += [record.body.rules for record in core.holdings.every(OwnerPolicy)]
     return any("fresh" in text for text in texts)
 
 

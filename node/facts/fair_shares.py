@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 from operator import itemgetter
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from comity.protocol.envelope import SignedRecord
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.verified import AnyRecord
 
 T = TypeVar("T")
-Dated = TypeVar("Dated", SignedRecord, VerifiedRecord[Any])
+Dated = TypeVar("Dated", bound=SignedRecord | AnyRecord)
 
 
 def fair_share(found: Iterable[T], member_of: Callable[[T], str], most: int) -> list[T]:
@@ -35,5 +35,5 @@ def newest_of_each(records: Iterable[Dated], most: int) -> list[Dated]:
     return sorted(chosen, key=age_of, reverse=True)
 
 
-def age_of(record: SignedRecord | VerifiedRecord[Any]) -> tuple[int, bytes]:
+def age_of(record: SignedRecord | AnyRecord) -> tuple[int, bytes]:
     return record.header.at, record.id

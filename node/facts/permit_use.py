@@ -10,8 +10,9 @@ from dataclasses import replace
 
 from comity.attestation.judgement.adverse import weigh_adverse
 from comity.attestation.judgement.case import Case, Fault
+from comity.attestation.judgement.claims import PermittedItem
 from comity.attestation.judgement.judge import judge
-from comity.attestation.judgement.lineage import columns_beyond, lacks_signature
+from comity.attestation.judgement.lineage import lacks_signature
 from comity.attestation.judgement.tally import doubtful_voters
 from comity.attestation.machines.gathering import has_approval_set_aside
 from comity.attestation.machines.holdings import Holdings
@@ -23,11 +24,8 @@ from comity.node.facts.standings import newest_decision
 from comity.protocol.execution import (
     Actuation,
     Ask,
-    Claim,
     ClassJudgement,
     Intent,
-    Item,
-    ItemClass,
     Observation,
     Permit,
     Start,
@@ -35,10 +33,10 @@ from comity.protocol.execution import (
     Vote,
 )
 from comity.protocol.relied import relied_on
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
 
 
-def doubtful(holdings: Holdings, permit: AnyRecord) -> tuple[str, ...]:
+def doubtful(holdings: Holdings, permit: VerifiedRecord[Permit]) -> tuple[str, ...]:
     """Members that are shown to have voted twice, if the permit has no quorum without them; otherwise empty.
 
     Nothing is started under such a permit.
@@ -48,7 +46,9 @@ def doubtful(holdings: Holdings, permit: AnyRecord) -> tuple[str, ...]:
     return doubtful_voters(votes, epoch, holdings.discounted(epoch.id)) if epoch is not None else ()
 
 
-def is_spoken_against(holdings: Holdings, intent: AnyRecord, permit: AnyRecord) -> bool:
+def is_spoken_against(
+    holdings: Holdings, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit]
+) -> bool:
     """Whether records that the voters did not know speak against a permit, and change what it permits.
 
     A member changes nothing by repeating what the voters knew, or by taking back a statement of its own that nothing
@@ -63,7 +63,7 @@ def is_spoken_against(holdings: Holdings, intent: AnyRecord, permit: AnyRecord) 
     governance = holdings.governance()
     if governance is None:
         raise Refused("governance_missing", "taxonomy or policies of the epoch have not arrived yet", 503)
-    relied, _ = relied_on(ask, intent, holdings.get)
+    relied, _ = relied_on(ask.body, intent, holdings.get)
     asked_with = (relied[i].record for i in ask.body.relied if i in relied)
     if holdings.sets_aside(intent.body.credential) or has_approval_set_aside(asked_with, holdings):
         return True
@@ -80,11 +80,13 @@ def is_spoken_against(holdings: Holdings, intent: AnyRecord, permit: AnyRecord) 
     before, now = judge(known), judge(case)
     if isinstance(before, Fault) or isinstance(now, Fault):
         return True
-    permitted: list[int] = [claim.index for claim in permit.body.claims]
+    permitted = [claim.index for claim in permit.body.claims]
     return any(_permitted(before.classes[i]) != _permitted(now.classes[i]) for i in permitted)
 
 
-def require_nothing_adverse(holdings: Holdings, intent: AnyRecord, permit: AnyRecord) -> None:
+def require_nothing_adverse(
+    holdings: Holdings, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit]
+) -> None:
     """Refuse to go on under a permit if a record that came after the decision speaks against it.
 
     A node that holds a revocation refuses an unstarted permit at once (docs/spec/decision.md section 7).
@@ -100,7 +102,7 @@ def is_stopped(core: Core, intent: VerifiedRecord[Intent]) -> bool:
     here.
     """
     permit = newest_decision(core, intent)
-    if permit is None or not isinstance(permit.body, Permit) or core.clock.now() >= permit.body.expires:
+    if not is_a(permit, Permit) or core.clock.now() >= permit.body.expires:
         return False
     about = core.holdings.about(permit.id)
     if any(isinstance(each.body, Start) and each.member == permit.member for each in about):
@@ -111,30 +113,20 @@ def is_stopped(core: Core, intent: VerifiedRecord[Intent]) -> bool:
         return False
 
 
-def permitted_slot(
-    intent: Intent, permit: Permit, asset: str, partition: str
-) -> tuple[ItemClass, Item, Claim] | None:
-    """The class and the item of an output, with the claim that permits it; None if the permit does not."""
-    for claim in permit.claims:
-        group = intent.classes[claim.index]
-        index = group.index_of(partition) if group.asset == asset else None
-        if index is not None and any(first <= index <= last for first, last in claim.extent.items):
-            return group, group.items[index], claim
-    return None
-
-
-def require_within(made: Actuation, claim: Claim, group: ItemClass) -> None:
+def require_within(made: Actuation, permitted: PermittedItem) -> None:
     """Refuse a version with a column that is not permitted, or without the signature of the attested context."""
-    if beyond := columns_beyond(made.content.columns, claim, group):
+    if beyond := permitted.columns_beyond(made.content.columns):
         raise Refused("column_not_permitted", f"{beyond[0]} is outside of the permitted extent")
-    if lacks_signature(made, claim):
-        said = f"the context that was attested for tier {claim.state.tier} has not signed {made.asset}"
+    if lacks_signature(made, permitted.claim):
+        said = (
+            f"the context that was attested for tier {permitted.claim.state.tier} has not signed {made.asset}"
+        )
         raise Refused(
             "output_unsigned", said, hint="run the step again: the process that attests has to write"
         )
 
 
-def require_free_slot(core: Core, intent: AnyRecord, asset: str, partition: str) -> None:
+def require_free_slot(core: Core, intent: VerifiedRecord[Intent], asset: str, partition: str) -> None:
     """Refuse an intent if another intent has filled its slot in the meantime.
 
     If two intents are for one slot, the first one that is done gets it. The other has to ask again, for the next
@@ -146,7 +138,7 @@ def require_free_slot(core: Core, intent: AnyRecord, asset: str, partition: str)
             item = group.items[index]
             before = replaced(core.store, core.holdings, asset, partition, intent.header.realm).get(partition)
             if before != item.previous:
-                newest = core.holdings.get(before)
+                newest = core.holdings.get(before, Actuation)
                 generation = newest.body.generation if newest is not None else 0
                 raise Refused(
                     "slot_taken",

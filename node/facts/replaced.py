@@ -11,13 +11,13 @@ from comity.node.core.core import Core
 from comity.node.core.heads import has_newer_inputs
 from comity.node.facts.standings import WITHDRAWN, is_open, standing_of
 from comity.protocol.execution import Actuation, Intent, Start
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord
 
 LOOKED_AT_MAX: Final = 500
 """The newest intents of a partner among which a newer request is looked for."""
 
 
-def is_same_work(old: AnyRecord, new: AnyRecord, *, by_generation: bool) -> bool:
+def is_same_work(old: VerifiedRecord[Intent], new: VerifiedRecord[Intent], *, by_generation: bool) -> bool:
     """Whether two intents of a run exclude each other. With the same code, a run may also ask for a part of a step."""
 
     def slots(intent: Intent) -> set[tuple[str, str, int]]:
@@ -29,7 +29,7 @@ def is_same_work(old: AnyRecord, new: AnyRecord, *, by_generation: bool) -> bool
     return old.header.realm == new.header.realm and (before == now or (is_rewritten and bool(before & now)))
 
 
-def replaced_by(core: Core, intent: AnyRecord) -> str:
+def replaced_by(core: Core, intent: VerifiedRecord[Intent]) -> str:
     """The id of the intent that counts in place of a withdrawn or permitted one; empty if this node knows none."""
     standing = standing_of(core, intent)
     if standing not in (WITHDRAWN, "permitted"):
@@ -47,7 +47,7 @@ def replaced_by(core: Core, intent: AnyRecord) -> str:
     return max(found, key=lambda other: (other.header.at, other.id)).id.hex() if found else ""
 
 
-def _of_same_run(core: Core, intent: AnyRecord) -> list[AnyRecord]:
+def _of_same_run(core: Core, intent: VerifiedRecord[Intent]) -> list[VerifiedRecord[Intent]]:
     row, run = core.store.intent(intent.id), intent.body.run.run
     if not run:
         return []
@@ -63,11 +63,11 @@ def _of_same_run(core: Core, intent: AnyRecord) -> list[AnyRecord]:
             limit=LOOKED_AT_MAX,
         )
         ids = {each.id for each in newer if run.encode() in (each.body_bytes or b"")}
-    held = (core.holdings.get(each) for each in ids - {intent.id})
-    return [each for each in held if each is not None and (row is not None or each.body.run.run == run)]
+    held = core.holdings.get_all(ids - {intent.id}, Intent)
+    return [each for each in held if row is not None or each.body.run.run == run]
 
 
-def is_outdated(core: Core, intent: AnyRecord) -> bool:
+def is_outdated(core: Core, intent: VerifiedRecord[Intent]) -> bool:
     """Whether an input has a newer version, and the intent is open, or permitted and not known to have begun."""
     if not is_open(core, intent):
         if standing_of(core, intent) != "permitted":

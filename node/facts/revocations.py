@@ -5,7 +5,7 @@ Functions of the core.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from comity.attestation.authority.findings import short
 from comity.attestation.judgement.adverse import is_mark, takes_back
@@ -14,10 +14,10 @@ from comity.attestation.machines.acknowledger import reach_of
 from comity.attestation.machines.aftermath import weighed
 from comity.node.client.plain_values import plain
 from comity.node.core.core import Core
-from comity.protocol.execution import Actuation
-from comity.protocol.governance import Suspension
+from comity.protocol.execution import Actuation, Intent, Observation
+from comity.protocol.governance import Credential, Suspension
 from comity.protocol.toml_values import date_of
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import RevocationEntry, RevokedRecord
@@ -33,12 +33,12 @@ def state_of(core: Core, target: AnyRecord) -> str:
     After a restore, a credential also has the state of its counterparts in the other coalitions.
     """
     kinds = {record.header.kind for record in _against(core, target)}
-    if not kinds and target.header.kind == "credential":
+    if not kinds and is_a(target, Credential):
         return core.restored.state_of(target)
     return "revoked" if "revocation" in kinds else "suspended" if kinds else ""
 
 
-def marks_of(core: Core, intent: AnyRecord, *signed: AnyRecord) -> list[AuthorityMark]:
+def marks_of(core: Core, intent: VerifiedRecord[Intent], *signed: AnyRecord) -> list[AuthorityMark]:
     """The marks of a version: what was taken back of the authority behind it, and which of its inputs were found wrong.
 
     The authority consists of the credentials of the intent and the certificates of the keys. The version itself stands.
@@ -48,9 +48,8 @@ def marks_of(core: Core, intent: AnyRecord, *signed: AnyRecord) -> list[Authorit
     Returns rows of `record`, `kind`, `of`, `of_kind`, `at`, `compromised_since` (0 if it is not said) and `message`.
     """
     holdings = core.holdings
-    body: Any = intent.body
-    wanted: list[bytes | None] = [body.credential, *(record.authority for record in (intent, *signed))]
-    under = {r.id: r for i in wanted if i is not None and (r := holdings.get(i)) is not None}
+    wanted: list[bytes | None] = [intent.body.credential, *(record.authority for record in (intent, *signed))]
+    under = {r.id: r for i in wanted if (r := holdings.get(i)) is not None}
     under |= credentials_above(list(under.values()), holdings.get)
     rows: list[AuthorityMark] = []
     for target in (under[i] for i in sorted(under)):
@@ -59,11 +58,11 @@ def marks_of(core: Core, intent: AnyRecord, *signed: AnyRecord) -> list[Authorit
             for said in holdings.adverse_about({target.id})
             if takes_back(said, target, under, None)
         )
-    made = next((each for each in signed if isinstance(each.body, Actuation)), None)
+    made = next((each for each in signed if is_a(each, Actuation)), None)
     is_spoken_of = made is not None and bool(holdings.adverse_about({made.id}))
     found = weighed(holdings, made, core.clock.now()) if made is not None and is_spoken_of else None
     for i in found.ids if found is not None and made is not None and made.id in found.marked else ():
-        spoken = holdings.get(i)
+        spoken = holdings.get(i, Observation)
         if spoken is not None and made is not None and is_mark(spoken, made):
             rows.append(_mark(spoken, str(spoken.body.parameters.get("input", "")), "actuation"))
     return rows[:MARKS_MAX]

@@ -25,7 +25,7 @@ from comity.node.messages.sentences import cause_sentence
 from comity.protocol.execution import Intent
 from comity.protocol.governance import Credential
 from comity.protocol.tickets import ticket_named, tickets_in
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import VerifiedRecord
 
 if TYPE_CHECKING:
     from comity.node.client.answers import Term
@@ -109,11 +109,10 @@ def is_signed(core: Core, held: HeldRun) -> bool:
     )
 
 
-def _intents(core: Core, held: HeldRun) -> list[AnyRecord]:
+def _intents(core: Core, held: HeldRun) -> list[VerifiedRecord[Intent]]:
     """The intents that a run waits for. They name the governed assets; a credential need not cover any others."""
     steps = (together(core, bytes.fromhex(step.intent)) for step in held.steps if step.intent)
-    found = (core.holdings.get(intent) for asked in steps for _, intent in asked)
-    return [each for each in found if each is not None and isinstance(each.body, Intent)]
+    return core.holdings.get_all((intent for asked in steps for _, intent in asked), Intent)
 
 
 def _sentence(found: Finding) -> str:

@@ -17,8 +17,10 @@ from comity.node.facts.causes_shown import causes_shown, with_modes
 from comity.node.facts.revocations import state_of
 from comity.node.messages.terms import need_form
 from comity.protocol.execution import Actuation, Intent, ItemClass, Permit, Refusal, Vote
+from comity.protocol.kinds import KIND_OF
 from comity.protocol.outcome import Cause, Need, union
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.records import B
+from comity.protocol.verified import Decision, VerifiedRecord, is_a
 
 if TYPE_CHECKING:
     from comity.node.client.answers import IntentInput, IntentStanding, IntentVotes
@@ -52,28 +54,22 @@ def is_open(core: Core, record: VerifiedRecord[Intent]) -> bool:
     return standing_of(core, record) in (*UNDECIDED, SEEN) and core.clock.now() < record.body.expires
 
 
-def newest_decision(core: Core, intent: VerifiedRecord[Intent]) -> AnyRecord | None:
+def newest_decision(core: Core, intent: VerifiedRecord[Intent]) -> Decision | None:
     """The newest permit or refusal of an intent that is held. Only the intent's own author writes them."""
-    decisions = [
-        r
-        for kind in ("permit", "refusal")
-        for r in _about(core, intent.id, kind, intent.member)
-        if isinstance(r.body, Permit | Refusal)
-    ]
+    decisions: list[Decision] = [*_about(core, intent.id, Permit, intent.member)]
+    decisions += _about(core, intent.id, Refusal, intent.member)
     return max(decisions, key=lambda r: (r.body.t, r.header.at, r.id), default=None)
 
 
-def _about(core: Core, intent: bytes, kind: str, member: str) -> list[AnyRecord]:
+def _about(core: Core, intent: bytes, form: type[B], member: str) -> list[VerifiedRecord[B]]:
     """A member's records of one kind about an intent. Only these are verified: other members may have written many."""
-    found = core.store.about(intent, kind, member=member)
-    return [r for each in found if (r := core.holdings.get(each.id)) is not None]
+    found = core.store.about(intent, KIND_OF[form], member=member)
+    return core.holdings.get_all((each.id for each in found), form)
 
 
 def own_vote(core: Core, intent: bytes) -> VerifiedRecord[Vote] | None:
     """This organization's newest vote on an intent."""
-    votes: list[VerifiedRecord[Vote]] = [
-        r for r in _about(core, intent, "vote", core.identity.member) if isinstance(r.body, Vote)
-    ]
+    votes = _about(core, intent, Vote, core.identity.member)
     return max(votes, key=lambda vote: (vote.body.t, vote.id), default=None)
 
 
@@ -92,7 +88,7 @@ def partner_view(core: Core, record: VerifiedRecord[Intent]) -> IntentVotes:
     """The newest votes on a partner's intent by member, the reasons for the own vote, and the decision that is held."""
     newest: dict[str, VerifiedRecord[Vote]] = {}
     for held in core.holdings.about(record.id):
-        if isinstance(held.body, Vote) and held.body.t >= _t_of(newest.get(held.member)):
+        if is_a(held, Vote) and held.body.t >= _t_of(newest.get(held.member)):
             newest[held.member] = held
     own = newest.get(core.identity.member)
     outcomes = [each.outcome for each in own.body.judgements] if own is not None else []
@@ -154,7 +150,9 @@ def governance_at(core: Core, t: int) -> Governance | None:
     return _governance_in(core, epoch)
 
 
-def governance_of(core: Core, intent: AnyRecord, decision: AnyRecord | None = None) -> Governance | None:
+def governance_of(
+    core: Core, intent: VerifiedRecord[Intent], decision: Decision | None = None
+) -> Governance | None:
     """The governance by which an intent was decided, or else the one under which it was signed.
 
     Args:
@@ -183,6 +181,6 @@ def data_classes_of(core: Core, intent: Intent, governance: Governance | None) -
 
 
 def _classes_of_inputs(core: Core, group: ItemClass) -> set[str]:
-    wanted = {*group.inputs, *(i for item in group.items for i in item.inputs)}
+    wanted = group.all_inputs()
     states = (made.header.governance for i in wanted if (made := core.holdings.get(i, Actuation)) is not None)
     return {name for state in states if state is not None for name in state.data_classes}

@@ -15,6 +15,7 @@ from comity.node.client.forms import TermForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.protocol.envelope import SignedRecord
+from comity.protocol.governance import Credential
 from comity.protocol.records import decode_body
 from comity.protocol.toml_values import date_of
 
@@ -69,7 +70,7 @@ def approvers_waiting(core: Core, wanted: Collection[str]) -> list[TermForm]:
     """A further cause if approvals of some classes are wanted, and the credential of an approver waits."""
     if not wanted or core.restored.unconfirmed() is None:
         return []
-    now, held = core.clock.now(), core.holdings.state.of_kind("credential")
+    now, held = core.clock.now(), core.holdings.every(Credential)
     approvers = (each.id for each in held if "approve" in each.body.actions and now < each.body.not_after)
     if not any(map(core.restored.waiting_link, approvers)):
         return []

@@ -22,13 +22,13 @@ from comity.node.core.core import Core
 from comity.protocol.column_classes import column_key
 from comity.protocol.contradictions import Slot
 from comity.protocol.editions import Edition
-from comity.protocol.execution import Intent, ItemClass, Permit
+from comity.protocol.execution import Actuation, Intent, ItemClass, Permit
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.limits import COLUMNS_MAX
 from comity.protocol.spelling import column_as_written, column_spelled
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord
 
-_Versions = Iterable[tuple[Core, AnyRecord]]
+_Versions = Iterable[tuple[Core, VerifiedRecord[Actuation]]]
 
 
 def with_undeclared(
@@ -101,8 +101,7 @@ def _classed(
         classed = _by_key(listing(governance, group.asset))
         classed |= {column_key(note.name): min(note.classes) for note in group.column_notes if note.classes}
         names.update(group.columns, (note.name for note in group.column_notes))
-        ids = sorted({*group.inputs, *(version for item in group.items for version in item.inputs)})
-        read = [(core, made) for made in map(core.holdings.get, ids) if made is not None]
+        read = [(core, made) for made in core.holdings.get_all(sorted(group.all_inputs()), Actuation)]
         kinds = {
             (holder.coalition, made.body.asset, made.body.content.columns, state.column_classes): (
                 holder,
@@ -128,7 +127,7 @@ def _classed(
     return found, named
 
 
-def _of_version(core: Core, made: AnyRecord, names: set[str]) -> dict[bytes, str]:
+def _of_version(core: Core, made: VerifiedRecord[Actuation], names: set[str]) -> dict[bytes, str]:
     """The classed columns of a version. The names that its records have are added to `names`."""
     governance, state = core.holdings.governance(), made.header.governance
     if governance is None or state is None:

@@ -15,7 +15,7 @@ from comity.node.core.core import Core
 from comity.node.facts.revocations import state_of
 from comity.protocol.governance import Credential
 from comity.protocol.identifiers import PRODUCTION
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord
 from comity.protocol.ways import APART
 
 
@@ -39,7 +39,7 @@ def is_apart(core: Core, realm: str) -> bool:
     """
     if realm == PRODUCTION or realm in APART:
         return realm != PRODUCTION
-    credentials = (r for r in core.holdings.state.of_kind("credential") if r.member == core.identity.member)
+    credentials = (r for r in core.holdings.every(Credential) if r.member == core.identity.member)
     return any(PRODUCTION in record.body.realms for record in credentials)
 
 
@@ -73,8 +73,8 @@ class _Automations:
     """
 
     count: int = 0
-    records: tuple[AnyRecord, ...] = ()
-    for_production: tuple[AnyRecord, ...] = ()
+    records: tuple[VerifiedRecord[Credential], ...] = ()
+    for_production: tuple[VerifiedRecord[Credential], ...] = ()
     revoked: set[bytes] = field(default_factory=set[bytes])
 
 
@@ -88,9 +88,8 @@ def _automations(core: Core) -> _Automations:
     if known.count != state.count("credential"):
         found = [
             record
-            for record in state.of_kind("credential")
-            if isinstance(record.body, Credential)
-            and record.member == own.member
+            for record in core.holdings.every(Credential)
+            if record.member == own.member
             and record.body.subject_kind == "automation"
             and record.body.key == own.author.signer.public
         ]
@@ -101,7 +100,7 @@ def _automations(core: Core) -> _Automations:
     return known
 
 
-def _newest(core: Core, newest_first: Iterable[AnyRecord]) -> bytes | None:
+def _newest(core: Core, newest_first: Iterable[VerifiedRecord[Credential]]) -> bytes | None:
     """The newest credential in force. One with a class that the taxonomy lacks would be refused, so it comes last."""
     now, revoked = core.clock.now(), _automations(core).revoked
     governance = core.holdings.governance()

@@ -17,7 +17,7 @@ from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 
 def lineage_problem(
-    core: Core, actuation: AnyRecord, passed_over: frozenset[str] = frozenset()
+    core: Core, actuation: VerifiedRecord[Actuation], passed_over: frozenset[str] = frozenset()
 ) -> Finding | None:
     """Why this node does not admit an actuation as lineage, or None.
 

@@ -10,15 +10,23 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final, TypeAlias
 
+from comity.attestation.judgement.claims import (
+    PermittedItem,
+    causes_in,
+    mode_without_claim,
+    outcomes_on,
+    read_version,
+)
 from comity.node.client.plain_values import plain
 from comity.node.facts.assets import ADOPTION
 from comity.node.messages.terms import cause_form
 from comity.protocol.bundle import Bundle
+from comity.protocol.encoding import Form
 from comity.protocol.envelope import Header, SignedRecord
 from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.execution import Actuation, Claim, Content, Intent, ItemClass, Permit, Refusal
-from comity.protocol.outcome import Cause, Mode, indices_of, union
-from comity.protocol.records import decode_body
+from comity.protocol.execution import Actuation, Content, Intent, Permit, Refusal
+from comity.protocol.outcome import Cause
+from comity.protocol.records import B, DecodedRecord, decoded
 
 Json: TypeAlias = Any
 
@@ -35,70 +43,66 @@ class Records:
         DecodeError: from `header` and `body`, if the record was pruned or its body was erased.
     """
 
-    def __init__(self, find: Callable[[bytes], SignedRecord | None]) -> None:
-        self._find = lru_cache(RECORDS_CACHED_MAX)(find)
-        self.body: Callable[[bytes], Any] = lru_cache(RECORDS_CACHED_MAX)(self._body)
+    def __init__(self, load: Callable[[bytes], SignedRecord | None]) -> None:
+        self._load = lru_cache(RECORDS_CACHED_MAX)(load)
+        self.find = lru_cache(RECORDS_CACHED_MAX)(self._find)
 
     @classmethod
     def of(cls, bundle: Bundle) -> Records:
         return cls({each.id: each for each in (*bundle.epochs, *bundle.records)}.get)
 
+    def _find(self, record: bytes) -> DecodedRecord[Form] | None:
+        return decoded(self._load(record), Form)
+
     def header(self, record: bytes) -> Header:
-        return self._record(record).header
+        signed = self._load(record)
+        if signed is None:
+            raise _not_held(record)
+        return signed.header
 
-    def _body(self, record: bytes) -> Any:
-        return decode_body(self._record(record))
+    def body(self, record: bytes, form: type[B]) -> B:
+        held = self.find(record)
+        if held is None or not isinstance(held.body, form):
+            raise _not_held(record)
+        return held.body
 
-    def _record(self, record: bytes) -> SignedRecord:
-        found = self._find(record)
-        if found is None:
-            raise DecodeError(f"record {record.hex()[:16]} is not held here")
-        return found
-
-
-def class_of(intent: Intent, asset: str, partition: str) -> int:
-    """The index of the class that has an output."""
-    return next(
-        index
-        for index, group in enumerate(intent.classes)
-        if group.asset == asset and group.index_of(partition) is not None
-    )
+    def decision(self, record: bytes) -> Permit | Refusal:
+        is_permit = self.header(record).kind == "permit"
+        return self.body(record, Permit) if is_permit else self.body(record, Refusal)
 
 
-def claim_of(decision: Permit | Refusal, index: int) -> Claim | None:
-    claims = decision.claims if isinstance(decision, Permit) else ()
-    return next((claim for claim in claims if claim.index == index), None)
+def _not_held(record: bytes) -> DecodeError:
+    return DecodeError(f"record {record.hex()[:16]} is not held here")
 
 
 def told(cause: Cause, sentences: Mapping[str, str]) -> Json:
     return {"code": cause.code, "rule": cause.rule, "message": cause_form(cause, sentences).in_words()}
 
 
-def governance(records: Records, decision: bytes, index: int, sentences: Mapping[str, str]) -> Json:
-    """The decision on one class of an intent, as docs/governance-facet.schema.json describes it.
+def governance(
+    records: Records, decision: bytes, output: PermittedItem | int, sentences: Mapping[str, str]
+) -> Json:
+    """The decision on one output, as docs/governance-facet.schema.json describes it.
 
     Args:
         decision: the id of a permit or a refusal.
+        output: an output that is permitted, or the index of a class that is not.
         sentences: what the rules say to people, by their ids.
     """
-    header = records.header(decision)
-    decided: Permit | Refusal = records.body(decision)
-    intent: Intent = records.body(decided.intent)
-    group, claim = intent.classes[index], claim_of(decided, index)
-    votes = {records.header(i).member: records.body(i).judgements[index].outcome for i in decided.votes}
-    lowest = min((each.mode for each in votes.values()), key=lambda mode: mode.rank)
-    if lowest.rank > Mode.DEFER.rank:
-        # The votes permit parts that have nothing in common.
-        lowest = Mode.REFUSE
-    kept = indices_of(claim.extent.columns) if claim else frozenset[int]()
+    header, decided = records.header(decision), records.decision(decision)
+    intent = records.body(decided.intent, Intent)
+    claim, index = (None, output) if isinstance(output, int) else (output.claim, output.claim.index)
+    votes = outcomes_on(index, map(records.find, decided.votes))
+    if len(votes) < len(decided.votes):
+        raise DecodeError(f"a vote of the decision {decision.hex()[:16]} is not held here")
     return {
-        "asset": group.asset,
-        "outcome": str(claim.mode if claim else lowest),
-        "causes": [told(cause, sentences) for cause in union(*(each.causes for each in votes.values()))],
+        "asset": intent.classes[index].asset,
+        "outcome": str(claim.mode if claim else mode_without_claim(votes.values())),
+        "causes": [told(cause, sentences) for cause in causes_in(votes.values())],
         "purpose": intent.purpose,
         "requester": intent.requester,
         "realm": records.header(decided.intent).realm,
-        "votes": {member: str(votes[member].mode) for member in sorted(votes)},
+        "votes": {member: str(outcome.mode) for member, outcome in votes.items()},
         "coalition": (header.coalition or b"").hex(),
         "epoch": records.header(decided.epoch).number,
         "intent": decided.intent.hex(),
@@ -107,7 +111,7 @@ def governance(records: Records, decision: bytes, index: int, sentences: Mapping
         "owners": list(claim.state.owners) if claim else [],
         "dataClasses": list(claim.state.data_classes) if claim else [],
         "obligations": plain(claim.obligations) if claim else [],
-        "columnsWithheld": [name for i, name in enumerate(group.columns) if claim and i not in kept],
+        "columnsWithheld": [] if isinstance(output, int) else output.columns_withheld(records.find),
     }
 
 
@@ -122,22 +126,18 @@ def file_digest(content: Content) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """A version, with the intent and the class under which it was made."""
+    """A version, and how it was permitted."""
 
     id: bytes
     header: Header
     made: Actuation
-    intent: Intent
-    index: int
-
-    @property
-    def group(self) -> ItemClass:
-        return self.intent.classes[self.index]
+    permitted: PermittedItem
 
     @property
     def is_adopted(self) -> bool:
         """Whether the data existed before, so that no step made them."""
-        return (self.intent.run.orchestrator, self.intent.run.step) == ADOPTION
+        run = self.permitted.intent.run
+        return (run.orchestrator, run.step) == ADOPTION
 
 
 def name_of(made: Actuation) -> str:
@@ -149,16 +149,18 @@ def versions_in(bundle: Bundle, records: Records) -> list[Version]:
 
     Raises:
         ConfigError: the target is not a version.
+        DecodeError: a version lacks its intent or its permit.
     """
     if (kind := records.header(bundle.targets[0]).kind) != "actuation":
         raise ConfigError(f"this format describes versions, and this record is a {kind}: name an asset")
     found: list[Version] = []
     waiting, seen = list(bundle.targets), set(bundle.targets)
     for each in waiting:
-        made: Actuation = records.body(each)
-        intent: Intent = records.body(made.intent)
-        index = class_of(intent, made.asset, made.partition)
-        found.append(Version(each, records.header(each), made, intent, index))
+        made = records.body(each, Actuation)
+        permitted = read_version(made, records.find)
+        if permitted is None:
+            raise DecodeError(f"no permit that is held here allows the version {each.hex()[:16]}")
+        found.append(Version(each, records.header(each), made, permitted))
         waiting.extend(i for i in made.inputs if i not in seen)
         seen.update(made.inputs)
     return found

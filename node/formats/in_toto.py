@@ -26,6 +26,7 @@ from comity.node.formats.facts import (
 from comity.protocol.bundle import Bundle
 from comity.protocol.envelope import Signature, pre_authentication_encoding
 from comity.protocol.execution import Actuation
+from comity.protocol.governance import NodeCertificate
 from comity.protocol.toml_values import date_of
 
 PAYLOAD_TYPE: Final = "application/vnd.in-toto+json"
@@ -73,8 +74,8 @@ def _described(record: bytes, made: Actuation) -> Json:
 
 
 def _statement(records: Records, version: Version) -> Json:
-    made, intent = version.made, version.intent
-    node = records.body(version.header.authority or b"").node
+    made, intent = version.made, version.permitted.intent
+    node = records.body(version.header.authority or b"", NodeCertificate).node
     return {
         "_type": "https://in-toto.io/Statement/v1",
         "subject": [_described(version.id, made)],
@@ -88,10 +89,13 @@ def _statement(records: Records, version: Version) -> Json:
                     "purpose": intent.purpose,
                     "code": plain(intent.code),
                 },
-                "internalParameters": {"governance": governance(records, made.permit, version.index, {})},
+                "internalParameters": {"governance": governance(records, made.permit, version.permitted, {})},
                 "resolvedDependencies": [
-                    *(_described(each, records.body(each)) for each in made.inputs),
-                    *({"uri": f"{URN}crossing:{each.origin.hex()}"} for each in version.group.crossings),
+                    *(_described(each, records.body(each, Actuation)) for each in made.inputs),
+                    *(
+                        {"uri": f"{URN}crossing:{each.origin.hex()}"}
+                        for each in version.permitted.group.crossings
+                    ),
                 ],
             },
             "runDetails": {

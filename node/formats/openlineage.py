@@ -14,15 +14,16 @@ from functools import cached_property
 from typing import Final
 
 from comity import __version__
+from comity.attestation.judgement.claims import PermittedItem, permitted_items
 from comity.node.client.lineage_forms import DatasetForm
 from comity.node.core.intent_state import decode_state
-from comity.node.formats.facts import URN, Json, Records, claim_of, class_of, governance, told
+from comity.node.formats.facts import URN, Json, Records, governance, told
 from comity.node.store.port import Store
 from comity.protocol.contradictions import Slot
-from comity.protocol.execution import Actuation, Intent, Permit, Refusal, Start
+from comity.protocol.errors import DecodeError
+from comity.protocol.execution import Actuation, Intent, ItemClass, Permit, Start, Verification
 from comity.protocol.extracts import source_of
 from comity.protocol.identifiers import PRODUCTION, sha256
-from comity.protocol.outcome import Cause
 from comity.protocol.toml_values import date_of
 
 PRODUCER: Final = f"{URN}producer:{__version__}"
@@ -46,11 +47,12 @@ def _facet(version: str, name: str, /, **fields: Json) -> Json:
 
 @dataclass(frozen=True, slots=True)
 class _Run:
-    """The decision and the class that a run is under. `key` gives the run its id."""
+    """The decision that a run is under, and its class. `key` gives the run its id. `output` is as in `governance`."""
 
     key: str
     decision: bytes
-    index: int
+    group: ItemClass
+    output: PermittedItem | int
     about: Mapping[str, Json]
 
 
@@ -91,7 +93,7 @@ class RunEvents:
 
     def of_failure(self, start: bytes, at: int, codes: Sequence[str]) -> Iterator[Json]:
         """The events for the partitions of a start that have no result."""
-        permit = self._records.body(start).permit
+        permit = self._records.body(start, Start).permit
         if permit not in self._results:
             self._results[permit] = set(self._made_under(permit))
         for partition, run in self._runs(start).items():
@@ -102,46 +104,50 @@ class RunEvents:
         """The start and the partition of each result under a permit."""
         after, member = b"", self._records.header(permit).member
         while found := self.store.about(permit, "actuation", member=member, execution=True, after=after):
-            yield from ((made.start, made.partition) for made in (self._records.body(r.id) for r in found))
+            yield from (
+                (made.start, made.partition) for made in (self._records.body(r.id, Actuation) for r in found)
+            )
             after = found[-1].id
 
     def _runs(self, start: bytes) -> dict[str, _Run]:
         """The runs that a start begins, by partition."""
-        begun: Start = self._records.body(start)
-        intent: Intent = self._records.body(begun.intent)
+        begun = self._records.body(start, Start)
+        intent = self._records.body(begun.intent, Intent)
         items = (item for group in intent.classes if group.asset == begun.asset for item in group.items)
         return {
             each.partition: self._run(start, each.partition) for each in items if begun.covers(each.partition)
         }
 
     def _run(self, start: bytes, partition: str) -> _Run:
-        begun: Start = self._records.body(start)
-        index = class_of(self._records.body(begun.intent), begun.asset, partition)
+        begun = self._records.body(start, Start)
+        intent, permit = self._records.body(begun.intent, Intent), self._records.body(begun.permit, Permit)
+        permitted = next(permitted_items(intent, permit, begun.asset, partition), None)
+        if permitted is None:
+            raise DecodeError(f"its permit does not allow the start {start.hex()[:16]}")
         about = {"partition": partition, "attempt": begun.attempt, "run": begun.run.run}
-        return _Run(f"{start.hex()}:{partition}", begun.permit, index, about)
+        return _Run(f"{start.hex()}:{partition}", begun.permit, permitted.group, permitted, about)
 
     def _refused(self, decision: bytes) -> Iterator[Json]:
         """A run that begins and ends at once for each class that is refused. A permit may refuse some classes."""
-        decided: Permit | Refusal = self._records.body(decision)
-        intent: Intent = self._records.body(decided.intent)
+        decided = self._records.decision(decision)
+        intent = self._records.body(decided.intent, Intent)
         at = self._records.header(decision).at
-        for index in range(len(intent.classes)):
-            if claim_of(decided, index) is not None:
-                continue
-            if governance(self._records, decision, index, {})["outcome"] == "refuse":
-                run = _Run(f"{decided.intent.hex()}:{index}", decision, index, {"run": intent.run.run})
+        claimed = {claim.index for claim in decided.claims} if isinstance(decided, Permit) else set[int]()
+        for index, group in enumerate(intent.classes):
+            if index not in claimed and governance(self._records, decision, index, {})["outcome"] == "refuse":
+                run = _Run(f"{decided.intent.hex()}:{index}", decision, group, index, {"run": intent.run.run})
                 yield self._event("START", at, run)
                 yield self._event("ABORT", at, run)
 
     def _ended(self, actuation: bytes) -> Json:
         header = self._records.header(actuation)
-        made: Actuation = self._records.body(actuation)
+        made = self._records.body(actuation, Actuation)
         run = self._run(made.start, made.partition)
         if header.outcome == "promoted":
             event = self._event("COMPLETE", header.at, run, inputs=made.inputs)
             return event | {"outputs": [self._output(header.realm, actuation, made)]}
         verdicts = self.store.about(actuation, "verification", member=header.member)
-        checks: list[Cause] = [each for v in verdicts for each in self._records.body(v.id).checks]
+        checks = [each for v in verdicts for each in self._records.body(v.id, Verification).checks]
         if verdicts and all(each.header.outcome == "passed" for each in verdicts):
             # A dry run, or an agent's extract: the work was right, and left no version.
             return self._event("COMPLETE", header.at, run) | {"outputs": []}
@@ -149,7 +155,7 @@ class RunEvents:
         return self._event("FAIL", header.at, run, error=f"the result was discarded: {why}")
 
     def _event(self, kind: str, at: int, run: _Run, *, inputs: Iterable[bytes] = (), error: str = "") -> Json:
-        said = governance(self._records, run.decision, run.index, self.sentences)
+        said = governance(self._records, run.decision, run.output, self.sentences)
         facets = {FACET: {"_producer": PRODUCER, "_schemaURL": FACET_SCHEMA, **said, **run.about}}
         # DataHub takes the orchestrator from this facet, and fails without one.
         facets["processing_engine"] = _facet(
@@ -170,25 +176,25 @@ class RunEvents:
                 "name": _by_name(said["realm"], said["asset"]).name,
             },
             "inputs": self._inputs(bytes.fromhex(said["intent"]), run, inputs),
-            "outputs": self._known_outputs(bytes.fromhex(said["intent"]), run, said["realm"]),
+            "outputs": self._known_outputs(run, said["realm"]),
         }
 
-    def _known_outputs(self, intent: bytes, run: _Run, realm: str) -> list[Json]:
+    def _known_outputs(self, run: _Run, realm: str) -> list[Json]:
         """The output, if it has its name already. Marquez drops the edge to an output that an event leaves out.
 
         The place of a first version is known when it is written. An earlier name would be a second dataset.
         """
-        group = self._records.body(intent).classes[run.index]
+        group = run.group
         item = group.items[group.index_of(run.about.get("partition", "")) or 0]
         place = self.place(realm, group.asset, item.partition)
         was_made = item.generation > 1 and not source_of(group.asset)
         return [_dataset(place or _by_name(realm, group.asset))] if place or was_made else []
 
     def _inputs(self, intent: bytes, run: _Run, more: Iterable[bytes]) -> list[Json]:
-        group = self._records.body(intent).classes[run.index]
+        group = run.group
         item = group.index_of(run.about.get("partition", ""))
         read = dict.fromkeys((*group.inputs, *(group.items[item].inputs if item is not None else ()), *more))
-        versions = ((self._records.header(each).realm, self._records.body(each)) for each in read)
+        versions = ((self._records.header(each).realm, self._records.body(each, Actuation)) for each in read)
         slots = [(realm, made.asset, made.partition) for realm, made in versions]
         if group.crossings and (row := self.store.intent(intent)) is not None:
             crossed = decode_state(row.state).crossed

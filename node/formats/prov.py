@@ -58,8 +58,8 @@ def _element(kind: str, name: str, label: str, **terms: str | int | list[str]) -
 
 
 def _statements(records: Records, version: Version) -> Iterator[Json]:
-    made, header, asker = version.made, version.header, version.intent.requester
-    decided = governance(records, made.permit, version.index, {})
+    made, header, asker = version.made, version.header, version.permitted.intent.requester
+    decided = governance(records, made.permit, version.permitted, {})
     entity, permit = f"record:{version.id.hex()}", f"record:{made.permit.hex()}"
     work, member = f"work:{version.id.hex()}", f"member:{header.member}"
     requester = f"requester:{quote(asker.removeprefix('spiffe://'))}"
@@ -91,7 +91,7 @@ def _statements(records: Records, version: Version) -> Iterator[Json]:
     else:
         yield {"@type": "Generation", "entity": entity, "activity": work, "time": date_of(header.at)}
     sources = [f"record:{each.hex()}" for each in made.inputs]
-    for crossing in version.group.crossings:
+    for crossing in version.permitted.group.crossings:
         sources.append(f"crossing:{crossing.origin.hex()}")
         yield _element("Entity", sources[-1], "data of another coalition", owners=list(crossing.state.owners))
     for source in sources:

@@ -18,19 +18,19 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Final
 
 from comity.attestation.machines.releasing import RELEASED_TO
 from comity.node.clock import SystemClock
 from comity.node.store.port import log_of
 from comity.node.store.pruning import PrunedStore
 from comity.protocol.bundle import closure
+from comity.protocol.encoding import Form
 from comity.protocol.envelope import SignedRecord
-from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.execution import Actuation, LaunchTicket
+from comity.protocol.errors import ConfigError
+from comity.protocol.execution import Actuation, LaunchTicket, Observation
 from comity.protocol.kinds import kinds_with
-from comity.protocol.records import decode_body
-from comity.protocol.verified import AnyRecord
+from comity.protocol.records import DecodedRecord, decoded
 
 SOUND_KEPT: Final = 2
 """Versions of each slot that stay. If the standing version is rolled back later, the one before it takes its place."""
@@ -60,22 +60,6 @@ class Plan:
     stay: int = 0
     versions: Counter[str] = field(default_factory=Counter[str])
     rows: list[int] = field(default_factory=list[int], repr=False)
-
-
-@dataclass(frozen=True, slots=True)
-class _Stored:
-    """A record of the own store, which was verified when it was stored. It is only read to decide what to keep."""
-
-    record: SignedRecord
-    body: Any
-
-    @property
-    def id(self) -> bytes:
-        return self.record.id
-
-    @property
-    def authority(self) -> bytes | None:
-        return self.record.header.authority
 
 
 def open_store(path: Path) -> PrunedStore:
@@ -110,7 +94,7 @@ def plan(store: PrunedStore, before: int, told: Told = lambda _text, _done: None
             row in newest
             or header.kind in _STAY
             or (header.kind == "intent" and _may_launch(store, record, now))
-            or (header.kind == "observation" and getattr(_body_of(record), "claim", "") == RELEASED_TO)
+            or (header.kind == "observation" and _is_of_copies(record))
         ):
             continue
         found.rows.append(row)
@@ -133,12 +117,10 @@ def _needed(store: PrunedStore, before: int, told: Told) -> set[bytes]:
     """The ids of all records that standing versions and newer records depend on."""
 
     @lru_cache(maxsize=READ_KEPT_MAX)
-    def find(record_id: bytes) -> AnyRecord | None:
+    def find(record_id: bytes) -> DecodedRecord[Form] | None:
         record = store.get(record_id)
         # All governance records stay, and depend on no other records. An erased body names no records.
-        if record is None or log_of(record) == "governance" or (body := _body_of(record)) is None:
-            return None
-        return cast("AnyRecord", _Stored(record, body))
+        return decoded(record, Form) if record is not None and log_of(record) != "governance" else None
 
     newer = (record.id for _, record in store.records() if record.header.at >= before)
     standing = (version for head in store.heads() for version in _standing(store, head))
@@ -155,29 +137,25 @@ def _standing(store: PrunedStore, newest: bytes) -> Iterator[bytes]:
     sound, version = 0, newest
     while version and sound < SOUND_KEPT:
         yield version
-        record = store.get(version)
-        body = _body_of(record) if record is not None else None
-        if record is None or not isinstance(body, Actuation):
+        made = decoded(store.get(version), Actuation)
+        if made is None:
             return
-        said = store.actuations_about(version, record.header.member)
+        said = store.actuations_about(version, made.member)
         sound += not any(each.header.outcome in _TAKEN_BACK for each in said)
-        version = body.previous or b""
+        version = made.body.previous or b""
 
 
 def _may_launch(store: PrunedStore, intent: SignedRecord, now: int) -> bool:
     """Whether an intent is under a launch ticket that can still be used. It shows that the ticket was used."""
-    tickets = [_body_of(record) for each in intent.header.subject if (record := store.get(each)) is not None]
-    return any(isinstance(ticket, LaunchTicket) and ticket.not_after >= now for ticket in tickets)
+    tickets = (decoded(store.get(each), LaunchTicket) for each in intent.header.subject)
+    return any(ticket is not None and ticket.body.not_after >= now for ticket in tickets)
+
+
+def _is_of_copies(observation: SignedRecord) -> bool:
+    said = decoded(observation, Observation)
+    return said is not None and said.body.claim == RELEASED_TO
 
 
 def _asset_of(actuation: SignedRecord) -> str:
-    body = _body_of(actuation)
-    return body.asset if isinstance(body, Actuation) else ""
-
-
-def _body_of(record: SignedRecord) -> Any:
-    """The body of a record; None if it was erased."""
-    try:
-        return decode_body(record)
-    except DecodeError:
-        return None
+    made = decoded(actuation, Actuation)
+    return made.body.asset if made is not None else ""

@@ -26,11 +26,11 @@ from comity.node.signing.credentials import sequence_number
 from comity.node.signing.hand import now
 from comity.node.store.history import history
 from comity.protocol.errors import ComityError
-from comity.protocol.governance import Suspension
+from comity.protocol.governance import Credential, Suspension
 from comity.protocol.spelling import asset_spelled, assets_as_written
 from comity.protocol.toml_values import date_of
 from comity.protocol.values import LISTS
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +102,7 @@ def after_restore(home: Home) -> AfterRestore:
     listed = [
         ListedCredential(record.id.hex(), record.body.subject, each.file.name, state)
         for each, holdings in present
-        for record in holdings.state.of_kind("credential")
+        for record in holdings.every(Credential)
         if record.member == config.member and (state := _state(restores, taken, holdings, record))
     ]
     listed.sort(key=lambda each: (each.subject, each.coalition))
@@ -145,7 +145,9 @@ def _holdings(membership: Membership, config: Config) -> Holdings:
     return holdings
 
 
-def _state(restores: Sequence[Restore], taken: TakenBack, holdings: Holdings, record: AnyRecord) -> str:
+def _state(
+    restores: Sequence[Restore], taken: TakenBack, holdings: Holdings, record: VerifiedRecord[Credential]
+) -> str:
     """As `ListedCredential.state`; empty if the restore changes nothing for a credential."""
     links, at, last = chain_of(record.id, holdings), now(), unconfirmed(restores)
     against = [

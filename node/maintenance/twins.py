@@ -28,10 +28,10 @@ from comity.node.intents.work import actuations, starts
 from comity.node.intents.work.reports import checked
 from comity.node.messages.terms import cause_form
 from comity.node.store.port import QUERY_ROWS_MAX
-from comity.protocol.execution import Actuation, Permit, Start, Verification
+from comity.protocol.execution import Actuation, Intent, ItemClass, Observation, Permit, Start, Verification
 from comity.protocol.records import decode_body
 from comity.protocol.spelling import column_as_written
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord, is_a, only
 
 log = structlog.get_logger("comity.node")
 
@@ -44,29 +44,29 @@ class _Share:
     """The intent of a step in one coalition, with the work under it."""
 
     core: Core
-    intent: AnyRecord
+    intent: VerifiedRecord[Intent]
 
     @cached_property
-    def records(self) -> list[AnyRecord]:
+    def records(self) -> list[VerifiedRecord[Start | Actuation]]:
         """The own starts and actuations under all permits of the intent, the oldest first."""
         holdings = self.core.holdings
-        permits = (each for each in holdings.about(self.intent.id) if isinstance(each.body, Permit))
+        permits = only(Permit, holdings.about(self.intent.id))
         found = (each for permit in permits for each in holdings.under(permit.id))
-        own = (r for r in found if isinstance(r.body, Start | Actuation) and r.member == self.intent.member)
+        own = (r for r in found if (is_a(r, Start) or is_a(r, Actuation)) and r.member == self.intent.member)
         return sorted(own, key=lambda each: (each.header.at, each.body.attempt))
 
     @cached_property
-    def starts(self) -> dict[tuple[str, str, str], list[AnyRecord]]:
+    def starts(self) -> dict[tuple[str, str, str], list[VerifiedRecord[Start]]]:
         """The starts by asset, partition and run, the oldest first."""
-        found: defaultdict[tuple[str, str, str], list[AnyRecord]] = defaultdict(list)
-        for each in (record for record in self.records if isinstance(record.body, Start)):
-            body: Start = each.body
+        found: defaultdict[tuple[str, str, str], list[VerifiedRecord[Start]]] = defaultdict(list)
+        for each in only(Start, self.records):
+            body = each.body
             listed = (item.partition for group in self.groups(body.asset) for item in group.items)
             for partition in filter(body.covers, listed) if body.last else (body.partition,):
                 found[body.asset, partition, body.run.run].append(each)
         return dict(found)
 
-    def groups(self, asset: str) -> list[Any]:
+    def groups(self, asset: str) -> list[ItemClass]:
         return [group for group in self.intent.body.classes if group.asset == asset]
 
     def lacks(self, asset: str, partition: str) -> bool:
@@ -137,7 +137,7 @@ def _unfinished(core: Core) -> Iterator[tuple[frozenset[bytes], list[_Share]]]:
             outputs[body.intent].add((body.asset, getattr(body, "last", "") or body.partition))
         for intent, places in islice(outputs.items(), NEWEST_MAX):
             linked = together(core, intent)
-            asked = ((each, each.holdings.get(i)) for each, i in linked if len(linked) > 1)
+            asked = ((each, each.holdings.get(i, Intent)) for each, i in linked if len(linked) > 1)
             shares = [_Share(each, record) for each, record in asked if record is not None]
             if len(shares) > 1 and any(each.lacks(*place) for each in shares for place in places):
                 yield frozenset(i for _, i in linked), shares
@@ -157,7 +157,7 @@ def _start_in(other: _Share, source: _Share, made: Actuation) -> str:
 
 
 def _repair_versions(source: _Share, other: _Share) -> None:
-    promoted = (each for each in source.records if each.header.outcome == "promoted")
+    promoted = (each for each in only(Actuation, source.records) if each.header.outcome == "promoted")
     missing = [each for each in promoted if other.lacks(each.body.asset, each.body.partition)]
     # An intent lists each asset after those that it is made from.
     order = [group.asset for group in source.intent.body.classes]
@@ -206,17 +206,15 @@ def _withheld(source: _Share, asset: str) -> dict[str, list[WithheldForm]]:
 
 
 def _repair_discards(source: _Share, other: _Share) -> None:
-    def staged(share: _Share) -> list[tuple[tuple[str, str, bytes], AnyRecord]]:
-        found = (each for each in share.records if each.header.outcome == "staged")
+    def staged(share: _Share) -> list[tuple[tuple[str, str, bytes], VerifiedRecord[Actuation]]]:
+        found = (each for each in only(Actuation, share.records) if each.header.outcome == "staged")
         return [((r.body.asset, r.body.partition, r.body.content.digest), r) for r in found]
 
     holdings, held = source.core.holdings, Counter(key for key, _ in staged(other))
     for key, record in staged(source):
         held[key] -= 1
         about = (*holdings.about(record.id), *holdings.adverse_about({record.id}))
-        said = next(
-            (r for r in about if isinstance(r.body, Verification) and r.member == record.member), None
-        )
+        said = next((r for r in only(Verification, about) if r.member == record.member), None)
         if held[key] >= 0 or said is None or not other.lacks(*key[:2]):
             continue
         made = _form_of(record.body, other, _start_in(other, source, record.body))
@@ -262,7 +260,9 @@ def _repair_checks(core: Core) -> None:
                     _written(other, "observation", twin.body.asset)
 
 
-def _last_beyond(results: Sequence[AnyRecord], twins: Sequence[AnyRecord]) -> AnyRecord | None:
+def _last_beyond(
+    results: Sequence[VerifiedRecord[Observation]], twins: Sequence[VerifiedRecord[Observation]]
+) -> VerifiedRecord[Observation] | None:
     """The newest result of which the twin has fewer, unless the twin has a later result."""
     more = Counter(each.header.outcome for each in results) - Counter(each.header.outcome for each in twins)
     last = max((r for r in results if r.header.outcome in more), key=lambda r: r.header.at, default=None)

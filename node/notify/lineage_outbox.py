@@ -18,7 +18,8 @@ from comity.node.core.core import Core
 from comity.node.core.crossed import together
 from comity.node.intents.drafting.drafts import RUN_CHARS
 from comity.node.store.port import Cursor
-from comity.protocol.execution import Permit, Start
+from comity.protocol.execution import Actuation, Permit, Start
+from comity.protocol.verified import only
 
 RECORDS_TOGETHER: Final = 32
 """Records after which the position is stored. After a crash, the events of so many records may be sent again."""
@@ -100,7 +101,7 @@ def note_places(core: Core, form: ActuationForm, answer: ActuationAnswer) -> Non
     with first.store.batch():
         for asked, said in zip((form, *form.also), (answer, *answer.also), strict=False):
             place, record = asked.dataset, bytes.fromhex(said.actuation)
-            made = core.coalitions.holder(record, core).holdings.get(record)
+            made = core.coalitions.holder(record, core).holdings.get(record, Actuation)
             if made is not None and place and len(place.namespace + place.name) <= NAME_CHARS_MAX:
                 name = f"place {made.header.realm} {made.body.asset} {made.body.partition}"
                 if _read(first, name, DatasetForm) != place:
@@ -116,9 +117,8 @@ def note_failure(core: Core, form: FailureForm) -> FailureAnswer:
         begun = [
             said
             for permit in permits
-            for said in each.holdings.under(permit)
-            if isinstance(said.body, Start)
-            and (said.member, said.body.run.run) == (each.identity.member, form.run[:RUN_CHARS])
+            for said in only(Start, each.holdings.under(permit))
+            if (said.member, said.body.run.run) == (each.identity.member, form.run[:RUN_CHARS])
         ]
         begun.sort(key=lambda said: (said.header.at, said.body.attempt))
         newest = {(said.body.asset, said.body.partition): said.id for said in begun}

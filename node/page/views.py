@@ -22,9 +22,9 @@ from comity.node.views import waiting_list
 from comity.node.views.listings import newest_stored
 from comity.node.views.why import why
 from comity.node.views.wrong_versions import own_wrong, wrong_version
-from comity.protocol.execution import Intent, Permit, Refusal
+from comity.protocol.execution import Intent
 from comity.protocol.governance import Credential
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord, is_a, is_decision
 
 Json: TypeAlias = Any
 
@@ -58,7 +58,7 @@ def waiting(core: Core, public: str) -> Json:
     credentials = credentials_for(core, public) if public else []
     people = {each.body.subject for each in credentials}
     for row in rows:
-        record = core.holdings.get(bytes.fromhex(row["intent"]))
+        record = core.holdings.get(bytes.fromhex(row["intent"]), Intent)
         if record is None:
             continue
         row.update(_asked(core, record))
@@ -85,7 +85,7 @@ def _signs(held: Json) -> bool:
     return held is not None and any(not each["why"] for each in held["signers"])
 
 
-def _asked(core: Core, record: AnyRecord) -> Json:
+def _asked(core: Core, record: VerifiedRecord[Intent]) -> Json:
     """Return the inputs of a request and the kind of its requester, for the first sentence of the page."""
     inputs = inputs_shown(core, record.body, INPUTS_MAX + 1)
     crossed = sorted(
@@ -143,9 +143,9 @@ def votes_missing(core: Core, name: str) -> tuple[bytes, ...]:
         named = core.holdings.get(bytes.fromhex(name))
     except ValueError:
         return ()
-    if named is not None and isinstance(named.body, Intent):
+    if is_a(named, Intent):
         named = newest_decision(core, named)
-    if named is None or not isinstance(named.body, Permit | Refusal):
+    if not is_decision(named):
         return ()
     held = core.store.holds(named.body.votes)
     return tuple(vote for vote in named.body.votes if vote not in held)

@@ -64,6 +64,10 @@ class Stored(msgspec.Struct, frozen=True, gc=False):
     def record(self) -> Stored:
         return self
 
+    @property
+    def member(self) -> str:
+        return self.header.member
+
     def encoded(self) -> bytes:
         header, signatures, body = self.parts
         return _write((PAYLOAD_TYPE, header, msgspec.Raw(signatures), body))

@@ -24,9 +24,10 @@ from comity.protocol.editions import Edition
 from comity.protocol.encoding import encode
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.execution import Permit
+from comity.protocol.execution import Permit, Refusal
 from comity.protocol.frames import DeclineFrame, PageFrame, ProblemFrame
 from comity.protocol.outcome import Mode
+from comity.protocol.verified import is_decision
 
 log = structlog.get_logger("comity.node")
 
@@ -88,7 +89,7 @@ class WatchedCore(Core):
             if record.header.kind not in ("permit", "refusal"):
                 continue
             held = self.holdings.peek(record.id)
-            if held is None or record.header.key != self.identity.author.signer.key_id:
+            if not is_decision(held) or record.header.key != self.identity.author.signer.key_id:
                 continue
             pursuit = self.requester.pursuit(held.body.intent)
             outcome = _outcome(held.body)
@@ -166,7 +167,7 @@ class WatchedCore(Core):
             log.warning("member_left", member=self.identity.member, epoch=epoch.number, name=self.name)
 
 
-def _outcome(body: Any) -> str:
+def _outcome(body: Permit | Refusal) -> str:
     """Return the outcome of a decision in one word: `refuse`, or the lowest mode in the claims of a permit.
 
     It is `execute` if the permit leaves out nothing that it speaks of.

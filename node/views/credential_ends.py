@@ -27,7 +27,7 @@ def credential_ends(core: Core, now: int) -> dict[str, int]:
     """
     replaced = replaced_since(core, now)
     ends: dict[str, int] = dict.fromkeys(SUBJECT_KINDS, 0)
-    for record in core.holdings.state.of_kind("credential"):
+    for record in core.holdings.every(Credential):
         body = record.body
         if record.member != core.identity.member or record.id in replaced or not _is_to_be_known(body, now):
             continue

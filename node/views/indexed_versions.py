@@ -15,7 +15,7 @@ from comity.node.core.heads import own_heads
 from comity.node.facts.assets import asset_id
 from comity.node.views.asset_records import indexed_after
 from comity.protocol.execution import Actuation, Intent
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord
 
 PAGE_RECORDS: Final = 200
 PAGE_INPUTS: Final = 2_000
@@ -37,8 +37,8 @@ def indexed_page(core: Core, asset: str, after: int) -> IndexedPage:
     return {"versions": versions, "next": rows[-1].place if len(rows) == PAGE_RECORDS else 0}
 
 
-def _version(core: Core, made: AnyRecord) -> IndexedVersion:
-    body: Actuation = made.body
+def _version(core: Core, made: VerifiedRecord[Actuation]) -> IndexedVersion:
+    body = made.body
     asked = core.holdings.get(body.intent, Intent)
     intent = asked.body if asked is not None else None
     crossed = (core.coalitions.versions_in(slot)[:1] for _, slot in crossed_into(core, made))
@@ -52,14 +52,14 @@ def _version(core: Core, made: AnyRecord) -> IndexedVersion:
         "code": intent.code.digest.hex() if intent is not None else "",
         "permit": body.permit.hex(),
         "inputs": [
-            *(_named(each, core.holdings.get(each)) for each in body.inputs),
+            *(_named(each, core.holdings.get(each, Actuation)) for each in body.inputs),
             *(_named(each.id, each) for found in crossed for _, each in found),
         ],
         "index": (body.subjects or b"").hex(),
     }
 
 
-def _named(actuation: bytes, made: AnyRecord | None) -> DecisionInput:
+def _named(actuation: bytes, made: VerifiedRecord[Actuation] | None) -> DecisionInput:
     body = made.body if made is not None and isinstance(made.body, Actuation) else None
     return {
         "actuation": actuation.hex(),
@@ -70,7 +70,9 @@ def _named(actuation: bytes, made: AnyRecord | None) -> DecisionInput:
     }
 
 
-def _state(core: Core, made: AnyRecord) -> Literal["current", "replaced", "rolled_back", "quarantined"]:
+def _state(
+    core: Core, made: VerifiedRecord[Actuation]
+) -> Literal["current", "replaced", "rolled_back", "quarantined"]:
     if outcomes := taken_back(core.holdings, made):
         return "rolled_back" if "rolled_back" in outcomes else "quarantined"
     heads = own_heads(core.store, core.holdings, made.body.asset, made.body.partition, made.header.realm)

@@ -14,7 +14,8 @@ from comity.node.core.core import Core
 from comity.node.facts.revocations import state_of
 from comity.node.facts.standings import governance_of, newest_decision
 from comity.protocol.execution import Ask, Attestation, Intent
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.governance import ReferenceValues
+from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 
 
 def lines_shown(appraisal: EvidenceResult) -> list[dict[str, Any]]:
@@ -35,7 +36,7 @@ def evidence_shown(core: Core, intent: VerifiedRecord[Intent]) -> list[dict[str,
     governance = governance_of(core, intent, decision) if ask is not None else holdings.governance()
     named = (holdings.get(i) for i in ask.body.relied) if ask is not None else holdings.about(intent.id)
     relied: dict[bytes, AnyRecord] = {each.id: each for each in named if each is not None}
-    given = [r for r in relied.values() if isinstance(r.body, Attestation) and r.member == intent.member]
+    given = [r for r in only(Attestation, relied.values()) if r.member == intent.member]
     if not given or governance is None:
         return []
     newest = max(given, key=lambda each: each.header.at)
@@ -62,7 +63,7 @@ def _recognised(core: Core, evidence: Attestation) -> dict[str, bool]:
     publishers, now = core.holdings.epoch.body.publishers, core.clock.now()
     known = [
         record.body
-        for record in core.holdings.state.of_kind("reference_values")
+        for record in core.holdings.every(ReferenceValues)
         if record.member in publishers
         and not state_of(core, record)
         and (record.body.not_after == 0 or now < record.body.not_after)

@@ -7,10 +7,11 @@ service can fetch them.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from comity.attestation.bundles.exporting import export_bundle
+from comity.attestation.judgement.claims import read_version
 from comity.attestation.machines.aftermath import against, taken_back
 from comity.attestation.machines.holdings import Holdings
 from comity.node.client.plain_values import plain_term
@@ -25,7 +26,6 @@ from comity.protocol.bundle import close, dependencies
 from comity.protocol.errors import VerificationError
 from comity.protocol.execution import Actuation, Intent, Observation, Permit, Vote
 from comity.protocol.governance_state import GovernanceState
-from comity.protocol.outcome import indices_of
 from comity.protocol.verified import VerifiedRecord, is_a
 
 if TYPE_CHECKING:
@@ -152,16 +152,13 @@ def version_row(core: Core, made: VerifiedRecord[Actuation]) -> MadeVersion:
     """One version with its governance state, its permit, and what speaks against it."""
     holdings = core.holdings
     body, state = made.body, made.header.governance
-    permit, intent = holdings.get(body.permit, Permit), holdings.get(body.intent)
+    permit, intent = holdings.get(body.permit, Permit), holdings.get(body.intent, Intent)
     known: KnownOfVersion = {}
-    permitted: PermittedAs = {}
     if state is not None:
         known["governance"] = _governance(state)
     if permit is not None:
-        known["voters"] = sorted(_voters(holdings, permit.body.votes))
-        if intent is not None and isinstance(intent.body, Intent):
-            permitted = _permitted(permit.body, intent.body, body)
-    if intent is not None and isinstance(intent.body, Intent):
+        known["voters"] = sorted({vote.member for vote in holdings.get_all(permit.body.votes, Vote)})
+    if intent is not None:
         known["requester"], run = intent.body.requester, intent.body.run
         known["run"], known["step"] = run.run, run.step
         known["adopted"] = (run.orchestrator, run.step) == ("comity", "adopt")
@@ -194,7 +191,7 @@ def version_row(core: Core, made: VerifiedRecord[Actuation]) -> MadeVersion:
         "permit": body.permit.hex(),
         "inputs": [input_id.hex() for input_id in body.inputs],
         **known,
-        **permitted,
+        **_permitted(holdings, body),
     }
 
 
@@ -238,24 +235,16 @@ def _codes_against(core: Core, made: VerifiedRecord[Actuation]) -> frozenset[str
     return found.codes if found is not None else frozenset()
 
 
-def _permitted(permit: Permit, intent: Intent, made: Actuation) -> PermittedAs:
-    """How the permit allowed a version: its mode, the declared columns that it withholds, and its obligations."""
-    for claim in permit.claims:
-        group = intent.classes[claim.index]
-        permitted = (group.items[i].partition for i in indices_of(claim.extent.items))
-        if group.asset != made.asset or made.partition not in permitted:
-            continue
-        kept = set(indices_of(claim.extent.columns))
-        return {
-            "mode": str(claim.mode),
-            "columns_withheld": [name for i, name in enumerate(group.columns) if i not in kept],
-            "obligations": [plain_term(obligation_form(each)) for each in claim.obligations],
-        }
-    return {}
-
-
-def _voters(holdings: Holdings, votes: Iterable[bytes]) -> set[str]:
-    return {vote.member for i in votes if (vote := holdings.get(i, Vote)) is not None}
+def _permitted(holdings: Holdings, made: Actuation) -> PermittedAs:
+    """How the permit allowed a version: its mode, the columns that it withholds, and its obligations."""
+    permitted = read_version(made, holdings.get)
+    if permitted is None:
+        return {}
+    return {
+        "mode": str(permitted.claim.mode),
+        "columns_withheld": permitted.columns_withheld(holdings.get),
+        "obligations": [plain_term(obligation_form(each)) for each in permitted.claim.obligations],
+    }
 
 
 def bundle(core: Core, target: bytes) -> bytes:

@@ -22,7 +22,7 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Actuation, Intent
 from comity.protocol.identifiers import pattern_within, sha256
 from comity.protocol.records import decode_body
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, Decision, VerifiedRecord, is_decision
 
 if TYPE_CHECKING:
     from comity.node.client.answers import IntentSummary
@@ -71,7 +71,7 @@ def decisions(core: Core, wanted: Selection) -> Listed:
             if not asked or not _may_be_wanted(asked[0], chosen):
                 return None
         held = core.holdings.get(record.id)
-        if held is None:
+        if not is_decision(held):
             return None
         intent = core.holdings.get(held.body.intent, Intent)
         if wanted != only_by_record and (intent is None or not _was_wanted(core, intent, chosen, held)):
@@ -95,13 +95,17 @@ def _may_be_wanted(intent: SignedRecord, chosen: Filter) -> bool:
     return isinstance(body, Intent) and chosen.of_assets(group.asset for group in body.classes)
 
 
-def _was_wanted(core: Core, intent: AnyRecord, chosen: Filter, decision: AnyRecord | None = None) -> bool:
+def _was_wanted(
+    core: Core, intent: VerifiedRecord[Intent], chosen: Filter, decision: Decision | None = None
+) -> bool:
     """As `_is_wanted`, with the classes that the data had at the time of the decision."""
     then = governance_of(core, intent, decision) if chosen.wanted.data_class else None
     return _is_wanted(core, intent, chosen, then)
 
 
-def _is_wanted(core: Core, intent: AnyRecord, chosen: Filter, governance: Governance | None) -> bool:
+def _is_wanted(
+    core: Core, intent: VerifiedRecord[Intent], chosen: Filter, governance: Governance | None
+) -> bool:
     """Whether an intent is about data of a wanted class, and of a wanted person: the requester or an approver."""
     if chosen.wanted.data_class:
         classes = data_classes_of(core, intent.body, governance).values()
@@ -110,7 +114,7 @@ def _is_wanted(core: Core, intent: AnyRecord, chosen: Filter, governance: Govern
     return chosen.of_people(_people(core, intent))
 
 
-def _people(core: Core, intent: AnyRecord) -> Iterator[str]:
+def _people(core: Core, intent: VerifiedRecord[Intent]) -> Iterator[str]:
     """The requester of an intent, and those who approved it."""
     yield intent.body.requester
     for approval in approvals_of(core, intent):
@@ -124,7 +128,7 @@ def waiting(core: Core, wanted: Selection) -> Listed:
     chosen = Filter.of(core, wanted, ("defer", *sorted(views.WAITING), SEEN, "unasked"))
 
     def is_wanted(row: Any) -> bool:
-        record = core.holdings.get(bytes.fromhex(row["intent"])) if row["intent"] else None
+        record = core.holdings.get(bytes.fromhex(row["intent"]), Intent) if row["intent"] else None
         return (
             chosen.of_member(row["member"])
             and chosen.of_assets(each["asset"] for each in row["assets"])

@@ -15,7 +15,7 @@ from comity.gossip.transport import Fault, PeerFault
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import Core
 from comity.node.core.presence import Seen
-from comity.protocol.governance import NodeCertificate
+from comity.protocol.governance import Address, NodeCertificate
 from comity.protocol.identifiers import member_of
 from comity.protocol.toml_values import date_of
 
@@ -98,7 +98,7 @@ def undecidable(core: Core, seen: Mapping[str, Seen]) -> str:
 
 
 def _addresses_changed(core: Core, members: Sequence[str]) -> list[int]:
-    return [each.header.at for each in core.holdings.state.of_kind("address") if each.member in members]
+    return [each.header.at for each in core.holdings.every(Address) if each.member in members]
 
 
 def coalitions_out(core: Core) -> list[CoalitionOut]:
@@ -138,7 +138,7 @@ def _own(core: Core, seen: Mapping[str, Seen]) -> MemberProblem:
     certificate = core.holdings.get(own.author.authority, NodeCertificate)
     ends = certificate_end(core)
     newest = max(
-        (r for r in core.holdings.state.of_kind("node_certificate") if r.header.name == own.node),
+        (r for r in core.holdings.every(NodeCertificate) if r.header.name == own.node),
         key=lambda r: r.header.number,
         default=certificate,
     )

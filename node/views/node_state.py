@@ -20,7 +20,7 @@ from comity.node.core.core import Core
 from comity.node.core.misbehaviour import proofs_held
 from comity.node.core.presence import Seen
 from comity.node.core.reach import EVERY_ASSET
-from comity.node.facts.answers import answer, permitted_outputs
+from comity.node.facts.answers import answer, claimed_outputs
 from comity.node.facts.causes_shown import causes_shown, with_modes
 from comity.node.facts.credential_states import credential_state, replaced_since
 from comity.node.facts.declined import classes_wanted, declined, partner_told
@@ -45,8 +45,8 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Intent, Permit, Refusal, Vote
 from comity.protocol.governance import AssetRule, Credential, NodeCertificate, Policy
 from comity.protocol.identifiers import member_of
-from comity.protocol.records import decode_body
-from comity.protocol.verified import AnyRecord, B, VerifiedRecord, is_a
+from comity.protocol.records import B, decode_body
+from comity.protocol.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
 
 if TYPE_CHECKING:
     from comity.node.client.answers import (
@@ -186,7 +186,7 @@ def coalition(core: Core, addresses: dict[str, tuple[str, ...]]) -> Coalition:
     """
     epoch = core.holdings.epoch
     governance = core.holdings.governance()
-    certificates = core.holdings.state.of_kind("node_certificate")
+    certificates = core.holdings.every(NodeCertificate)
     return {
         "name": epoch.body.coalition_name,
         "coalition": core.coalition.hex(),
@@ -214,7 +214,10 @@ def coalition(core: Core, addresses: dict[str, tuple[str, ...]]) -> Coalition:
 
 
 def _nodes(
-    core: Core, certificates: list[AnyRecord], member: str, addresses: dict[str, tuple[str, ...]]
+    core: Core,
+    certificates: list[VerifiedRecord[NodeCertificate]],
+    member: str,
+    addresses: dict[str, tuple[str, ...]],
 ) -> list[CertifiedNode]:
     nodes: dict[str, tuple[int, CertifiedNode]] = {}
     for record in certificates:
@@ -237,9 +240,9 @@ def _nodes(
 
 def _policy(core: Core, digest: bytes) -> PolicyEntry:
     record = core.holdings.with_body("policy", digest)
-    if record is None:
+    if not is_a(record, Policy):
         return {"digest": digest.hex(), "held": False}
-    body: Policy = record.body
+    body = record.body
     return {
         "digest": digest.hex(),
         "held": True,
@@ -297,7 +300,7 @@ def credentials(core: Core) -> list[CredentialEntry]:
     replaced = replaced_since(core, now)
     governance = core.holdings.governance()
     known = {each.name for each in governance.taxonomy.classes} if governance is not None else set[str]()
-    for record in core.holdings.state.of_kind("credential"):
+    for record in core.holdings.every(Credential):
         body = record.body
         if not isinstance(body, Credential):
             continue
@@ -319,9 +322,9 @@ def credentials(core: Core) -> list[CredentialEntry]:
 # Intents and decisions
 
 
-def intent_row(core: Core, record: AnyRecord) -> IntentSummary:
+def intent_row(core: Core, record: VerifiedRecord[Intent]) -> IntentSummary:
     """One intent in short."""
-    body: Intent = record.body
+    body = record.body
     own = core.requester.peek(record.id) is not None or core.store.intent(record.id) is not None
     vote = None if own else own_vote(core, record.id)
     return {
@@ -381,7 +384,7 @@ def intent(core: Core, intent_id: bytes) -> IntentDetails:
     return shown
 
 
-def _known(core: Core, record: AnyRecord) -> tuple[KnownOfIntent, PursuedIntent]:
+def _known(core: Core, record: VerifiedRecord[Intent]) -> tuple[KnownOfIntent, PursuedIntent]:
     """The votes on an intent and their result. For an own intent also what only its own node knows."""
     pursuit = core.requester.pursuit(record.id)
     if pursuit is None:
@@ -423,7 +426,7 @@ def _say_unwanted(core: Core, shown: IntentDetails) -> None:
 def decisions(core: Core, most: int = LISTED_MAX) -> list[DecisionSummary]:
     """The newest permits and refusals that this node holds."""
     found = newest_stored(core, ("permit", "refusal"), most)
-    return [decision_row(core, r) for f in found if (r := core.holdings.get(f.id)) is not None]
+    return [decision_row(core, held) for f in found if is_decision(held := core.holdings.get(f.id))]
 
 
 def outcome_of(
@@ -436,8 +439,8 @@ def outcome_of(
     return "restrict" if less or any(claim.mode == "restrict" for claim in decision.claims) else "execute"
 
 
-def decision_row(core: Core, record: AnyRecord) -> DecisionSummary:
-    body: Permit | Refusal = record.body
+def decision_row(core: Core, record: Decision) -> DecisionSummary:
+    body = record.body
     asked = core.holdings.get(body.intent, Intent)
     return {
         "decision": record.id.hex(),
@@ -462,9 +465,9 @@ def decision(core: Core, decision_id: bytes) -> DecisionDetails:
         Refused: `not_found`.
     """
     record = core.holdings.get(decision_id)
-    if record is not None and isinstance(record.body, Intent):
+    if is_a(record, Intent):
         record = newest_decision(core, record)
-    if record is None or not isinstance(record.body, Permit | Refusal):
+    if not is_decision(record):
         raise not_found(
             decision_id,
             record.header.kind if record is not None else "",
@@ -474,12 +477,12 @@ def decision(core: Core, decision_id: bytes) -> DecisionDetails:
         )
     body = record.body
     asked = core.holdings.get(body.intent, Intent)
-    votes: list[AnyRecord] = [v for i in body.votes if (v := core.holdings.get(i)) is not None]
+    votes = core.holdings.get_all(body.votes, Vote)
     votes.sort(key=lambda vote: vote.member)
     outputs: list[PermittedPart] = []
     governance: PermitGovernance = {}
     if asked is not None and isinstance(body, Permit):
-        outputs = [plain_output(output) for output in permitted_outputs(asked.body, body)]
+        outputs = [plain_output(output) for output in claimed_outputs(asked.body, body.claims)]
         states = [
             {"asset": asked.body.classes[claim.index].asset} | plain(claim.state) for claim in body.claims
         ]

@@ -279,5 +279,5 @@ def _without_lineage(core: Core, seen: Seen) -> str:
 def _is_held(core: Core, name: str) -> bool:
     """Whether somebody has a credential in force with an authority class."""
     now = core.clock.now()
-    held = (r.body for r in core.holdings.state.of_kind("credential") if isinstance(r.body, Credential))
+    held = (r.body for r in core.holdings.every(Credential))
     return any(name in body.classes and body.not_before <= now < body.not_after for body in held)

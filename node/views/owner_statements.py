@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from comity.node.client.plain_values import plain
 from comity.node.core.core import Core
 from comity.node.facts.revocations import state_of
 from comity.protocol.execution import Transition
 from comity.protocol.governance import OwnerPolicy
+from comity.protocol.verified import VerifiedRecord
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import OwnerPolicyEntry, TransitionEntry, TransitionTerms
@@ -18,7 +19,7 @@ def transitions(core: Core) -> list[TransitionEntry]:
     """The transitions that this node holds, this organization's first, each with its state."""
     rows: list[TransitionEntry] = []
     now = core.clock.now()
-    for record in core.holdings.state.of_kind("transition"):
+    for record in core.holdings.every(Transition):
         body = record.body
         if not isinstance(body, Transition):
             continue
@@ -37,12 +38,10 @@ def owner_policies(core: Core) -> list[OwnerPolicyEntry]:
     governance = core.holdings.governance()
     bundles = governance.bundles if governance is not None else ()
     known = {rule.data_class for bundle in bundles for rule in bundle.policy.assets}
-    newest: dict[str, Any] = {}
-    for record in core.holdings.state.of_kind("owner_policy"):
+    newest: dict[str, VerifiedRecord[OwnerPolicy]] = {}
+    for record in core.holdings.every(OwnerPolicy):
         held = newest.get(record.member)
-        if isinstance(record.body, OwnerPolicy) and (
-            held is None or held.header.number < record.header.number
-        ):
+        if held is None or held.header.number < record.header.number:
             newest[record.member] = record
     mine = core.identity.member
     return [

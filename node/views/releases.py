@@ -16,7 +16,7 @@ from comity.node.messages.copy_causes import copy_lacks
 from comity.node.store.head_names import filed_as, heads_by_asset
 from comity.node.views.node_state import intent_row
 from comity.protocol.execution import Actuation, Intent
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord
 
 if TYPE_CHECKING:
     from comity.node.client.answers import WaitingSummary
@@ -69,7 +69,7 @@ def copies_waiting(core: Core) -> list[WaitingSummary]:
     return list(rows.values())
 
 
-def copies_lacking(core: Core, made: AnyRecord) -> list[BridgeRefusal]:
+def copies_lacking(core: Core, made: VerifiedRecord[Actuation]) -> list[BridgeRefusal]:
     """Why partners get no copy of a version yet, as the code location would say it. It says so only when it copies."""
     asset, asked = made.body.asset, core.holdings.get(made.body.intent, Intent)
     lacks = [
@@ -89,9 +89,9 @@ def copies_lacking(core: Core, made: AnyRecord) -> list[BridgeRefusal]:
     ]
 
 
-def _newest_versions(core: Core, domains: Iterable[str]) -> dict[str, AnyRecord]:
+def _newest_versions(core: Core, domains: Iterable[str]) -> dict[str, VerifiedRecord[Actuation]]:
     """By asset: a version that counts. For an asset with partitions, it is that of the last partition."""
-    found: dict[str, AnyRecord] = {}
+    found: dict[str, VerifiedRecord[Actuation]] = {}
     realm = usual_realm(core)
     for domain in domains:
         for heads in heads_by_asset(core.store, filed_as(domain, realm), core.coalition):
@@ -102,7 +102,7 @@ def _newest_versions(core: Core, domains: Iterable[str]) -> dict[str, AnyRecord]
     return found
 
 
-def _approved(core: Core, newest: dict[str, AnyRecord]) -> Iterator[ReleaseEntry]:
+def _approved(core: Core, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterator[ReleaseEntry]:
     names = {subject_of(asset): asset for asset in newest}
     own = core.store.of_kind("observation", coalition=core.coalition, member=core.identity.member)
     # An agreement names its asset by a digest. An owner may agree to copies of an asset that it does not hold.
@@ -122,11 +122,11 @@ def _approved(core: Core, newest: dict[str, AnyRecord]) -> Iterator[ReleaseEntry
         }
 
 
-def _classes(made: AnyRecord) -> list[str]:
+def _classes(made: VerifiedRecord[Actuation]) -> list[str]:
     return list(made.header.governance.data_classes) if made.header.governance is not None else []
 
 
-def _waiting(core: Core, newest: dict[str, AnyRecord]) -> Iterator[ReleaseEntry]:
+def _waiting(core: Core, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterator[ReleaseEntry]:
     for asset, member, lacks in _lacking(core, newest):
         yield {
             "asset": asset,
@@ -140,7 +140,7 @@ def _waiting(core: Core, newest: dict[str, AnyRecord]) -> Iterator[ReleaseEntry]
         }
 
 
-def _lacking(core: Core, newest: dict[str, AnyRecord]) -> Iterator[tuple[str, str, Lacking]]:
+def _lacking(core: Core, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterator[tuple[str, str, Lacking]]:
     """The own assets that a partner gets as soon as somebody agrees, with the partner and what is missing."""
     governance, own = core.holdings.governance(), core.identity.member
     if governance is None:

@@ -392,7 +392,7 @@ def _descendants(core: Core, known: dict[bytes, str]) -> Iterator[list[_Descenda
 def _used_as(core: Core, version: bytes, asset: str) -> Iterator[tuple[Core, bytes, str]]:
     """The ids under which the node's coalitions file what was made from a version, each with the asset."""
     yield core, version, asset
-    made = core.holdings.get(version) if core.coalitions.are_several else None
+    made = core.holdings.get(version, Actuation) if core.coalitions.are_several else None
     if made is not None and (slot := slot_of(made)) is not None:
         yield from ((other, twin.id, asset) for other, twin in core.coalitions.twins(core, made))
         yield from ((other, key_of(slot), asset) for other in core.coalitions.beside(core))

@@ -30,22 +30,12 @@ from comity.node.core.core import Core
 from comity.node.facts.standings import newest_decision
 from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.node.views.intent_evidence import lines_shown
-from comity.protocol.execution import (
-    Ask,
-    Attestation,
-    Intent,
-    ItemClass,
-    LaunchTicket,
-    Observation,
-    Permit,
-    Refusal,
-    Vote,
-)
+from comity.protocol.execution import Ask, Attestation, Intent, ItemClass, LaunchTicket, Observation, Vote
 from comity.protocol.governance import Credential
 from comity.protocol.limits import CHAIN_MAX
 from comity.protocol.outcome import Outcome, indices_of
 from comity.protocol.relied import relied_on
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, is_decision, only
 
 if TYPE_CHECKING:
     from comity.node.client.reason_answers import (
@@ -100,24 +90,24 @@ def round_of(core: Core, named: bytes) -> Round:
     """
     record = core.holdings.get(named)
     decision = record
-    if record is not None and isinstance(record.body, Intent):
+    if is_a(record, Intent):
         decision = newest_decision(core, record)
-    if decision is not None and isinstance(decision.body, Permit | Refusal):
-        body: Permit | Refusal = decision.body
-        lost = tuple(i for i in body.votes if _held(core, i) is None)
-        votes = [v for i in body.votes if (v := _held(core, i)) is not None]
+    if is_decision(decision):
+        body = decision.body
+        lost = tuple(i for i in body.votes if core.holdings.get(i, Vote) is None)
+        votes = core.holdings.get_all(body.votes, Vote)
         return Round(body.intent, decision.id, _grouped(votes), lost)
-    if record is not None and isinstance(record.body, Vote):
+    if is_a(record, Vote):
         return Round(record.body.intent, None, ((record.id,),))
-    if record is not None and isinstance(record.body, Intent):
-        votes = [r for r in core.holdings.about(named) if isinstance(r.body, Vote)]
+    if is_a(record, Intent):
+        votes = only(Vote, core.holdings.about(named))
         newest = max((vote.body.t for vote in votes), default=0)
         groups = _grouped(vote for vote in votes if vote.body.t == newest)
         if groups:
             return Round(named, None, groups)
     raise not_found(
         named,
-        record.header.kind if record is not None and not isinstance(record.body, Intent) else "",
+        record.header.kind if record is not None and not is_a(record, Intent) else "",
         "a decision, an intent or a vote",
         f"no decision, and no vote, is held here under {named.hex()[:16]}",
         "`comity decision list` and `comity intent list` show what is held",
@@ -142,14 +132,9 @@ def missing_for(core: Core, named: bytes) -> tuple[bytes, ...]:
             return ()
         wanted = set(found.lost)
         for group in found.groups:
-            vote = _held(core, group[0])
+            vote = core.holdings.get(group[0], Vote)
             wanted |= set(missing_behind(core, vote)) if vote is not None else set()
     return tuple(sorted(i for i in wanted if not core.store.holds([i])))[:MISSING_NAMED_MAX]
-
-
-def _held(core: Core, vote_id: bytes) -> VoteRecord | None:
-    found = core.holdings.get(vote_id, Vote)
-    return found if found is not None else None
 
 
 def missing_behind(core: Core, vote: VoteRecord) -> tuple[bytes, ...]:
@@ -158,7 +143,7 @@ def missing_behind(core: Core, vote: VoteRecord) -> tuple[bytes, ...]:
     if ask is None:
         return (vote.body.ask,)
     intent = core.holdings.get(vote.body.intent, Intent)
-    _, lacking = relied_on(ask, intent, core.holdings.get)
+    _, lacking = relied_on(ask.body, intent, core.holdings.get)
     named = (vote.body.intent, *vote.body.adverse)
     return tuple(dict.fromkeys((*(i for i in named if core.holdings.get(i) is None), *lacking)))
 
@@ -172,7 +157,7 @@ def working_of(core: Core, votes: tuple[bytes, ...]) -> VoteWorking:
     Args:
         votes: the ids of one group of a `Round`.
     """
-    signed = [vote for i in votes if (vote := _held(core, i)) is not None]
+    signed = [vote for i in votes if (vote := core.holdings.get(i, Vote)) is not None]
     first = signed[0]
     shown: VoteWorking = {
         "ask": first.body.ask.hex(),
@@ -226,7 +211,7 @@ def case_behind(core: Core, vote: VoteRecord) -> Case | None:
     ask = core.holdings.get(vote.body.ask, Ask)
     if governance is None or ask is None:
         return None
-    held, _ = relied_on(ask, core.holdings.get(vote.body.intent), core.holdings.get)
+    held, _ = relied_on(ask.body, core.holdings.get(vote.body.intent), core.holdings.get)
     named = (vote.body.intent, ask.id, *vote.body.adverse)
     held |= {i: record for i in named if (record := core.holdings.get(i)) is not None}
     for record in tuple(held.values()):
@@ -287,7 +272,7 @@ def _links(credential: bytes, relied: Mapping[bytes, AnyRecord]) -> list[Verifie
     wanted: bytes | None = credential
     while wanted is not None and len(links) < CHAIN_MAX:
         link = relied.get(wanted)
-        if link is None or not isinstance(link.body, Credential):
+        if not is_a(link, Credential):
             break
         links.append(link)
         wanted = link.authority
@@ -318,7 +303,7 @@ def _evidence(case: Case, counted: Mapping[bytes, AnyRecord]) -> WorkingEvidence
     appraisal, spliced = appraise(
         case.intent, counted, case.governance.epoch, case.ask.body.t, case.governance.edition
     )
-    found = [counted[i] for i in sorted(counted) if isinstance(counted[i].body, Attestation)]
+    found = only(Attestation, map(counted.get, sorted(counted)))
     return {
         "attestations": [
             {"attestation": each.id.hex(), "member": each.member, "type": each.body.type}
@@ -480,7 +465,7 @@ def _transitions(case: Case, counted: Mapping[bytes, AnyRecord], group: ItemClas
 
 
 def _inputs_of(group: ItemClass) -> list[bytes]:
-    return sorted({*group.inputs, *(i for item in group.items for i in item.inputs)})
+    return sorted(group.all_inputs())
 
 
 def _input(case: Case, counted: Mapping[bytes, AnyRecord], actuation_id: bytes) -> JudgedInput:

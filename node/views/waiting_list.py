@@ -23,7 +23,7 @@ from comity.node.views.node_state import WAITING, intent_row
 from comity.node.views.releases import copies_waiting
 from comity.protocol.execution import Actuation, Attestation, Intent
 from comity.protocol.outcome import Mode, union
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
 
 if TYPE_CHECKING:
     from comity.node.client.answers import NamedVersion, WaitingIntent, WaitingNeed, WaitingSummary
@@ -132,7 +132,7 @@ def _version(core: Core, actuation: bytes) -> NamedVersion:
     }
 
 
-def approvals_wanted(core: Core) -> list[tuple[AnyRecord, list[Any]]]:
+def approvals_wanted(core: Core) -> list[tuple[VerifiedRecord[Intent], list[Any]]]:
     """Partners' intents that wait for an approval by this organization's people, with the needs in question.
 
     These are intents that this organization's own vote deferred. The list leaves out:
@@ -143,14 +143,10 @@ def approvals_wanted(core: Core) -> list[tuple[AnyRecord, list[Any]]]:
     - authority classes that this organization may not issue,
     - approvals that one of its people has already given.
     """
-    wanted: list[tuple[AnyRecord, list[Any]]] = []
+    wanted: list[tuple[VerifiedRecord[Intent], list[Any]]] = []
     now, members = core.clock.now(), core.holdings.epoch.members
     for record in core.asked_of_people:
-        if (
-            not isinstance(record.body, Intent)
-            or now >= record.body.expires
-            or standing_of(core, record) != SEEN
-        ):
+        if not is_a(record, Intent) or now >= record.body.expires or standing_of(core, record) != SEEN:
             core.asked_of_people.forget(record)
             continue
         if not {record.member, core.identity.member} <= members.keys():
@@ -180,7 +176,7 @@ def _may_issue(core: Core, authority_class: str) -> bool:
     )
 
 
-def classes_approved(core: Core, intent: AnyRecord) -> frozenset[str]:
+def classes_approved(core: Core, intent: VerifiedRecord[Intent]) -> frozenset[str]:
     """The authority classes, with wider ones, for which this organization's people approved an intent."""
     given = {
         each

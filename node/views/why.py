@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from graphlib import TopologicalSorter
 from typing import TYPE_CHECKING, Any, Final
 
+from comity.attestation.judgement.claims import permitted_classes
 from comity.node.client.plain_values import plain_term
 from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import Core
@@ -35,13 +36,13 @@ from comity.node.views import node_state as views
 from comity.node.views.releases import copies_lacking
 from comity.node.views.waiting_list import unasked
 from comity.node.views.wrong_versions import wrong_version
-from comity.protocol.column_classes import column_key, keys_of, keys_withheld
+from comity.protocol.column_classes import column_key
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Actuation, Intent, Permit, Start, Verification
 from comity.protocol.records import decode_body
 from comity.protocol.spelling import column_spelled
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
 
 if TYPE_CHECKING:
     from comity.node.client.answers import Term
@@ -86,7 +87,7 @@ class Asked:
 
     kind: str
     name: str
-    intents: tuple[AnyRecord, ...]
+    intents: tuple[VerifiedRecord[Intent], ...]
     partition: str | None = None
     head: Head | None = None
     made: Head | None = None
@@ -142,7 +143,9 @@ def why_in_turns(core: Core, name: str) -> Iterator[Reasons | None]:
         "actuation": asked.head.actuation.hex() if asked.head is not None else "",
         "generation": asked.head.generation if asked.head is not None else 0,
         "wrong": _wrong(core, asked.made or asked.head),
-        "marks": _marks(core, core.holdings.get(asked.head.actuation)) if asked.head is not None else [],
+        "marks": _marks(core, core.holdings.get(asked.head.actuation, Actuation))
+        if asked.head is not None
+        else [],
         "governed": _is_governed(core, asked.name) if asked.kind == "asset" else None,
         "observed": asked.kind == "asset" and core.observed().covers(asked.name),
         "intents": intents,
@@ -156,7 +159,11 @@ def why_in_turns(core: Core, name: str) -> Iterator[Reasons | None]:
 
 def _is_stored(core: Core, asked: Asked) -> bool | None:
     """Whether the record of the newest version names the column; None if it names no columns."""
-    made = core.holdings.get(asked.head.actuation) if asked.head is not None and asked.column else None
+    made = (
+        core.holdings.get(asked.head.actuation, Actuation)
+        if asked.head is not None and asked.column
+        else None
+    )
     keys = {column_key(name) for name in made.body.content.columns} if made is not None else set[bytes]()
     return column_key(column_spelled(asked.column)) in keys if keys else None
 
@@ -175,7 +182,7 @@ def _is_of_others(core: Core, asked: Asked) -> bool:
 def _refused(core: Core, asked: Asked) -> list[BridgeRefusal]:
     """The refusals of the bridge itself: of a run, or of an asset since its newest version and its newest intent."""
     if asked.kind == "asset":
-        newest = core.holdings.get(asked.head.actuation) if asked.head is not None else None
+        newest = core.holdings.get(asked.head.actuation, Actuation) if asked.head is not None else None
         # The bridge may refuse something in the second of the intent.
         times = [each.header.at - 1 for each in asked.intents[:1]]
         since = max([*times, newest.header.at if newest is not None else 0])
@@ -188,15 +195,15 @@ def _refused(core: Core, asked: Asked) -> list[BridgeRefusal]:
 
 def _wrong(core: Core, head: Head | None) -> WrongVersionDetails | None:
     """Why the version that was made last is wrong; None if it is not."""
-    made = core.holdings.get(head.actuation) if head is not None else None
+    made = core.holdings.get(head.actuation, Actuation) if head is not None else None
     return wrong_version(core, made) if made is not None else None
 
 
-def _marks(core: Core, made: AnyRecord | None) -> list[AuthorityMark]:
+def _marks(core: Core, made: VerifiedRecord[Actuation] | None) -> list[AuthorityMark]:
     """Problems that came later: revoked authority, an input that was found wrong, or a stricter policy."""
     if made is None or made.header.outcome != "promoted":
         return []
-    intent = core.holdings.get(made.body.intent)
+    intent = core.holdings.get(made.body.intent, Intent)
     marks = marks_of(core, intent, made) if intent is not None else []
     said, epoch = said_outdated(core, made.id), core.holdings.epoch
     if said:
@@ -280,10 +287,9 @@ def _read(records: Iterable[SignedRecord]) -> list[_Read]:
     return found
 
 
-def _verified(core: Core, ids: Iterable[bytes]) -> tuple[AnyRecord, ...]:
+def _verified(core: Core, ids: Iterable[bytes]) -> tuple[VerifiedRecord[Intent], ...]:
     """The intents with these ids, the newest first."""
-    records = [record for each in ids if (record := core.holdings.get(each)) is not None]
-    found = {record.id: record for record in records}
+    found = {record.id: record for record in core.holdings.get_all(ids, Intent)}
     needed = {intent: _needed(core, record) & found.keys() for intent, record in found.items()}
     steps: dict[bytes, int] = {}
     # A run may ask for all of its steps in one second. Then an intent comes after those whose results it needs.
@@ -293,10 +299,9 @@ def _verified(core: Core, ids: Iterable[bytes]) -> tuple[AnyRecord, ...]:
     return tuple(reversed(order))
 
 
-def _needed(core: Core, intent: AnyRecord) -> set[bytes]:
+def _needed(core: Core, intent: VerifiedRecord[Intent]) -> set[bytes]:
     """The intents whose results an intent reads."""
-    read = (core.holdings.get(each) for each in intent.body.inputs())
-    return {record.body.intent for record in read if record is not None}
+    return {made.body.intent for made in core.holdings.get_all(intent.body.inputs(), Actuation)}
 
 
 def _by_name(core: Core, name: str, newest: list[_Read]) -> Asked | None:
@@ -316,7 +321,7 @@ def _by_id(core: Core, name: str) -> Asked | None:
     record_id, kind = found["id"], found["kind"]
     record = core.holdings.get(bytes.fromhex(record_id))
     intent = record if kind == "intent" else _intent_of(core, record)
-    if intent is None or not isinstance(intent.body, Intent):
+    if not is_a(intent, Intent):
         raise Refused(
             "not_found",
             f"{record_id[:16]} is of kind {kind.replace('_', ' ')}, and this node holds no intent behind it",
@@ -391,7 +396,7 @@ def _by_asset(core: Core, name: str, newest: list[_Read], column: str = "") -> A
     # If no version counts, the answer is about the one that was made last.
     of_slot = [each for each in last if head is None or each.partition == head.partition]
     made = of_slot[0] if len(of_slot) == 1 and of_slot[0] != head else None
-    found = (core.holdings.get(each.actuation) for each in (head, made) if each is not None)
+    found = (core.holdings.get(each.actuation, Actuation) for each in (head, made) if each is not None)
     behind = [record.body.intent for record in found if record is not None]
     intents = {*asking[:OF_ASSET_MAX], *behind}
     return Asked("asset", asset, _verified(core, intents), partition, head, made)
@@ -442,7 +447,7 @@ def _not_found(core: Core, name: str, newest: list[_Read]) -> Refused:
 # What is said of each intent
 
 
-def _decision_meant(core: Core, subject: Asked, intent: AnyRecord) -> AnyRecord | None:
+def _decision_meant(core: Core, subject: Asked, intent: VerifiedRecord[Intent]) -> Decision | None:
     """The decision that a question is about. An intent can be decided again after a version was made under it."""
     named = [each.actuation for each in (subject.made, subject.head) if each is not None]
     if subject.kind in ("permit", "refusal", "start", "actuation"):
@@ -451,38 +456,40 @@ def _decision_meant(core: Core, subject: Asked, intent: AnyRecord) -> AnyRecord 
         decided = (
             core.holdings.get(record.body.permit) if isinstance(record.body, Start | Actuation) else record
         )
-        if decided is not None and decided.body.intent == intent.id:
+        if is_decision(decided) and decided.body.intent == intent.id:
             return decided
     return newest_decision(core, intent)
 
 
 def _classes_withheld(subject: Asked, intent: Intent, permit: Permit) -> list[str]:
     """The classes for which a permit withholds the column from an asset that declares no columns."""
-    keys = keys_of(column_spelled(subject.column))
+    if not subject.column:
+        return []
+    classes = (each for each in permitted_classes(intent, permit.claims) if each.group.asset == subject.name)
+    meant = (
+        each
+        for each in classes
+        if not subject.partition or each.group.index_of(subject.partition) is not None
+    )
     return sorted(
-        {
-            entry.column_class
-            for claim in permit.claims
-            if subject.column and intent.classes[claim.index].asset == subject.name
-            for entry in claim.state.column_classes
-            if keys & keys_withheld([entry], claim.obligations)
-        }
+        {name for each in meant for name in each.classes_withholding(column_spelled(subject.column))}
     )
 
 
-def _told(core: Core, subject: Asked, record: AnyRecord, code_before: str, codes: int) -> ReasonIntent:
+def _told(
+    core: Core, subject: Asked, record: VerifiedRecord[Intent], code_before: str, codes: int
+) -> ReasonIntent:
     """One intent, with its decision and the work that followed."""
     decided = _decision_meant(core, subject, record)
-    permitted = decided is not None and decided.header.kind == "permit"
     asked = views.intent(core, record.id)
     # `comity record show` has the signed record, for a verifier.
     del asked["record"]
     return {
         "intent": asked,
         "decision": _decision(core, decided) if decided is not None else None,
-        "work": _work(core, decided) if decided is not None and permitted else [],
+        "work": _work(core, decided) if is_a(decided, Permit) else [],
         "classes_withheld": _classes_withheld(subject, record.body, decided.body)
-        if decided is not None and permitted
+        if is_a(decided, Permit)
         else [],
         "code_before": code_before,
         "codes": codes,
@@ -508,7 +515,7 @@ def _codes(asked: Asked) -> list[tuple[str, int]]:
     return [(before, len(set(digests))) for before, digests in reversed(found)]
 
 
-def _decision(core: Core, decided: AnyRecord) -> ReasonDecision:
+def _decision(core: Core, decided: Decision) -> ReasonDecision:
     """A decision, with the quorum of its epoch; 0 if this node does not hold the epoch."""
     epoch = core.holdings.epochs.get(decided.body.epoch)
     quorum = epoch.quorum if epoch is not None else 0
@@ -530,7 +537,7 @@ def _work(core: Core, permit: AnyRecord) -> list[WorkRecord]:
                     "kind": record.header.kind,
                     "state": wrong["state"] if wrong is not None else record.header.outcome,
                     "wrong": wrong,
-                    "marks": _marks(core, record),
+                    "marks": _marks(core, record) if is_a(record, Actuation) else [],
                     "discarded": _why_discarded(core, record),
                     "at": record.header.at,
                     "asset": body.asset,

@@ -19,8 +19,8 @@ from comity.node.core.heads import standing_heads
 from comity.node.facts.fair_shares import newest_of_each
 from comity.node.store.head_names import filed_as
 from comity.node.views.version_reports import said_of
-from comity.protocol.execution import Actuation, Intent
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.execution import Actuation, Intent, Observation
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
 from comity.protocol.ways import APART
 
 if TYPE_CHECKING:
@@ -55,16 +55,16 @@ class WrongVersion:
 
 def own_wrong(core: Core) -> list[WrongVersion]:
     """This organization's versions that were taken back, then those that were marked, the newest first."""
-    held, member = core.holdings.state, core.identity.member
-    back = [r for r in held.of_kind("actuation") if r.member == member and r.header.outcome in STATES]
+    held, member = core.holdings, core.identity.member
+    back = [r for r in held.every(Actuation) if r.member == member and r.header.outcome in STATES]
     found: dict[bytes, WrongVersion] = {}
     for said in newest_of_each(back, LOOKED_AT_MAX):
         state: WrongState = "rolled_back" if said.header.outcome == "rolled_back" else "quarantined"
         for version in said.header.subject:
             found[version] = WrongVersion(version, state, _is_newest(core, said, version))
-    marks = [r for r in held.of_kind("observation") if r.body.claim == ANCESTOR_FAILED]
-    for said in newest_of_each(marks, LOOKED_AT_MAX):
-        for version in said.header.subject:
+    marks = [r for r in held.every(Observation) if r.body.claim == ANCESTOR_FAILED]
+    for mark in newest_of_each(marks, LOOKED_AT_MAX):
+        for version in mark.header.subject:
             made = core.holdings.get(version, Actuation) if version not in found else None
             if made is None or made.member != member:
                 continue
@@ -75,7 +75,7 @@ def own_wrong(core: Core) -> list[WrongVersion]:
     return list(found.values())
 
 
-def _is_newest(core: Core, said: AnyRecord, version: bytes) -> bool:
+def _is_newest(core: Core, said: VerifiedRecord[Actuation], version: bytes) -> bool:
     """Whether a version is the newest of its partition. `said` is a record with the body of the version.
 
     For results that are kept apart this also looks at production, because such work reads production's newer
@@ -90,7 +90,7 @@ def _is_newest(core: Core, said: AnyRecord, version: bytes) -> bool:
 
 def wrong_version(core: Core, made: AnyRecord) -> WrongVersionDetails | None:
     """Everything to tell people about a version that was found wrong; None if no valid report speaks against it."""
-    if not isinstance(made.body, Actuation) or made.header.outcome != "promoted":
+    if not is_a(made, Actuation) or made.header.outcome != "promoted":
         # A staged result that was discarded is not a version. Its failed verification says why.
         return None
     if not core.holdings.adverse_about({made.id}):

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import structlog
 
+from comity.node.api import step_requests
 from houses import short_folder
 
 
@@ -30,3 +31,16 @@ def silent_log() -> Iterator[None]:
     )
     yield
     structlog.reset_defaults()
+
+
+@pytest.fixture
+def services(monkeypatch: pytest.MonkeyPatch) -> list:
+    """The services of the nodes to which steps are submitted."""
+    seen, prepare = [], step_requests.prepare
+
+    async def noting(service, *forms) -> None:
+        seen.append(service)
+        await prepare(service, *forms)
+
+    monkeypatch.setattr(step_requests, "prepare", noting)
+    return seen

@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from comity.node.client import ContextForm, ReleaseForm, WithdrawalForm
 from comity.protocol.governance import Release
 from comity.protocol.identifiers import sha256
 from command_line import Said, comity
-from houses import RunningHouse, found, hand_of, inhabited
+from houses import DEADLINE_S, RunningHouse, found, hand_of, inhabited
 from world import NORTH, SOUTH, policy_body
 
 DIGEST = sha256(b"measured").hex()
@@ -33,6 +34,27 @@ POLICY = policy_body(releases=(Release("released", (SOUTH,), ("data-protection-o
 
 async def run(house: RunningHouse, *words: object, status: int | None = 0) -> Said:
     return await trio.to_thread.run_sync(lambda: comity(*words, "--home", house.home.path, status=status))
+
+
+async def until(look):
+    with trio.fail_after(DEADLINE_S):
+        while not (seen := await look()):
+            with trio.move_on_after(0.03):
+                await trio.sleep_forever()
+    return seen
+
+
+async def asked_again(house, service, intent: str) -> None:
+    """Have the members vote again, as the node does for an agent, and wait for their votes."""
+    shown = partial(house.ask, lambda client: client.intent(intent), "reader")
+    asks = (await shown())["asks"]
+    await service.call(partial(service.core.ask_again, bytes.fromhex(intent)))
+
+    async def is_voted_on() -> bool:
+        said = await shown()
+        return said["asks"] > asks and said["standing"] not in ("asking", "held")
+
+    await until(is_voted_on)
 
 
 def rows_of(folder: Path) -> list[dict[str, Any]]:

@@ -21,7 +21,7 @@ from comity.node.facts.unnamed_runs import automation_in, automation_of, realm_u
 from comity.node.messages.escaping import word
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import RunReference
+from comity.protocol.execution import LaunchTicket, RunReference
 from comity.protocol.governance import Credential
 from comity.protocol.identifiers import PRODUCTION
 from comity.protocol.limits import RECORD_BYTES_MAX
@@ -103,7 +103,7 @@ def ticket_of(core: Core, text: str, run: RunReference) -> SignedRecord | None:
     if admission.rejected or admission.parked:
         reason = str(admission.rejected[0][1]) if admission.rejected else "its credential is not known here"
         raise Refused("ticket_unverified", reason, 422)
-    verified = core.holdings.get(record.id)
+    verified = core.holdings.get(record.id, LaunchTicket)
     if verified is not None and not verified.body.run:
         first = core.holdings.launches.first_run(core.identity.member, record.id)
         if first is not None and first != run.run:
@@ -159,7 +159,7 @@ def _counterpart(core: Core, credential: bytes) -> bytes:
     wanted, now = named.body, core.clock.now()
     same = [
         each
-        for each in core.holdings.state.of_kind("credential")
+        for each in core.holdings.every(Credential)
         if (each.member, each.body.subject, each.body.key) == (named.member, wanted.subject, wanted.key)
         and realm_under(each.body) == realm_under(wanted)
         and each.body.not_before <= now < each.body.not_after

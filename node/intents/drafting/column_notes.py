@@ -19,7 +19,7 @@ from comity.node.core.heads import standing_heads
 from comity.node.facts.undeclared_columns import with_undeclared
 from comity.protocol.column_classes import PLAIN, column_key
 from comity.protocol.editions import Edition
-from comity.protocol.execution import ColumnNote, ItemClass
+from comity.protocol.execution import Actuation, ColumnNote, ItemClass
 from comity.protocol.spelling import column_as_written, column_spelled
 
 SOURCES_IN_DOUBT_MAX: Final = 256
@@ -52,11 +52,9 @@ def with_notes(
     ):
         return classes
     classed: set[bytes] = set()
-    held = map(core.holdings.get, {each for group in classes for each in group.inputs})
+    held = core.holdings.get_all({each for group in classes for each in group.inputs}, Actuation)
     read = (*held, *(each.actuation for each in supposed))
-    states = {
-        (made.body.asset, state.column_classes) for made in read if made and (state := made.header.governance)
-    }
+    states = {(made.body.asset, state.column_classes) for made in read if (state := made.header.governance)}
     for asset, entries in states:
         classed.update(*unpacked(governance, entries).values(), *listing(governance, asset).values())
     noted: list[ItemClass] = []
@@ -91,7 +89,7 @@ def _names_read(
     while waiting:
         each = waiting.pop()
         assets = [earlier[index].asset for index in each.parents]
-        for made in filter(None, map(core.holdings.get, {*each.inputs, *each.items[0].inputs})):
+        for made in core.holdings.get_all({*each.inputs, *each.items[0].inputs}, Actuation):
             yield from made.body.content.columns
             assets.append(made.body.asset)
         for rule in filter(
@@ -114,8 +112,8 @@ def _with_older_rows(
         versions.update(head.actuation for head in standing_heads(core.store, core.holdings, group.asset))
     older = {
         (state.column_classes, made.body.content.columns)
-        for made in map(core.holdings.get, versions)
-        if made and (state := made.header.governance)
+        for made in core.holdings.get_all(versions, Actuation)
+        if (state := made.header.governance)
     }
     found = {form.name: form for form in forms}
     for entries, columns in older:

@@ -22,16 +22,17 @@ from comity.node.core.reach import OUT
 from comity.node.facts.assets import ADOPTION, asset_id, governance_in
 from comity.node.intents.drafting.drafts import require_open
 from comity.protocol.contradictions import Slot
+from comity.protocol.execution import Actuation
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.toml_values import date_of
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord
 
 
 @dataclass(frozen=True, slots=True)
 class Version:
     """The newest version of an input, with its record in each coalition that has one."""
 
-    records: dict[Core, AnyRecord]
+    records: dict[Core, VerifiedRecord[Actuation]]
 
     @property
     def slot(self) -> Slot:
@@ -80,8 +81,8 @@ def newest_heads(cores: Iterable[Core], asset: str, partition: str, realm: str) 
 
 def newest_version(cores: Iterable[Core], asset: str, partition: str, realm: str) -> Version | None:
     """The records that `newest_heads` names; None if no coalition has one."""
-    held = {core: core.holdings.get(i) for core, i in newest_heads(cores, asset, partition, realm).items()}
-    records = {core: made for core, made in held.items() if made is not None}
+    heads = newest_heads(cores, asset, partition, realm).items()
+    records = {core: made for core, i in heads if (made := core.holdings.get(i, Actuation)) is not None}
     return Version(records) if records else None
 
 

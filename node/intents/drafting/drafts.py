@@ -39,6 +39,7 @@ from comity.protocol.encoding import encode
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
 from comity.protocol.execution import (
+    Actuation,
     Ask,
     CodeReference,
     Crossing,
@@ -52,7 +53,6 @@ from comity.protocol.execution import (
 from comity.protocol.identifiers import PRODUCTION, sha256
 from comity.protocol.limits import ASK_AGE_S_MAX
 from comity.protocol.spelling import column_spelled
-from comity.protocol.verified import VerifiedRecord
 from comity.protocol.ways import Way, realm_of
 
 ATTEMPTS_MAX: Final = 100
@@ -320,7 +320,7 @@ def _origins(core: Core, form: StepForm, inputs: Iterable[bytes]) -> dict[str, _
     made = {asset_id(core, output.asset) for output in form.outputs}
     versions: dict[str, list[bytes]] = {}
     for each in inputs:
-        record = core.holdings.get(each)
+        record = core.holdings.get(each, Actuation)
         versions.setdefault(record.body.asset if record is not None else "", []).append(each)
     origins: dict[str, _Origins] = {}
     for output in naming:
@@ -433,7 +433,7 @@ def case_of(core: Core, drafted: Draft) -> Case:
     """The case of an ask that is never sent, from the records that this node holds."""
     holdings, governance = core.holdings, governance_in(core)
     try:
-        intent: VerifiedRecord[Intent] = verify(drafted.intent, holdings.directory)
+        intent = verify(drafted.intent, holdings.directory).as_a(Intent)
         offered = [holdings.get(r.id) or verify(r, holdings.directory) for r in drafted.offered]
     except (VerificationError, DecodeError) as exc:
         raise Refused("intent_unwritable", misfit(exc), 422) from exc

@@ -17,7 +17,7 @@ from comity.protocol.execution import Actuation, Intent
 from comity.protocol.governance import Policy
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.protocol.values import LISTS
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord
 
 
 def with_lists(core: Core, form: StepForm) -> StepForm:
@@ -61,12 +61,12 @@ def _by_pattern(encoded: bytes) -> dict[str, frozenset[str]]:
     return found
 
 
-def list_read(core: Core, intent: bytes, name: str) -> tuple[Core, AnyRecord] | None:
+def list_read(core: Core, intent: bytes, name: str) -> tuple[Core, VerifiedRecord[Actuation]] | None:
     """The version of a list that a step reads, in any of its coalitions; None if there is not exactly one."""
-    asset, found = asset_id(core, name), dict[str, tuple[Core, AnyRecord]]()
+    asset, found = asset_id(core, name), dict[str, tuple[Core, VerifiedRecord[Actuation]]]()
     for holder, each in together(core, intent):
         asked = holder.holdings.get(each, Intent)
-        for made in map(holder.holdings.get, asked.body.inputs() if asked is not None else ()):
-            if made is not None and isinstance(made.body, Actuation) and made.body.asset == asset:
+        for made in holder.holdings.get_all(asked.body.inputs() if asked is not None else (), Actuation):
+            if made.body.asset == asset:
                 found[made.body.partition] = holder, made
     return found.get("") if len(found) == 1 else None

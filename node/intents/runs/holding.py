@@ -299,7 +299,7 @@ def _is_overtaken(core: Core, step: HeldStep) -> bool:
 
 def _is_observed(core: Core, step: HeldStep) -> bool:
     """Whether everything that a step makes is under observation now, so that it need not wait any more."""
-    intents = (each.holdings.get(own) for each, own in _asked(core, step))
+    intents = (each.holdings.get(own, Intent) for each, own in _asked(core, step))
     slots = [group.asset for intent in intents if intent is not None for group in intent.body.classes]
     made = slots or [str(each["asset"]) for each in step.assets]
     return bool(made) and all(map(core.observed().covers, made))
@@ -314,7 +314,7 @@ def withdraw_replaced(core: Core, form: StepForm, intent: str) -> None:
         return
     run, older = run_of(form), set[str]()
     for each, own in together(core, bytes.fromhex(intent)):
-        newer = each.holdings.get(own)
+        newer = each.holdings.get(own, Intent)
         for row in each.store.intents(run=run, step=form.step):
             old = (
                 each.holdings.get(row.intent, Intent)

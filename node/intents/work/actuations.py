@@ -9,11 +9,12 @@ Spec: docs/spec/crossing.md section 4.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.judgement.claims import PermittedItem, permitted_items
 from comity.attestation.judgement.lineage import state_after
 from comity.node.client.forms import (
     STARTED_TOGETHER_MAX,
@@ -27,7 +28,6 @@ from comity.node.core.core import Core
 from comity.node.core.crossed import together
 from comity.node.facts.assets import asset_id
 from comity.node.facts.permit_use import (
-    permitted_slot,
     promoted_partitions,
     require_free_slot,
     require_nothing_adverse,
@@ -41,17 +41,7 @@ from comity.node.store.port import Withheld
 from comity.protocol.editions import Edition, excess
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, LocalProtocolError
-from comity.protocol.execution import (
-    Actuation,
-    Claim,
-    Content,
-    Intent,
-    ItemClass,
-    Metering,
-    Permit,
-    Start,
-    Verification,
-)
+from comity.protocol.execution import Actuation, Content, Intent, Metering, Permit, Start, Verification
 from comity.protocol.extracts import source_of
 from comity.protocol.spelling import column_spelled
 from comity.protocol.verified import AnyRecord, VerifiedRecord, only
@@ -178,10 +168,10 @@ class _Version:
 
     form: ActuationForm
     asset: str
-    started: AnyRecord
-    permit: AnyRecord
-    intent: AnyRecord
-    held: AnyRecord | None = None
+    started: VerifiedRecord[Start]
+    permit: VerifiedRecord[Permit]
+    intent: VerifiedRecord[Intent]
+    held: VerifiedRecord[Actuation] | None = None
 
 
 def _recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) -> list[_Version]:
@@ -197,7 +187,7 @@ def _recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) ->
         raise Refused("not_permitted", f"{asset} is the name of an extract, which never becomes a version")
     under = core.holdings.under(permit.id)
     filled = promoted_partitions(under, permit.id, asset)
-    promoted = (r for r in under if r.header.outcome == "promoted" and _is_own(core, r)) if repeats else ()
+    promoted = _own(core, under, "promoted") if repeats else ()
     known = {(record.body.start, record.body.partition): record for record in promoted}
     found: list[_Version] = []
     # No record of others arrives during this call, so one look serves all versions.
@@ -225,8 +215,9 @@ def _recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) ->
     return found
 
 
-def _is_own(core: Core, record: AnyRecord) -> bool:
-    return isinstance(record.body, Actuation) and record.member == core.identity.member
+def _own(core: Core, records: Iterable[AnyRecord], outcome: str) -> list[VerifiedRecord[Actuation]]:
+    own = (each for each in only(Actuation, records) if each.member == core.identity.member)
+    return [each for each in own if each.header.outcome == outcome]
 
 
 def _is_same_version(form: ActuationForm | DiscardForm, made: Actuation) -> bool:
@@ -318,8 +309,8 @@ def _discard_records(core: Core, form: DiscardForm, *, repeats: bool) -> tuple[S
     asset, started, permit, intent = _begun(core, form)
     if form.partition in promoted_partitions(core.holdings.under(permit.id), permit.id, asset):
         raise Refused("permit_used", "something was made under this permit already")
-    for record in core.holdings.under(permit.id) if repeats else ():
-        if _is_own(core, record) and record.header.outcome == "staged" and record.body.start == started.id:
+    for record in _own(core, core.holdings.under(permit.id), "staged") if repeats else ():
+        if record.body.start == started.id:
             about = (*core.holdings.about(record.id), *core.holdings.adverse_about({record.id}))
             said = [r for r in about if r.header.kind == "verification" and r.member == record.member]
             if _is_same_version(form, record.body) and said:
@@ -342,7 +333,9 @@ def _discard_records(core: Core, form: DiscardForm, *, repeats: bool) -> tuple[S
     return staged, failed
 
 
-def _begun(core: Core, form: ActuationForm | DiscardForm) -> tuple[str, AnyRecord, AnyRecord, AnyRecord]:
+def _begun(
+    core: Core, form: ActuationForm | DiscardForm
+) -> tuple[str, VerifiedRecord[Start], VerifiedRecord[Permit], VerifiedRecord[Intent]]:
     """The asset, the start, the permit and the intent of work that was begun.
 
     Raises:
@@ -364,7 +357,10 @@ def _begun(core: Core, form: ActuationForm | DiscardForm) -> tuple[str, AnyRecor
 
 def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
     form, asset, permit, intent = version.form, version.asset, version.permit, version.intent
-    group, item, claim = _slot(intent.body, permit.body, asset, form.partition)
+    permitted = next(permitted_items(intent.body, permit.body, asset, form.partition), None)
+    if permitted is None:
+        raise Refused("not_permitted", f"the permit says nothing of {asset} {form.partition}".rstrip())
+    item, claim = permitted.item, permitted.claim
     body = Actuation(
         salt=NO_SALT,
         intent=intent.id,
@@ -384,9 +380,7 @@ def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
         metering=Metering(
             authority=intent.body.credential, rows=form.rows, bytes=form.size, duration_ms=form.duration_ms
         ),
-        inputs=tuple(
-            sorted({*group.inputs, *item.inputs, *_parents_made(core, permit, intent.body, group, form)})
-        ),
+        inputs=tuple(sorted({*permitted.inputs(), *_parents_made(core, permit.id, permitted)})),
         partition=form.partition,
         previous=item.previous,
         subjects=id_in_form(form.subjects, "subjects") if form.subjects else None,
@@ -394,7 +388,7 @@ def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
         signature=form.signature if claim.state.context_key else b"",
     )
     if outcome == "promoted":
-        require_within(body, claim, group)
+        require_within(body, permitted)
     if (found := excess(body, core.holdings.edition)) is not None:
         what = f"{found.count} {found.what} where the epoch's engines read {found.most}"
         raise Refused("actuation_unwritable", what, 422)
@@ -413,19 +407,13 @@ def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
     return record
 
 
-def _parents_made(
-    core: Core, permit: AnyRecord, intent: Intent, group: ItemClass, form: ActuationForm
-) -> Iterator[bytes]:
+def _parents_made(core: Core, permit: bytes, child: PermittedItem) -> Iterator[bytes]:
     """The versions under the same permit that a version is made from."""
-    if not group.parents:
-        return
-    parents = {intent.classes[i].asset for i in group.parents}
-    for record in core.holdings.under(permit.id):
-        made = record.body
-        if not isinstance(made, Actuation) or record.header.outcome != "promoted":
-            continue
-        if made.asset in parents and (not form.partition or made.partition in ("", form.partition)):
-            yield record.id
+    parents, partition = {child.intent.classes[i].asset for i in child.group.parents}, child.item.partition
+    for made in only(Actuation, core.holdings.under(permit)) if parents else ():
+        is_parent = made.body.asset in parents and (not partition or made.body.partition in ("", partition))
+        if is_parent and made.header.outcome == "promoted":
+            yield made.id
 
 
 def _bound_by(core: Core, form: ActuationForm) -> Literal["nothing", "table", "value"] | None:
@@ -433,10 +421,3 @@ def _bound_by(core: Core, form: ActuationForm) -> Literal["nothing", "table", "v
     if core.holdings.edition is Edition.FIRST and form.bound_by != "nothing":
         return None
     return form.bound_by or None
-
-
-def _slot(intent: Intent, permit: Permit, asset: str, partition: str) -> tuple[Any, Any, Claim]:
-    found = permitted_slot(intent, permit, asset, partition)
-    if found is None:
-        raise Refused("not_permitted", f"the permit says nothing of {asset} {partition}".rstrip())
-    return found

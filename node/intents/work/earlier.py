@@ -30,6 +30,7 @@ from comity.node.intents.work.replacements import (
     replacements,
 )
 from comity.protocol.column_classes import column_key
+from comity.protocol.execution import Actuation, Intent
 from comity.protocol.extracts import ORCHESTRATOR, source_of
 from comity.protocol.governance import Credential
 from comity.protocol.identifiers import PRODUCTION
@@ -45,11 +46,11 @@ from comity.protocol.values import (
     WITHOUT_FLAGGED,
     columns_of,
 )
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord
 from comity.protocol.ways import APART
 
 
-def realm_of_keys(core: Core, asked: AnyRecord) -> str:
+def realm_of_keys(core: Core, asked: VerifiedRecord[Intent]) -> str:
     """The realm whose keys a step gets. Work in a less harmful way has those of its credential."""
     credential = core.holdings.get(asked.body.credential, Credential) if asked.header.realm in APART else None
     return realm_under(credential.body) if credential is not None else asked.header.realm
@@ -64,7 +65,7 @@ class StepValues:
     """
 
     def __init__(
-        self, core: Core, asked: AnyRecord, answer: StepAnswer, key_of: Callable[[str], str]
+        self, core: Core, asked: VerifiedRecord[Intent], answer: StepAnswer, key_of: Callable[[str], str]
     ) -> None:
         self._core, self._asked, self._key_of = core, asked, key_of
         self._terms = {
@@ -103,7 +104,7 @@ class StepValues:
                 )
         return {name: each for name, each in found.items() if each != Earlier()}, list(filter(None, warnings))
 
-    def of_list(self, core: Core, made: AnyRecord) -> list[Replaced]:
+    def of_list(self, core: Core, made: VerifiedRecord[Actuation]) -> list[Replaced]:
         """The pseudonyms that a list may have."""
         return self._seen("", self._tracer.inputs([(core, made)], ()))
 
@@ -223,7 +224,9 @@ class StepValues:
                     )
                     raise Refused("table_unusable", said, 409)
 
-    def _state(self, core: Core, made: AnyRecord, short: str, column: str) -> tuple[set[str], bool]:
+    def _state(
+        self, core: Core, made: VerifiedRecord[Actuation], short: str, column: str
+    ) -> tuple[set[str], bool]:
         """The forms in which a version has met a condition, and whether its column can be tested again."""
         trace, terms = self._tracer.trace(core, made), obligations_of(core, made)
         if applied := {each for each in trace.lists if each.rpartition(" ")[0] == short}:

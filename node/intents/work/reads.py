@@ -22,7 +22,7 @@ from comity.node.messages.terms import cause_form
 from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Actuation, Intent, RunReference, Start
 from comity.protocol.toml_values import date_of
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import VerifiedRecord
 
 _FAILED_CHECK: Final = frozenset({"observation_failed"})
 
@@ -112,9 +112,11 @@ def _verified(core: Core, form: ReadForm, digest: bytes, wanted: bytes, pointed:
     )
 
 
-def _changed(core: Core, form: ReadForm, wanted: AnyRecord, pointed: bytes | None) -> ReadAnswer:
+def _changed(
+    core: Core, form: ReadForm, wanted: VerifiedRecord[Actuation], pointed: bytes | None
+) -> ReadAnswer:
     """The answer for bytes that are not the wanted ones: of another slot or generation, or changed later."""
-    body: Actuation = wanted.body
+    body = wanted.body
     words = _slot_words(body.asset, body.partition)
     parameters: dict[str, int | str] = {"asset": body.asset, "writer": wanted.member}
     if body.partition:
@@ -149,7 +151,7 @@ def _changed(core: Core, form: ReadForm, wanted: AnyRecord, pointed: bytes | Non
     return ReadAnswer(admitted=False, actuation=wanted.id.hex(), causes=[cause], put_back=back)
 
 
-def _is_rolled_back(core: Core, made: AnyRecord) -> bool:
+def _is_rolled_back(core: Core, made: VerifiedRecord[Actuation]) -> bool:
     """Whether this node's organization made a version and has rolled it back."""
     return made.member == core.identity.member and "rolled_back" in taken_back(core.holdings, made)
 
@@ -175,16 +177,15 @@ def _read_by(core: Core, intent: Intent, asset: str, partition: str) -> bytes | 
     return None
 
 
-def _version_words(core: Core, made: AnyRecord) -> str:
+def _version_words(core: Core, made: VerifiedRecord[Actuation]) -> str:
     """Name a version by its generation, its time and the run that made it. No record says where its file lies."""
     run = _run_of(core, made)
     step = f", step {named(run.step)}" if run.step else ""
-    body: Actuation = made.body
     by = f"run {named(run.run)} of {named(run.orchestrator)}{step}"
-    return f"generation {body.generation}, made {date_of(made.header.at)} by {by}"
+    return f"generation {made.body.generation}, made {date_of(made.header.at)} by {by}"
 
 
-def _whereabouts(core: Core, found: AnyRecord, wanted: AnyRecord) -> str:
+def _whereabouts(core: Core, found: VerifiedRecord[Actuation], wanted: VerifiedRecord[Actuation]) -> str:
     """The end of the sentence that says that one version was found and another one is wanted."""
     if wanted.member != core.identity.member:
         return ""
@@ -195,7 +196,7 @@ def _whereabouts(core: Core, found: AnyRecord, wanted: AnyRecord) -> str:
     return ", and lies where that run writes"
 
 
-def _run_of(core: Core, made: AnyRecord) -> RunReference:
+def _run_of(core: Core, made: VerifiedRecord[Actuation]) -> RunReference:
     """The run that made a version: the one that began the work. It may continue the run of the intent."""
     started = core.holdings.get(made.body.start, Start)
     return started.body.run if started is not None else RunReference(orchestrator="", run="")

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from comity.attestation.judgement.claims import causes_in, read_version
 from comity.node.client.forms import InputRead, RefusalAnswer, RefusalForm
 from comity.node.client.problems import id_in_form
 from comity.node.core.core import Core
@@ -15,8 +16,8 @@ from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.refusals import is_of_copy
 from comity.node.messages.sentences import with_columns
 from comity.node.messages.terms import cause_form
-from comity.protocol.execution import Actuation, Intent, Permit, Vote
-from comity.protocol.outcome import Cause, Mode, indices_of, union
+from comity.protocol.execution import Actuation
+from comity.protocol.outcome import Cause, Mode
 from comity.protocol.spelling import column_as_written
 
 if TYPE_CHECKING:
@@ -69,11 +70,12 @@ def _withheld_from(core: Core, read: InputRead) -> str:
     if made is None:
         return ""
     body = made.body
-    permit, intent = core.holdings.get(body.permit, Permit), core.holdings.get(body.intent, Intent)
+    permitted = read_version(body, core.holdings.get)
     causes: tuple[Cause, ...] = ()
     columns: set[str] = set()
-    if permit is not None and intent is not None:
-        causes, columns = _restricted(core, body, permit.body, intent.body)
+    if permitted is not None and permitted.claim.mode is Mode.RESTRICT:
+        causes = causes_in(permitted.outcomes(core.holdings.get).values())
+        columns = set(map(column_as_written, permitted.columns_withheld(core.holdings.get)))
     said = [with_columns(cause_form(cause, core.sentences())) for cause in causes]
     unnamed = sorted(set(read.columns) - columns)
     if unnamed:
@@ -83,22 +85,6 @@ def _withheld_from(core: Core, read: InputRead) -> str:
     slot = named_here(core, body.asset) + (f"@{body.partition}" if body.partition else "")
     listed = ", ".join(sorted({*columns, *unnamed}))
     return f"{slot} {f'lacks the columns {listed}' if listed else 'may lack rows'}: {'; '.join(said)}"
-
-
-def _restricted(
-    core: Core, made: Actuation, permit: Permit, intent: Intent
-) -> tuple[tuple[Cause, ...], set[str]]:
-    """Why the permit of a version allowed only a part of it, and the declared columns that it withheld."""
-    for claim in permit.claims:
-        group = intent.classes[claim.index]
-        partitions = (group.items[i].partition for i in indices_of(claim.extent.items))
-        if group.asset != made.asset or made.partition not in partitions or claim.mode is not Mode.RESTRICT:
-            continue
-        votes = core.holdings.get_all(permit.votes, Vote)
-        causes = union(*(vote.body.judgements[claim.index].outcome.causes for vote in votes))
-        kept = indices_of(claim.extent.columns)
-        return causes, {column_as_written(name) for i, name in enumerate(group.columns) if i not in kept}
-    return (), set()
 
 
 def forget_copies(core: Core, asset: str) -> None:

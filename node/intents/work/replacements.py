@@ -12,17 +12,18 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from comity.attestation.judgement.claims import permitted_classes, read_version
 from comity.node.client.earlier_values import OLDER_ROWS, Replaced, after, list_term, lists_met, without_lists
 from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_by, crossed_into, together
 from comity.node.facts.assets import asset_id, named_here
-from comity.protocol.execution import Intent, Permit, Start
+from comity.protocol.execution import Actuation, Intent, Permit, Start
 from comity.protocol.extracts import ORCHESTRATOR, source_of
 from comity.protocol.identifiers import PRODUCTION
 from comity.protocol.outcome import Obligation
 from comity.protocol.spelling import column_as_written
 from comity.protocol.values import FIXED, LISTS, OWN, PSEUDONYM, REPLACEMENTS, columns_of
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import VerifiedRecord, only
 from comity.protocol.ways import APART
 
 DEPTH_MAX: Final = 200
@@ -30,7 +31,7 @@ DEPTH_MAX: Final = 200
 TRACES_KEPT_MAX: Final = 100_000
 """Versions whose result stays in memory. Records never change, so each is read once."""
 
-Held = tuple[Core, AnyRecord]
+Held = tuple[Core, VerifiedRecord[Actuation]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +69,7 @@ def columns_in(spelled: Iterable[str]) -> frozenset[str]:
     return frozenset(column_as_written(name).casefold() for name in spelled)
 
 
-def restrictions_of(made: AnyRecord) -> tuple[Obligation, ...]:
+def restrictions_of(made: VerifiedRecord[Actuation]) -> tuple[Obligation, ...]:
     return made.header.governance.restrictions if made.header.governance is not None else ()
 
 
@@ -84,22 +85,17 @@ def lists_applied(core: Core, terms: Iterable[Obligation], read: Sequence[Held])
     }
 
 
-def obligations_of(core: Core, made: AnyRecord) -> tuple[Obligation, ...]:
+def obligations_of(core: Core, made: VerifiedRecord[Actuation]) -> tuple[Obligation, ...]:
     """The obligations of a version's own permit. Its restrictions also have conditions of its inputs."""
-    asked, permit = core.holdings.get(made.body.intent, Intent), core.holdings.get(made.body.permit, Permit)
-    if asked is None or permit is None:
+    permitted = read_version(made.body, core.holdings.get)
+    if permitted is None:
         return tuple(each for each in restrictions_of(made) if each.code in REPLACEMENTS)
-    return _claimed(asked, permit, made.body.asset)
+    return permitted.claim.obligations
 
 
-def _claimed(asked: AnyRecord, permit: AnyRecord, asset: str) -> tuple[Obligation, ...]:
-    claims = (each for each in permit.body.claims if asked.body.classes[each.index].asset == asset)
-    return next((each.obligations for each in claims), ())
-
-
-def read_for(core: Core, made: AnyRecord) -> tuple[list[Held], bool]:
+def read_for(core: Core, made: VerifiedRecord[Actuation]) -> tuple[list[Held], bool]:
     """The versions that a version is made from, in any coalition, and whether all of them are held."""
-    own = [(core, found) for each in made.body.inputs if (found := core.holdings.get(each)) is not None]
+    own = [(core, version) for version in core.holdings.get_all(made.body.inputs, Actuation)]
     crossed = (core.coalitions.versions_in(slot)[:1] for _, slot in crossed_into(core, made))
     return [*own, *(each for some in crossed for each in some)], len(own) == len(made.body.inputs)
 
@@ -120,8 +116,7 @@ def outputs_of(core: Core, intent: bytes) -> dict[str, Wanted]:
         asked, crossed = holder.holdings.get(each, Intent), crossed_by(holder, each)
         for group in asked.body.classes if asked is not None else ():
             wanted = found.setdefault(group.asset, Wanted(columns=columns_in(group.columns)))
-            ids = {*group.inputs, *(version for item in group.items for version in item.inputs)}
-            held = [(holder, made) for made in map(holder.holdings.get, sorted(ids)) if made is not None]
+            held = [(holder, made) for made in holder.holdings.get_all(sorted(group.all_inputs()), Actuation)]
             for slot in (slot for crossing in group.crossings for slot in crossed.get(crossing.origin, ())):
                 held += core.coalitions.versions_in(slot)[:1]
             wanted.read |= {(made.body.asset, made.body.partition): (at, made) for at, made in held}
@@ -202,14 +197,14 @@ class Tracer:
         )
         return list(dict.fromkeys(found))
 
-    def trace(self, core: Core, made: AnyRecord, depth: int = 0) -> Trace:
+    def trace(self, core: Core, made: VerifiedRecord[Actuation], depth: int = 0) -> Trace:
         found = self._kept.get(made.id) or self._partial.get(made.id)
         if found is None:
             found = self._traced(core, made, depth)
             (self._kept if found.is_whole else self._partial)[made.id] = found
         return found
 
-    def _traced(self, core: Core, made: AnyRecord, depth: int) -> Trace:
+    def _traced(self, core: Core, made: VerifiedRecord[Actuation], depth: int) -> Trace:
         read, is_whole = read_for(core, made) if depth < DEPTH_MAX else ([], True)
         terms, name = obligations_of(core, made), named_here(core, made.body.asset)
         asked, state = core.holdings.get(made.body.intent, Intent), made.header.governance
@@ -259,7 +254,9 @@ class Tracer:
         return next(chosen, "") if is_hidden and names else ""
 
 
-def _with_extracts(found: frozenset[Replaced], made: AnyRecord, example: Replaced) -> frozenset[Replaced]:
+def _with_extracts(
+    found: frozenset[Replaced], made: VerifiedRecord[Actuation], example: Replaced
+) -> frozenset[Replaced]:
     """The replacements of an agent's version, with the pseudonyms that were computed for its extracts."""
     for kind, _, key in (each.partition(":") for each in made.body.pseudonym_keys if ":" in each):
         new = replace(example, code=PSEUDONYM, kind=kind, keys=(key,))
@@ -269,7 +266,9 @@ def _with_extracts(found: frozenset[Replaced], made: AnyRecord, example: Replace
     return found
 
 
-def _lists_of_extracts(core: Core, made: AnyRecord, tables: Collection[str]) -> set[str] | None:
+def _lists_of_extracts(
+    core: Core, made: VerifiedRecord[Actuation], tables: Collection[str]
+) -> set[str] | None:
     """The lists that the extracts had met from which an agent has made a version; None if that is not known here."""
     started, requests = core.holdings.get(made.body.start, Start), core.coalitions.agent_requests
     is_own = started is not None and made.member == core.identity.member
@@ -295,8 +294,12 @@ def _claimed_always(
     """The obligations that each permit of an intent had for an asset. The members may have been asked several times."""
     for holder, each in together(core, intent):
         asked = holder.holdings.get(each, Intent)
-        permits = [one for one in holder.holdings.about(each) if isinstance(one.body, Permit)]
-        for asset in outputs if asked is not None and permits else ():
-            first, *others = (_claimed(asked, permit, asset) for permit in permits if asked is not None)
+        permits = only(Permit, holder.holdings.about(each))
+        if asked is None or not permits:
+            continue
+        classes = [permitted_classes(asked.body, permit.body.claims) for permit in permits]
+        claimed = [{one.group.asset: one.claim.obligations for one in of_permit} for of_permit in classes]
+        for asset in outputs:
+            first, *others = (of_permit.get(asset, ()) for of_permit in claimed)
             if always := [term for term in first if all(term in other for other in others)]:
                 yield asset, always

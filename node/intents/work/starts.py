@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.judgement.claims import permitted_items
 from comity.node.client.forms import STARTED_TOGETHER_MAX, StartAnswer, StartForm
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import Core
@@ -23,7 +24,6 @@ from comity.node.core.heads import standing
 from comity.node.facts.assets import asset_id
 from comity.node.facts.permit_use import (
     doubtful,
-    permitted_slot,
     promoted_partitions,
     require_free_slot,
     require_nothing_adverse,
@@ -35,7 +35,7 @@ from comity.node.store.head_names import filed_as
 from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation, Intent, Permit, RunReference, Start
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 from comity.protocol.ways import APART
 
 
@@ -46,8 +46,8 @@ class _Beginning:
     `about` maps each partition of the asset to its starts and actuations under the permit. `since` is as in `start`.
     """
 
-    permit: AnyRecord
-    intent: AnyRecord
+    permit: VerifiedRecord[Permit]
+    intent: VerifiedRecord[Intent]
     asset: str
     run: RunReference
     now: int
@@ -178,13 +178,13 @@ def _beginning(core: Core, form: StartForm, since: int | None) -> _Beginning:
     return _Beginning(permit, intent, asset, run, now, by_partition, since)
 
 
-def _require_in_time(permit: AnyRecord, now: int) -> None:
+def _require_in_time(permit: VerifiedRecord[Permit], now: int) -> None:
     if now >= permit.body.expires:
         raise Refused("permit_expired", "ask again: the step starts later than its permit allows")
 
 
 def _require_listed(intent: Intent, permit: Permit, asset: str, partition: str) -> None:
-    if permitted_slot(intent, permit, asset, partition) is None:
+    if not any(permitted_items(intent, permit, asset, partition)):
         raise Refused("not_permitted", f"the permit says nothing of {asset} {partition}".rstrip())
 
 
@@ -201,7 +201,7 @@ def _ready(core: Core, form: StartForm, beginning: _Beginning, partition: str) -
         raise Refused("permit_used", "something was made under this permit already")
     require_free_slot(core, intent, asset, partition)
     back = _to_put_back(core, asset, partition, intent.header.realm)
-    begun = [record for record in about if isinstance(record.body, Start)]
+    begun = only(Start, about)
     open_one = _open_start(about, begun, beginning.run.run)
     answered = beginning.since is not None and open_one is not None and open_one.header.at >= beginning.since
     if open_one is not None and (form.goes_on or answered):

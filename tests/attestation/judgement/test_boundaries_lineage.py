@@ -10,11 +10,11 @@ import pytest
 
 from altered import bodied, headed
 from comity.attestation.authority.findings import Finding
+from comity.attestation.judgement.claims import item_filled
 from comity.attestation.judgement.lineage import (
     Certificates,
     Input,
     actuation_problem,
-    claim_for,
     is_live,
     live_owners,
     owner_policies,
@@ -279,7 +279,8 @@ def found_claim(made: Made, asset: str, partition: str, *claims: Claim) -> Claim
     )
     permit: Permit = msgspec.structs.replace(made.permit.body, claims=claims)
     actuation: Actuation = msgspec.structs.replace(made.actuation.body, asset=asset, partition=partition)
-    return claim_for(permit, intent, actuation)
+    permitted = item_filled(actuation, intent, permit)
+    return permitted.claim if permitted is not None else None
 
 
 def test_a_claim_covers_the_items_of_its_extent_and_no_other() -> None:
@@ -311,12 +312,12 @@ def test_one_of_very_many_that_were_permitted_together_is_found_soon() -> None:
     permit: Permit = msgspec.structs.replace(made.permit.body, claims=(whole,))
     actuation: Actuation = msgspec.structs.replace(made.actuation.body, asset=ASSET, partition="09999")
     before = time.process_time()
-    assert all(claim_for(permit, intent, actuation) is whole for _ in range(500))
+    assert all(item_filled(actuation, intent, permit).claim is whole for _ in range(500))
     assert time.process_time() - before < 1.0
     # Whoever wrote them in another order is judged alike.
     mixed: Intent = msgspec.structs.replace(intent, classes=(ItemClass(ASSET, items[::-1]),))
-    assert claim_for(permit, mixed, actuation) is whole
-    assert claim_for(permit, mixed, msgspec.structs.replace(actuation, generation=2)) is None
+    assert item_filled(actuation, mixed, permit).claim is whole
+    assert item_filled(msgspec.structs.replace(actuation, generation=2), mixed, permit) is None
 
 
 # What flows on

@@ -5,22 +5,19 @@ from __future__ import annotations
 import json
 import time
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import pytest
-import trio
 
 from api_calls import approver, equip, make, solo, step, submit
-from audited import month, rows_of, run, signed_again
-from comity.node.api import step_requests
+from audited import asked_again, month, rows_of, run, signed_again, until
 from comity.node.audit import first_form, page, report, sources
 from comity.node.audit.requests import Matter
 from comity.node.client import OutputForm, VerificationForm
 from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.toml_values import date_of
 from command_line import comity
-from houses import DEADLINE_S, found, inhabited
+from houses import found, inhabited
 from studies import IN_STUDY, NOTHING_PERSONAL, PATIENTS, clinic_and_institute, eventually, studies
 from world import NORTH, RULES, policy_body
 
@@ -35,40 +32,6 @@ POLICY = policy_body(
         AssetRule("*/plain/a", "plain", (ColumnClass("name", "personal"), ColumnClass("days", "plain"))),
     ),
 )
-
-
-async def until(look):
-    with trio.fail_after(DEADLINE_S):
-        while not (seen := await look()):
-            with trio.move_on_after(0.03):
-                await trio.sleep_forever()
-    return seen
-
-
-@pytest.fixture
-def services(monkeypatch: pytest.MonkeyPatch) -> list:
-    """The services of the nodes to which steps are submitted."""
-    seen, prepare = [], step_requests.prepare
-
-    async def noting(service, *forms) -> None:
-        seen.append(service)
-        await prepare(service, *forms)
-
-    monkeypatch.setattr(step_requests, "prepare", noting)
-    return seen
-
-
-async def asked_again(house, service, intent: str) -> None:
-    """Have the members vote again, as the node does for an agent, and wait for their votes."""
-    shown = partial(house.ask, lambda client: client.intent(intent), "reader")
-    asks = (await shown())["asks"]
-    await service.call(partial(service.core.ask_again, bytes.fromhex(intent)))
-
-    async def is_voted_on() -> bool:
-        said = await shown()
-        return said["asks"] > asks and said["standing"] not in ("asking", "held")
-
-    await until(is_voted_on)
 
 
 async def audit(house, folder: Path, *words: object) -> list[dict]:

@@ -1,0 +1,94 @@
+"""`why`, `lineage`, `audit`, the formats and the offline check say the same of a version."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from altered import bodied
+from api_calls import approver, make, solo, step, submit
+from audited import asked_again, rows_of, run
+from comity.attestation.bundles.offline import read_unpinned
+from comity.attestation.judgement.lineage import actuation_problem
+from comity.node.client import OutputForm
+from comity.protocol.governance import AssetRule, ColumnClass, Purpose
+from command_line import comity
+from world import policy_body
+
+RULES = """
+@id("base") permit(principal, action == Action::"materialize", resource is Asset);
+@id("base-columns") permit(principal, action == Action::"include", resource is Column);
+@id("names") @mode("restrict") @reason("personal_column")
+forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
+when { resource.column_class == "personal" }
+unless { context.approvals.contains("data-protection-officer") };
+"""
+COLUMNS = (ColumnClass("name", "personal"), ColumnClass("days", "plain"))
+ASSETS = (AssetRule("*/patients", "health", columns=COLUMNS), AssetRule("*/export", "outgoing"))
+POLICY = policy_body(RULES, assets=ASSETS, purposes=(Purpose("care"),))
+
+
+def refused_offline(bundle: Path, version: str) -> list[str]:
+    """The columns with which the version would fail the offline check."""
+    held, governances = read_unpinned(bundle.read_bytes())
+    made, epochs = held[bytes.fromhex(version)], {i: each.epoch for i, each in governances.items()}
+
+    def fails(column: str) -> bool:
+        forged = bodied(made, content=msgspec.structs.replace(made.body.content, columns=(column,)))
+        return (
+            actuation_problem(forged, held[made.body.permit], held[made.body.intent], held, epochs)
+            is not None
+        )
+
+    return [each.name for each in COLUMNS if fails(each.name)]
+
+
+@pytest.mark.parametrize("declared", [["name", "days"], None])
+async def test_all_readers_say_the_same_of_a_version_whose_intent_had_several_permits(
+    place: Path, services: list, declared: list[str] | None
+) -> None:
+    async with solo(place, policy=POLICY) as house:
+        key = place / "anna.pem"
+        officer = ("--key", key, "--credential", await approver(house, key, "data-protection-officer"))
+        await make(house, await submit(house, step("patients", purpose="care")), b"patients")
+        outputs = [OutputForm("export", columns=declared)]
+        answer = await submit(house, step("export", "patients", outputs=outputs, purpose="care"))
+        await make(house, answer, b"without names")
+        await run(house, "approve", answer.intent, *officer, "--yes")
+        await asked_again(house, services[0], answer.intent)
+
+        await run(house, "audit", "--asset", "export", "--out", place / "report")
+        restricted, later = (row for row in rows_of(place / "report") if row["decision"])
+        (version,) = restricted["versions"]
+        assert (later["outcome"], later["versions"]) == ("execute", [])
+
+        shown = (await run(house, "lineage", "show", "export", "--json")).json
+        (in_lineage,) = (each for each in shown["actuations"] if each["actuation"] == version)
+        await run(house, "lineage", "export", "export", "--format", "in-toto", "--out", place / "statements")
+        envelope = json.loads((place / "statements").read_text().splitlines()[0])
+        facet = json.loads(base64.b64decode(envelope["payload"]))["predicate"]["buildDefinition"][
+            "internalParameters"
+        ]["governance"]
+        decision = (await run(house, "why", "export", "--json")).json["intents"][0]["decision"]
+        told = {each.name: (await run(house, "why", f"export.{each.name}")).output for each in COLUMNS}
+        in_why = [
+            name
+            for name, text in told.items()
+            if re.search(f"Column {name} is withheld|withholds column {name}", text)
+        ]
+        await run(house, "lineage", "export", "export", "--out", place / "bundle")
+
+    readings = {
+        "why": (decision["decision"], decision["outcome"], in_why),
+        "lineage": (in_lineage["permit"], in_lineage["mode"], in_lineage["columns_withheld"]),
+        "audit": (restricted["decision"], restricted["outcome"], restricted["columns_withheld"]),
+        "formats": (facet["permit"], facet["outcome"], facet["columnsWithheld"]),
+    }
+    assert readings == dict.fromkeys(readings, (answer.permit, "restrict", ["name"]))
+    assert refused_offline(place / "bundle", version) == ["name"]
+    assert comity("verify", place / "report", "--json").json["rows_unproved"] == 0
