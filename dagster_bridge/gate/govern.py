@@ -6,7 +6,6 @@ import inspect
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final, cast
 
 import dagster as dg
 
@@ -31,25 +30,19 @@ from comity.dagster_bridge.gate.output_stores import PreviewWrites, Reads, Unbou
 from comity.dagster_bridge.gate.project_stores import ProjectStores
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial, with_samples
 from comity.dagster_bridge.ungoverned_tests import in_test
-from comity.node.client.connections import HOME_VARIABLE, WorkerAccess
+from comity.node.client.connections import HOME_VARIABLE
 from comity.node.client.local_node import OUTSIDE, LocalNode
 from comity.protocol.errors import ConfigError
+from comity.steps.evidence.caller import measure_caller
 from comity.steps.evidence.measurement import (
-    CELLS,
     CodeMeasurement,
-    measure_code,
     measure_context,
 )
-from comity.steps.evidence.measurement import code_root as root_of
 from comity.steps.node_access.attesting_client import with_device
-from comity.steps.node_access.node_place import NodePlace, local_place, node_place
-from comity.steps.node_access.preview_choice import PREVIEW, preview_of, require_filled
-from comity.steps.node_access.requester import Requester, ticket_from_file
+from comity.steps.node_access.node_place import NodePlace, chosen_place
+from comity.steps.node_access.requester import Requester, who_asks
 from comity.steps.project_stores.kept_content import DataPlace
 from comity.steps.storage.local_paths import local_path
-
-TICKET_VARIABLE: Final = "COMITY_TICKET"
-"""Environment variable: a file that holds a launch ticket for this process's runs."""
 
 
 def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by position
@@ -101,7 +94,7 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
     code = _measured(code_root, _names_of_caller())
     place = _node(home, socket, code)
     definitions = _kept_apart(definitions, place)
-    credential, requester = _asks(credential, requester, ticket, place)
+    credential, requester = who_asks(credential, requester, ticket, place)
     gate = Gate(
         GateOptions(
             code=code,
@@ -205,31 +198,7 @@ def _node(home: Path | str | None, socket: Path | str | None, code: CodeMeasurem
         # The environment may name a home for the list of governed assets.
         home = os.environ.get(HOME_VARIABLE, "") or None
         return Path(local_path("home", home)) if home else None
-    place = node_place(home) or local_place(code.root, notebook=bool(code.cells))
-    if isinstance(place, WorkerAccess):
-        # A wrong variable is reported now, and not by the first step.
-        place.address()
-    return Path(local_path("home", place)) if isinstance(place, Path) else place
-
-
-def _asks(
-    credential: str, requester: Requester | None, ticket: Path | str | None, place: NodePlace | None
-) -> tuple[str, Requester | None]:
-    """The credential and the requester of all runs. In a preview nobody has other rights than those of the preview."""
-    if isinstance(place, LocalNode):
-        # It knows no credential but its own.
-        return "", None
-    chosen = preview_of(os.environ) or credential
-    if chosen.startswith(PREVIEW):
-        return chosen, None
-    return credential, requester if requester is not None else _ticket(ticket)
-
-
-def _ticket(ticket: Path | str | None) -> Requester | None:
-    if ticket is None:
-        require_filled(os.environ, TICKET_VARIABLE, "to work without a ticket")
-    named = str(ticket) if ticket is not None else os.environ.get(TICKET_VARIABLE, "")
-    return ticket_from_file(Path(named)) if named else None
+    return chosen_place(home, code.root, notebook=bool(code.cells))
 
 
 def _names_of_caller() -> Mapping[str, object]:
@@ -241,15 +210,9 @@ def _names_of_caller() -> Mapping[str, object]:
 
 def _measured(code_root: Path | str | None, names: Mapping[str, object]) -> CodeMeasurement:
     """Measure the code of a caller with these names, a file or the cells of a notebook, and the installed packages."""
-    file, ran = names.get("__file__"), names.get(CELLS)
-    main, cells = Path(file) if isinstance(file, str) else None, None
-    if main is None and isinstance(ran, list):
-        cells = list(map(str, cast("list[object]", ran)))
-    elif main is None and code_root is None:
+    code = measure_caller(names, code_root)
+    if code is None:
         raise ConfigError("govern() is called from no file: name the code with code_root=...")
-    code = measure_code(
-        Path(code_root) if code_root is not None else root_of(main or Path(CELLS)), cells, main
-    )
     # Not at the first step: packages may be installed or removed before it, after they were imported.
     measure_context(code)
     return code

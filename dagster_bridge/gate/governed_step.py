@@ -57,7 +57,6 @@ from comity.steps.permits.obligations import withholds
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import DATA, DataPlace, KeptInput, declared_content
 from comity.steps.storage.port import Slot
-from comity.steps.storage.unpromoted import kept_in
 
 CONTENT: Final = "comity/content"
 BOUND: Final = "bound"
@@ -342,7 +341,7 @@ class GovernedStep(Course):
             manager = manager_of(context, output_name)
             if isinstance(manager, BindsContent):
                 outputs = self._permitted_of(context, key)
-                manager.before_work(key, outputs, kept_in(self.answer))
+                manager.before_work(self, key, outputs)
             else:
                 outputs = self.require_storable(context, output_name, key, has_value=manager is not None)
                 self._note_place(context, output_name, key, manager)

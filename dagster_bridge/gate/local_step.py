@@ -25,7 +25,7 @@ def begin_locally(context: StepExecutionContext, node: LocalNode, writes: Previe
             stores.
     """
     if not answers(node.home):
-        context.log.info(_words(node))
+        context.log.info("Comity: %s%s", node.in_words(), "" if node.ruled else f" --dagster {node.project}")
     if not node.ruled or writes == "allow":
         return
     writer = _writer_elsewhere(context, node)
@@ -53,15 +53,3 @@ def _writer_elsewhere(context: StepExecutionContext, node: LocalNode) -> str:
             return f"its IO manager ({type(manager).__name__})"
     by_itself = stores_by_itself(function_of(context.op_def))
     return "its function" if by_itself or any(manager_of(context, each.name) is None for each in made) else ""
-
-
-def _words(node: LocalNode) -> str:
-    if node.ruled:
-        return (
-            f"Comity: a local node starts, with the rules in {node.rules}. This is a preview: its data are kept in"
-            f" {node.data}"
-        )
-    return (
-        "Comity: a local node starts. The project has no rules, so its steps run as before, and the node notes them. To"
-        f" write the first rules: comity policy template {node.rules} --dagster {node.project}"
-    )

@@ -11,6 +11,7 @@ import dagster as dg
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
 from comity.node.client import PermittedOutput
 from comity.protocol.errors import ConfigError
+from comity.steps.course.course import Course
 from comity.steps.storage.port import Measured
 
 Reads: TypeAlias = Literal["refuse", "declared", "allow"]
@@ -63,7 +64,7 @@ class BindsContent(Protocol):
 
     def beside(self, instance: dg.DagsterInstance) -> dg.IOManager: ...
 
-    def before_work(self, key: dg.AssetKey, outputs: Sequence[PermittedOutput], way: str) -> None: ...
+    def before_work(self, course: Course, key: dg.AssetKey, outputs: Sequence[PermittedOutput]) -> None: ...
 
     def kept(self, context: dg.InputContext) -> Measured: ...
 

@@ -58,7 +58,7 @@ def with_samples(definitions: dg.Definitions, project: LocalNode, *, apart: bool
     if assets is None:
         return definitions
     lacking = "" if apart else f"write rules (comity policy template {project.rules} --dagster .), and "
-    samples = Samples(project.rules / "samples", lacking)
+    samples = Samples(project.samples, lacking)
     return _changed(definitions, assets, {**(definitions.resources or {}), SAMPLES: samples})
 
 

@@ -40,6 +40,7 @@ from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.connections import HOME_VARIABLE
 from comity.protocol.errors import ConfigError
+from comity.steps.course.course import Course
 from comity.steps.course.errors import (
     ReadRefused,
     WriteRefused,
@@ -59,7 +60,6 @@ from comity.steps.storage.port import (
     Slot,
 )
 from comity.steps.storage.store import VERSIONS_KEPT, VERSIONS_MAX, Store
-from comity.steps.storage.unpromoted import IN_PLACE
 from comity.steps.tables.formats import UnwritableError
 
 COLUMNS: Final = "columns"
@@ -120,23 +120,17 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         manager: dg.IOManager = PickledValues(instance).manager
         return manager
 
-    def before_work(self, key: dg.AssetKey, outputs: Sequence[PermittedOutput], way: str) -> None:
+    def before_work(self, course: Course, key: dg.AssetKey, outputs: Sequence[PermittedOutput]) -> None:
         """Check that the permitted outputs of an asset can be written (see `BindsContent`).
 
         Raises:
             WriteRefused: the store has no place for an output, or this version cannot meet an obligation of its permit.
         """
-        from comity.steps.permits.obligations import require_known
-
         name = "/".join(key.path)
         try:
-            store = self._store()
-            slots = [Slot(tuple(key.path), output.partition) for output in outputs]
-            store.storage(way).require_place(*slots)
-            for output, slot in zip(outputs, slots, strict=True):
-                require_known(output.obligations)
-                if way == IN_PLACE:
-                    store.copies(output.asset.partition("/")[0], slot)
+            course.require_place(
+                self._store(), [Slot(tuple(key.path), output.partition) for output in outputs]
+            )
         except UnwritableError as exc:
             raise WriteRefused(f"{name} is not made: {exc}", [exc.cause]) from exc
         except (FileError, ConfigError) as exc:

@@ -105,7 +105,9 @@ def _asker(row: Row) -> str:
     """The requester, for people. All programs of a node share one credential, whatever its name says."""
     if row.requester_kind != "automation" or row.orchestrator in ("", row.requester.rpartition("/")[2]):
         return row.requester
-    program = "comity exec" if row.orchestrator == "comity-exec" else row.orchestrator
+    program = {"comity-exec": "comity exec", "comity-step": "comity.step"}.get(
+        row.orchestrator, row.orchestrator
+    )
     is_shared = row.requester.endswith("/automation/dagster")
     return f"A step of {program} at {row.member}" if is_shared else f"{row.requester}, with {program},"
 

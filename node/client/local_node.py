@@ -85,6 +85,23 @@ class LocalNode:
     def rules(self) -> Path:
         return self.project / RULES_FOLDER
 
+    @property
+    def samples(self) -> Path:
+        """The made-up rows that stand for partners' assets."""
+        return self.rules / "samples"
+
+    def in_words(self) -> str:
+        """The sentences for the log of the step that starts the node."""
+        if self.ruled:
+            return (
+                f"a local node starts, with the rules in {self.rules}. This is a preview: its data are kept in"
+                f" {self.data}"
+            )
+        return (
+            "a local node starts. The project has no rules, so its steps run as before, and the node notes them. To"
+            f" write the first rules: comity policy template {self.rules}"
+        )
+
     def rules_digest(self) -> str:
         """The digest of the files with the rules. A change of it brings the rules into force anew.
 

@@ -1,3 +1,77 @@
-"""Comity: a peer-to-peer attested execution network for data pipelines."""
+"""Comity: a peer-to-peer attested execution network for data pipelines.
+
+    with comity.step(inputs=["patients"], outputs=["released"], purpose="research") as step:
+        patients = step.read("patients")
+        step.write("released", patients[patients.days > 0])
+
+Each name is imported when it is first used, so that the node and the commands load none of them.
+"""
+
+import importlib
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from comity.protocol.errors import ConfigError
+    from comity.steps.course.errors import (
+        InputMissing,
+        NodeUnavailable,
+        ReadRefused,
+        StepDeferred,
+        StepError,
+        StepRefused,
+        WriteRefused,
+    )
+    from comity.steps.python_api.assets import Asset
+    from comity.steps.python_api.step import Step, Version, step
+    from comity.steps.storage.duckdb_store import DuckDB
+    from comity.steps.storage.files_store import Files
+    from comity.steps.storage.port import WrittenFile
 
 __version__ = "0.3.0"
+
+__all__ = [
+    "Asset",
+    "ConfigError",
+    "DuckDB",
+    "Files",
+    "InputMissing",
+    "NodeUnavailable",
+    "ReadRefused",
+    "Step",
+    "StepDeferred",
+    "StepError",
+    "StepRefused",
+    "Version",
+    "WriteRefused",
+    "WrittenFile",
+    "step",
+]
+
+_MODULES = {
+    "Asset": "steps.python_api.assets",
+    "ConfigError": "protocol.errors",
+    "DuckDB": "steps.storage.duckdb_store",
+    "Files": "steps.storage.files_store",
+    "WrittenFile": "steps.storage.port",
+    **dict.fromkeys(("Step", "Version", "step"), "steps.python_api.step"),
+}
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        """A public name, from the module that has it. Raises: ModuleNotFoundError: the extra `tables` is missing."""
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        try:
+            module = importlib.import_module(f"{__name__}.{_MODULES.get(name, 'steps.course.errors')}")
+        except ModuleNotFoundError as exc:
+            raise ModuleNotFoundError(
+                f"comity.{name} needs {exc.name}. Install it from where Comity was installed:"
+                " pip install '/path/to/comity[tables]'",
+                name=exc.name,
+            ) from exc
+        globals()[name] = getattr(module, name)
+        return globals()[name]
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})

@@ -30,6 +30,7 @@ from comity.steps.evidence.loaded_files import LoadedFiles, require_unchanged
 from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import is_branch_deployment, preview_of
+from comity.steps.permits.obligations import require_known
 from comity.steps.storage.declared import NOTHING, Declared
 from comity.steps.storage.input_asset import Found, InputAsset, finish_recorded
 from comity.steps.storage.port import Measured, Slot, portions
@@ -123,7 +124,7 @@ class Course:
             return [self.permitted(output.asset, output.partition) for output in self.form.outputs]
         preview = preview_of(os.environ)
         if preview and self.form.outputs and not is_branch_deployment(os.environ):
-            text = f"no policy covers these files, so {preview} would put them in the place of production's"
+            text = f"no policy covers these outputs, so {preview} would put them in the place of production's"
             raise StepRefused(
                 text, [TermForm("preview_not_apart", {"realm": preview}, message=text)], self.answer
             )
@@ -204,6 +205,21 @@ class Course:
             require_unchanged(self.code, self._loaded)
 
     # New versions in a store that stages them
+
+    def require_place(self, store: Store, slots: Sequence[Slot]) -> None:
+        """Check before the work that permitted outputs could be written to a store.
+
+        Raises:
+            UnwritableError: this version of Comity cannot meet an obligation of the permit.
+            ConfigError, FileError: the store has no place for an output, or none for its copies for partners.
+        """
+        folder = kept_in(self.answer)
+        store.storage(folder).require_place(*slots)
+        for slot in slots if self.judged else ():
+            permitted = self.permitted(slot.name, slot.partition)
+            require_known(permitted.obligations)
+            if folder == IN_PLACE:
+                store.copies(permitted.asset.partition("/")[0], slot)
 
     def write(
         self, store: Store, tables: Mapping[Slot, object], declared: Callable[[Slot], Declared]

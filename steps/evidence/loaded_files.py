@@ -39,8 +39,8 @@ class LoadedFiles:
     def __init__(self) -> None:
         self._since_ns, self._looked_at, self._found = time.time_ns() - _COARSE_NS, -AGAIN_S, ""
         library = f"{sysconfig.get_path('stdlib')}{os.sep}"
-        others = (path for path in module_files() if not _is_installed(path) and not path.startswith(library))
-        self._digests = {path: digest for path in others if (digest := _digest(path))}
+        others = (path for path in module_files() if not is_installed(path) and not path.startswith(library))
+        self._digests = {path: digest for path in others if (digest := digest_of(path))}
 
     def changed(self) -> str:
         """A loaded file that was changed or removed since the beginning; empty if there is none.
@@ -53,8 +53,8 @@ class LoadedFiles:
         return self._found
 
     def _changed(self) -> Iterator[str]:
-        yield from (path for path, digest in self._digests.items() if _digest(path) != digest)
-        touched = [path for path in module_files() if _is_installed(path) and self._is_touched(path)]
+        yield from (path for path, digest in self._digests.items() if digest_of(path) != digest)
+        touched = [path for path in module_files() if is_installed(path) and self._is_touched(path)]
         suspects = {os.path.realpath(path) for path in touched}
         yield from (path for path in touched if not Path(path).exists())
         if touched and measure_distributions(sys.path, suspects) != own_distributions():
@@ -84,11 +84,11 @@ def require_unchanged(code: CodeMeasurement, loaded: LoadedFiles | None) -> None
         raise UnwritableError(TermForm("context_drifted", message=str(exc))) from exc
 
 
-def _is_installed(path: str) -> bool:
+def is_installed(path: str) -> bool:
     return _INSTALLED[0] in path or _INSTALLED[1] in path
 
 
-def _digest(path: str) -> bytes:
+def digest_of(path: str) -> bytes:
     """The digest of a file; empty if it cannot be read."""
     try:
         found = os.stat(path)  # noqa: PTH116  # hundreds of files

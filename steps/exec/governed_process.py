@@ -35,12 +35,14 @@ from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError
 from comity.steps.course.versions import NewVersion
 from comity.steps.evidence.measurement import measure_distributions, own_distributions
-from comity.steps.exec.assets import not_ours, require_assets
+from comity.steps.exec.assets import require_assets
 from comity.steps.exec.changes import changes_of
 from comity.steps.exec.command import run_command
 from comity.steps.exec.measurement import ProcessMeasurement, measure_process
 from comity.steps.exec.plan import PlannedOutput, ProcessPlan, read_plan
 from comity.steps.exec.work_folder import WorkFolder, work_folder
+from comity.steps.node_access.asset_names import not_ours
+from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import client_of, node_place
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import authority, preview_of
@@ -140,7 +142,8 @@ class _Process:
 
     def run(self) -> ProcessReport:
         plan = self.plan
-        if causes := not_ours(plan):
+        governed = read_governed_assets(node_place(plan.home))
+        if causes := not_ours([output.asset for output in plan.outputs.values()], governed):
             return self._report(StepAnswer(intent="", outcome="refuse", causes=causes))
         measured = measure_process(plan.command, Path(plan.folder), plan.code)
         for output in plan.outputs.values():

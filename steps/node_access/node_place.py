@@ -21,6 +21,7 @@ from comity.node.client.local_node import (
 )
 from comity.node.client.node_client import TIMEOUT_S
 from comity.protocol.errors import ConfigError
+from comity.steps.storage.local_paths import local_path
 
 NodePlace: TypeAlias = Path | WorkerAccess | LocalNode
 
@@ -46,13 +47,20 @@ def node_place(home: Path | str | None = None) -> NodePlace | None:
     return Path(named) if named else None
 
 
-def local_place(code: Path, *, notebook: bool) -> LocalNode | None:
-    """The local node for a project whose options name no node. None if somebody may have meant another node.
+def chosen_place(home: Path | str | None, code: Path, *, notebook: bool) -> NodePlace | None:
+    """The node of a project: the one that is named, or a local node. None if somebody may have meant another node.
 
     Args:
         code: the folder of the project's code.
+
+    Raises:
+        ConfigError: as `node_place`, or the home is no place on this machine.
     """
-    return local_node_for(code) if is_local(notebook=notebook) else None
+    place = node_place(home) or (local_node_for(code) if is_local(notebook=notebook) else None)
+    if isinstance(place, WorkerAccess):
+        # A wrong variable is reported now, and not by the first step.
+        place.address()
+    return Path(local_path("home", place)) if isinstance(place, Path) else place
 
 
 def is_local(*, notebook: bool = False) -> bool:

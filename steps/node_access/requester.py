@@ -8,14 +8,20 @@ stored.
 from __future__ import annotations
 
 import base64
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import BODY_BYTES_MAX
+from comity.steps.node_access.node_place import NodePlace
+from comity.steps.node_access.preview_choice import PREVIEW, preview_of, require_filled
 
+TICKET_VARIABLE: Final = "COMITY_TICKET"
+"""Environment variable: a file that holds a launch ticket for this process's runs."""
 TICKET_BYTES_MAX: Final = BODY_BYTES_MAX
 """A ticket names at most 256 asset patterns and 10,000 partitions."""
 
@@ -41,6 +47,26 @@ class Requester:
 
     credential: str
     sign_ticket: Callable[[TicketFacts], bytes]
+
+
+def who_asks(
+    credential: str, requester: Requester | None, ticket: Path | str | None, place: NodePlace | None
+) -> tuple[str, Requester | None]:
+    """The credential and the requester of all runs. In a preview nobody has other rights than those of the preview."""
+    if isinstance(place, LocalNode):
+        # It knows no credential but its own.
+        return "", None
+    chosen = preview_of(os.environ) or credential
+    if chosen.startswith(PREVIEW):
+        return chosen, None
+    return credential, requester if requester is not None else _ticket(ticket)
+
+
+def _ticket(ticket: Path | str | None) -> Requester | None:
+    if ticket is None:
+        require_filled(os.environ, TICKET_VARIABLE, "to work without a ticket")
+    named = str(ticket) if ticket is not None else os.environ.get(TICKET_VARIABLE, "")
+    return ticket_from_file(Path(named)) if named else None
 
 
 def ticket_from_file(path: Path) -> Requester:

@@ -31,6 +31,11 @@ class Store(ABC):
     written_kind: ClassVar[type]
     """The type by which the work says that it has written its table itself."""
 
+    @property
+    def is_reversible(self) -> bool:
+        """Whether the store can put back the version before one that was found wrong."""
+        return self.storage(IN_PLACE).reversibility == "versioned"
+
     @abstractmethod
     def storage(self, folder: str) -> Storage[Any, Any]:
         """The place of the assets themselves for `IN_PLACE`, otherwise a separate one (`unpromoted.kept_in`)."""

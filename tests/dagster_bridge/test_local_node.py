@@ -21,7 +21,7 @@ from comity.node.client.local_node import LocalNode, is_development, local_node_
 from comity.node.dev.lifeline import guarded
 from comity.node.dev.processes import end_processes, start_process
 from comity.steps.node_access.governed_assets import GOVERNED_FILE, read_governed_assets
-from comity.steps.node_access.node_place import local_place
+from comity.steps.node_access.node_place import chosen_place
 from command_line import comity
 from dagster_service import Service
 from houses import short_folder
@@ -290,14 +290,14 @@ def test_many_processes_start_one_node(project: Path) -> None:
 
 
 def test_a_missing_node_is_no_sign_of_development(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert isinstance(local_place(project, notebook=False), LocalNode)
+    assert isinstance(chosen_place(None, project, notebook=False), LocalNode)
     # A variable that its job could not fill.
     monkeypatch.setenv("COMITY_HOME", "")
-    assert local_place(project, notebook=False) is None
+    assert chosen_place(None, project, notebook=False) is None
     monkeypatch.delenv("COMITY_HOME")
     monkeypatch.delenv("COMITY_LOCAL")
-    assert local_place(project, notebook=False) is None
-    assert isinstance(local_place(project, notebook=True), LocalNode)
+    assert chosen_place(None, project, notebook=False) is None
+    assert isinstance(chosen_place(None, project, notebook=True), LocalNode)
     assert "On your own machine, COMITY_LOCAL=1 starts" in errors(run(project))
     assert not (project.parent / "state").exists()
 

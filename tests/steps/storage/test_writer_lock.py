@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 from comity.node.client import NodeClient, ReadForm
-from comity.steps.exec.files import finish_recorded
 from comity.steps.storage.files import NEXT_FOLDER, AssetFolder, is_over, unfinished
+from comity.steps.storage.input_asset import finish_recorded
 from comity.steps.storage.locks import WriterLock, is_left, lock_of, part_of
+from comity.steps.storage.named_file import NamedFile
 from fake_node import MEMBER, FakeNode
 
 DATA = b"n\n1\n"
@@ -30,10 +31,14 @@ def test_what_a_writer_that_lives_has_staged_is_left_alone(node: FakeNode, place
     beside, lock = place.stage(path, DATA)
     # However long it takes.
     assert not is_over(beside, time.time() + 86_401)
-    finish_recorded(NodeClient.of_home(node.home), "a", "", path)
+    finish_recorded(
+        NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).input("a", ["a"]), ""
+    )
     assert beside.read_bytes() == DATA
     del lock
-    finish_recorded(NodeClient.of_home(node.home), "a", "", path)
+    finish_recorded(
+        NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).input("a", ["a"]), ""
+    )
     assert staged_in(place) == []
 
 
@@ -46,7 +51,9 @@ def test_what_a_writer_has_staged_that_ends_while_the_node_is_asked_is_left_alon
     writers = [lock]
     del lock
     node.on_read = lambda _: writers.clear()
-    finish_recorded(NodeClient.of_home(node.home), "a", "", path)
+    finish_recorded(
+        NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).input("a", ["a"]), ""
+    )
     assert (writers, beside.read_bytes()) == ([], DATA)
 
 
@@ -90,5 +97,7 @@ def test_a_record_that_comes_beside_the_question_is_heard_of(node: FakeNode, pla
             node.ledger[f"{MEMBER}/a", ""] = (form.digest, "ac" * 32)
 
     node.on_read = recorded
-    finish_recorded(NodeClient.of_home(node.home), "a", "", path)
+    finish_recorded(
+        NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).input("a", ["a"]), ""
+    )
     assert (path.read_bytes(), unfinished(path), staged_in(place)) == (DATA, [], [])

@@ -1,0 +1,1 @@
+"""`comity.step`: governs the work of a script, a notebook, or a task of any orchestrator."""

@@ -1,0 +1,146 @@
+"""`comity.Asset`: an input or an output of `comity.step`, with its place and what is declared about it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+from comity.node.client import ColumnNoteForm
+from comity.protocol.errors import ConfigError
+from comity.steps.node_access.asset_names import name_problem
+from comity.steps.node_access.preview_choice import require_filled
+from comity.steps.storage.duckdb_store import DuckDB
+from comity.steps.storage.files_store import Files
+from comity.steps.storage.local_paths import local_path
+from comity.steps.storage.named_file import NamedFile
+from comity.steps.storage.port import Slot
+from comity.steps.storage.store import Store
+from comity.steps.tables.formats import FORMATS
+
+STORE_VARIABLE: Final = "COMITY_STORE"
+DEFAULT_STORE: Final = "data"
+"""The folder of the tables, in the working directory, if neither the step nor the environment names a store."""
+_DATABASES: Final = (".duckdb", ".ddb", ".db")
+
+StoreOrPath: TypeAlias = Store | Path | str
+
+
+@dataclass(frozen=True, slots=True)
+class Asset:
+    """An input or an output that needs more than its name. It has at most one place: `store`, `file`, or `load`.
+
+    Attributes:
+        name: the asset, such as `released` or `study/released`. A partner's asset begins with the partner's domain.
+        partition: one partition of it. Name the asset once for each partition.
+        store: the store that keeps it, if that is not the step's.
+        file: the path of a `.parquet` or `.csv` file that is the asset. Its records lie beside it.
+        load: for any other store: returns the whole table, as the store holds it now.
+        save: for an output in such a store: gets the permitted table when the block ends, and stores it.
+        columns: the columns of an output. Others are left out. By default the policy's list applies, if it has one.
+        classes: by column of an output, a data class that it has beside those that follow from the inputs.
+        sources: by column of an output, the columns of inputs that it is made from. Their classes follow into it.
+        subject: the column of an output that names the person about whom a row holds a decision.
+        external_effect: whether making the output has an effect that nothing can undo, such as sending a message.
+
+    Raises:
+        ConfigError: a value is wrong.
+    """
+
+    name: str
+    _: KW_ONLY
+    partition: str = ""
+    store: StoreOrPath | None = None
+    file: Path | str | None = None
+    load: Callable[[], object] | None = None
+    save: Callable[[Any], object] | None = None
+    columns: Sequence[str] | None = None
+    classes: Mapping[str, str] = field(default_factory=dict[str, str])
+    sources: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
+    subject: str = ""
+    external_effect: bool = False
+
+    def __post_init__(self) -> None:
+        _require_texts("the name and the partition of an asset", [self.name, self.partition])
+        if problem := name_problem(self.name, None):
+            raise ConfigError(problem)
+        if sum(place is not None for place in (self.store, self.file, self.load)) > 1:
+            raise ConfigError(f"{self.name} has several places: give one of store, file and load")
+        if self.save is not None and self.load is None:
+            raise ConfigError(f"{self.name} needs load beside save: Comity records what the store holds")
+        if self.file is not None and Path(self.file).suffix[1:].lower() not in FORMATS:
+            raise ConfigError(
+                f"the file of {self.name} has to end with .parquet or .csv, or give load and save"
+            )
+        if self.columns is not None and not len(self.columns):
+            raise ConfigError(f"columns of {self.name} is empty: list the columns, or leave it out")
+        _require_texts(f"columns of {self.name}", self.columns if self.columns is not None else ())
+        _require_texts(
+            f"classes and subject of {self.name}", [*self.classes, *self.classes.values(), self.subject]
+        )
+        for column, sources in self.sources.items():
+            _require_texts(f"the sources of {column!r} in {self.name}", sources)
+
+    @property
+    def slot(self) -> Slot:
+        return Slot(tuple(self.name.split("/")), self.partition)
+
+    def column_notes(self) -> list[ColumnNoteForm]:
+        """The classes and sources of the columns, for the intent."""
+        return [
+            ColumnNoteForm(
+                column,
+                [self.classes[column]] if column in self.classes else [],
+                sorted(self.sources.get(column, ())),
+            )
+            for column in sorted({*self.classes, *self.sources})
+        ]
+
+    def store_or(self, default: Store) -> Store:
+        """The store of an asset that has no `load`."""
+        if self.file is not None:
+            file = Path(local_path("file", self.file))
+            return NamedFile(file.parent, name=file.name, format=file.suffix[1:].lower())
+        return default if self.store is None else store_at(self.store)
+
+
+def assets_of(named: Iterable[Asset | str] | Asset | str, option: str) -> list[Asset]:
+    """The assets that `inputs` or `outputs` names.
+
+    Raises:
+        ConfigError: one is wrong, or is named twice.
+    """
+    if isinstance(named, Mapping):
+        raise ConfigError(f"{option} is a list: give an asset its place with comity.Asset(name, file=...)")
+    listed = [named] if isinstance(named, (Asset, str)) else named
+    assets: dict[Slot, Asset] = {}
+    for asset in (each if isinstance(each, Asset) else Asset(each) for each in listed):
+        if asset.slot in assets:
+            raise ConfigError(f"{option} names {asset.slot.words()} twice")
+        assets[asset.slot] = asset
+    return list(assets.values())
+
+
+def store_at(named: StoreOrPath | None) -> Store:
+    """The store that an option names, else the environment. A path is a folder of files, or a DuckDB database.
+
+    Raises:
+        ConfigError: it names no place on this machine.
+    """
+    if isinstance(named, Store):
+        return named
+    if named is None:
+        require_filled(os.environ, STORE_VARIABLE, f"to use the folder {DEFAULT_STORE}")
+        named = os.environ.get(STORE_VARIABLE, DEFAULT_STORE)
+    path = Path(local_path("store", named))
+    return DuckDB(path) if path.suffix.lower() in _DATABASES else Files(path)
+
+
+def _require_texts(what: str, values: Iterable[object]) -> None:
+    if isinstance(values, str):
+        raise ConfigError(f"{what} is a list: write [{values!r}]")
+    for value in values:
+        if not isinstance(value, str):
+            raise ConfigError(f"{what}: {value!r:.80} is no text")

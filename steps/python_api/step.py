@@ -1,0 +1,470 @@
+"""`comity.step`: the block in which a program reads verified inputs and writes permitted outputs."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import sys
+import time
+import uuid
+from collections.abc import Generator, Iterable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+
+from comity.node.client import InputForm, NodeError, OutputForm, RefusalForm, StepAnswer, StepForm, TermForm
+from comity.node.client.local_node import OUTSIDE, LocalNode, answers
+from comity.protocol.errors import ConfigError
+from comity.protocol.spelling import is_whole
+from comity.steps.course import asking
+from comity.steps.course.course import Course
+from comity.steps.course.errors import (
+    ReadRefused,
+    StepError,
+    StepRefused,
+    WriteRefused,
+    missing,
+    unavailable,
+    unusable,
+)
+from comity.steps.course.left_out import left_out
+from comity.steps.course.versions import NewVersion
+from comity.steps.evidence.caller import measure_running
+from comity.steps.evidence.measurement import CELLS, CodeMeasurement, measure_context
+from comity.steps.node_access.asset_names import name_problem, not_ours
+from comity.steps.node_access.governed_assets import read_governed_assets
+from comity.steps.node_access.node_place import NodePlace, chosen_place, client_of
+from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.node_access.preview_choice import authority
+from comity.steps.node_access.requester import TicketFacts, encoded_ticket, who_asks
+from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, store_at
+from comity.steps.python_api.places import InStore, Place, WithCaller, WithLocalNode
+from comity.steps.storage.files import FileError, FileMissingError
+from comity.steps.storage.input_asset import Found
+from comity.steps.storage.partner_copies import CopyFailedError, tell_not_copied
+from comity.steps.storage.store import Store
+from comity.steps.tables.data_frames import PANDAS, Wanted
+from comity.steps.tables.formats import FORMATS, UnwritableError
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+ORCHESTRATOR: Final = "comity-step"
+NODE_WAIT_S_MIN: Final = 60.0
+"""Shortest time that finished outputs wait for a node that is not running."""
+_RUN_AGAIN: Final = (
+    "When that has arrived, run the step again: approvals count for the same step of the same job, with the same code"
+    " and the same inputs."
+)
+
+log = logging.getLogger("comity")
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Version:
+    """A version that a step has made.
+
+    Attributes:
+        record: the id of its signed record, for `comity lineage` and `comity why`.
+        rows: the number of its rows.
+        columns: its columns.
+        columns_withheld: the columns that the step wrote and Comity left out.
+        rows_withheld: the number of rows that the step wrote and Comity left out.
+    """
+
+    asset: str
+    partition: str
+    record: str
+    rows: int
+    columns: tuple[str, ...]
+    columns_withheld: tuple[str, ...]
+    rows_withheld: int
+
+
+def step(  # noqa: PLR0913  # every option has a default; nobody gives them by position
+    *,
+    inputs: Iterable[Asset | str] = (),
+    outputs: Iterable[Asset | str] = (),
+    purpose: str = "",
+    store: StoreOrPath | None = None,
+    name: str = "",
+    job: str = "",
+    run: str = "",
+    wait_max_s: float = 60.0,
+    home: Path | str | None = None,
+    credential: str = "",
+    ticket: Path | str | None = None,
+    code_root: Path | str | None = None,
+    revision: str = "",
+) -> contextlib.AbstractContextManager[Step]:
+    """Govern the work of a `with` block. The block runs only if the step is permitted.
+
+    ```python
+    with comity.step(inputs=["patients"], outputs=["released"], purpose="research") as step:
+        patients = step.read("patients")
+        step.write("released", patients[patients.days > 0])
+    ```
+
+    Versions are recorded when the block ends without an error. Otherwise the versions before stay.
+
+    Args:
+        inputs: the assets that the block reads, by name or as `comity.Asset`.
+        outputs: the assets that the block writes, in the same way.
+        purpose: what the work is for; otherwise the node's purpose.
+        store: a folder, a `.duckdb` file, `comity.Files` or `comity.DuckDB`; otherwise COMITY_STORE, or `data`.
+        name: the name of the step in its records; otherwise its first output.
+        job: the job that the step belongs to, such as a DAG or a flow; otherwise the calling file's name.
+        run: the id of the orchestrator's run; otherwise a new one.
+        wait_max_s: how long to wait for a decision before `StepDeferred` is raised, at most an hour.
+        home: the home of this organization's node; otherwise COMITY_HOME, the variables of a worker, or a local node.
+        credential: the id of an automation credential, or a preview such as `preview/pr-12`; otherwise the node's.
+        ticket: a file with a person's or an agent's launch ticket, instead of a credential; otherwise COMITY_TICKET.
+        code_root: the folder whose Python files are measured; otherwise the topmost package around the calling file.
+        revision: the commit of the code, for the records.
+
+    Raises:
+        ConfigError: an option is wrong, or the code cannot be measured.
+        StepRefused: the step is not permitted. `ReadRefused` and `WriteRefused` are its subclasses.
+        StepDeferred: something is missing, such as an approval. Its `needs` say what.
+        InputMissing: an input has not been made yet.
+        NodeUnavailable: the node gives no answer.
+    """
+    asking.require_wait(wait_max_s)
+    read, made = assets_of(inputs, "inputs"), assets_of(outputs, "outputs")
+    if not read and not made:
+        raise ConfigError("a step needs inputs or outputs")
+    if credential and ticket is not None:
+        raise ConfigError("a step takes the credential of automation, or a ticket, not both")
+    caller = sys._getframe(1)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    code = measure_running(caller, code_root)
+    node = chosen_place(home, code.root, notebook=isinstance(caller.f_globals.get(CELLS), list))
+    default = store_at(store)
+    reading, writing = (
+        [_input(each, default, node) for each in read],
+        [_output(each, default, node) for each in made],
+    )
+    form = StepForm(
+        orchestrator=ORCHESTRATOR,
+        run=run or str(uuid.uuid4()),
+        step=name or (made or read)[0].name,
+        job=job or Path(str(caller.f_globals.get("__file__", "notebook"))).stem,
+        code=code.digest,
+        outputs=[_output_form(place) for place in writing],
+        inputs=[InputForm(place.name, place.asset.partition) for place in reading],
+        revision=revision,
+        purpose=purpose,
+        context=measure_context(code),
+        wait_s=min(wait_max_s, asking.WAIT_SLICE_S) or asking.FIRST_WAIT_S,
+        together=True,
+    )
+    return _governed(
+        _with_authority(form, credential, ticket, node), code, node, wait_max_s, reading, writing
+    )
+
+
+class Step:
+    """A permitted step, as `comity.step` gives it to its block.
+
+    Attributes:
+        versions: the versions that were recorded when the block ended. Assets that no policy covers have none.
+    """
+
+    def __init__(self, course: Course, inputs: Sequence[Place], outputs: Sequence[Place]) -> None:
+        self._course, self._inputs, self._outputs = course, inputs, outputs
+        self._written: dict[int, Place] = {}
+        self._is_open = True
+        self.versions: list[Version] = []
+
+    @property
+    def outcome(self) -> str:
+        """`execute`, `restrict`, or `ungoverned` if no policy is enforced for the outputs."""
+        return self._course.answer.outcome
+
+    @property
+    def causes(self) -> list[TermForm]:
+        """Why the outcome is `restrict`."""
+        return list(self._course.answer.causes)
+
+    @property
+    def intent(self) -> str:
+        """The id of the step's intent, for `comity why`; empty if no policy is enforced for the outputs."""
+        return self._course.answer.intent
+
+    @overload
+    def read(
+        self, asset: str, *, partition: str | None = None, columns: Sequence[str] | None = None
+    ) -> pd.DataFrame: ...
+
+    @overload
+    def read(
+        self, asset: str, kind: type[T], *, partition: str | None = None, columns: Sequence[str] | None = None
+    ) -> T: ...
+
+    def read(
+        self,
+        asset: str,
+        kind: type[object] | None = None,
+        *,
+        partition: str | None = None,
+        columns: Sequence[str] | None = None,
+    ) -> object:
+        """Verify an input against its record, and return its table. Nothing is parsed before that.
+
+        Args:
+            asset: the name of one of the step's inputs.
+            kind: the class of the table: `pandas.DataFrame` by default, `polars.DataFrame`, `polars.LazyFrame`,
+                `pyarrow.Table`, `pyarrow.RecordBatchReader` or `duckdb.DuckDBPyRelation`.
+            partition: one of the partitions that the step names. By default they all come as one table.
+            columns: the columns to return; by default all.
+
+        Raises:
+            ReadRefused: the data are not those of the version on which the decision rests.
+            InputMissing: the store has no such table.
+            ConfigError: the step has no such input, or `kind` is no class of tables.
+        """
+        wanted = Wanted(
+            PANDAS if kind is None else Wanted.of(kind, None).kind, by_partition=False, columns=columns
+        )
+        if wanted.kind is None or isinstance(columns, str):
+            raise ConfigError(
+                "read() takes a class of tables of pandas, polars, Arrow or DuckDB, and a list of columns"
+            )
+        places = self._named(self._inputs, "inputs", asset, partition)
+        with _refusing(ReadRefused, f"{asset} is not read", self._course):
+            tables = [place.parsed(self._found(place)) for place in places]
+            return wanted.table(tables[0]) if len(tables) == 1 else wanted.joined(tables)
+
+    def write(self, asset: str, table: object, *, partition: str | None = None) -> None:
+        """Take out of a table what the permit withholds, and stage the rest. No reader sees it before the block ends.
+
+        Args:
+            asset: the name of one of the step's outputs. If it is written again, the last table counts.
+            table: a table of pandas, polars, Arrow or DuckDB, or a `comity.WrittenFile`.
+            partition: the partition, if the step names several of this asset.
+
+        Raises:
+            WriteRefused: the table cannot be brought within the permit, or the store refuses it.
+            ConfigError: the step has no such output.
+        """
+        place, *others = self._named(self._outputs, "outputs", asset, partition)
+        if others:
+            raise ConfigError(f"the step makes several partitions of {asset}: name one with partition=...")
+        self._written.pop(id(place), None)
+        with _refusing(WriteRefused, f"{asset} is not written", self._course):
+            place.write(self._course, table)
+        self._written[id(place)] = place
+
+    def _named(self, places: Sequence[Place], option: str, asset: str, partition: str | None) -> list[Place]:
+        if not self._is_open:
+            raise ConfigError(f"the block of step {self._course.name} has ended: read and write inside of it")
+        named = [p for p in places if p.asset.name == asset and partition in (None, p.asset.partition)]
+        if not named:
+            wanted = f"partition {partition} of {asset}" if partition else asset
+            raise ConfigError(
+                f"{wanted} is not among the {option} of step {self._course.name}: add it to {option}=[...]"
+            )
+        return named
+
+    def _found(self, place: Place) -> Found[Any]:
+        """The version of an input, verified if a policy covers it."""
+        asset, partition = place.input(), place.asset.partition
+        try:
+            return self._course.read(asset, partition) if self._is_verified(place) else asset.find(partition)
+        except FileMissingError as exc:
+            raise missing(f"{place.asset.name} is not read: {exc}", place.asset.name) from exc
+
+    def _is_verified(self, place: Place) -> bool:
+        return place.is_partners or self._course.verifies(place.name)
+
+    def _commit(self) -> None:
+        """Check all outputs, and only then record them."""
+        course, written = self._course, list(self._written.values())
+        for place in self._outputs:
+            if id(place) not in self._written:
+                log.warning("Comity: %s was not written, so it stays as it was.", place.asset.slot.words())
+        for place in self._inputs if written and course.judged else ():
+            # The records name every input. The block may have opened one by itself.
+            if (place.name, place.asset.partition) not in course.reads and self._is_verified(place):
+                with _refusing(ReadRefused, f"{place.name} is not verified", course):
+                    self._found(place)
+        for place in written:
+            with _refusing(WriteRefused, f"{place.name} is not written", course):
+                if place.verify(course) is not None:
+                    # This records why the version is discarded, and raises the error.
+                    place.commit(course)
+        for place in written:
+            what = "is not written" if place.store is not None else "may be stored, and is not recorded"
+            with _refusing(WriteRefused, f"{place.name} {what}", course):
+                version = place.commit(course)
+            if version is not None:
+                self._tell(place.asset, version)
+
+    def _tell(self, asset: Asset, version: NewVersion) -> None:
+        """Note a recorded version, and warn of what differs from the table that the block wrote."""
+        course, kept, content = self._course, version.restricted, version.measured
+        sentences = [sentence for _, sentence in left_out(asset.name, [version])]
+        if version.became != "promoted":
+            way = course.answer.way_reason or f"the step runs in {course.answer.apart}"
+            sentences.append(f"{asset.name} does not replace the version before: {way}")
+        if version.copied.given is not None:
+            sentences.append(version.copied.given.in_words())
+        form = RefusalForm(course.form.run, course.name, [asset.name], "")
+        for sentence in filter(None, [*sentences, tell_not_copied(course.client, form, [version.copied])[0]]):
+            log.warning("Comity: %s", sentence)
+        rows, columns = (content.rows, tuple(content.columns)) if content is not None else (0, ())
+        withheld = (tuple(kept.columns_withheld), kept.rows_withheld) if kept is not None else ((), 0)
+        self.versions.append(
+            Version(asset.name, asset.partition, version.actuation, rows, columns, *withheld)
+        )
+
+    def _close(self) -> None:
+        self._is_open = False
+        for place in self._outputs:
+            # The next writer deletes a staged version that the disk does not let go now.
+            with contextlib.suppress(FileError):
+                place.drop(self._course)
+
+
+@contextlib.contextmanager
+def _governed(
+    form: StepForm,
+    code: CodeMeasurement,
+    node: NodePlace | None,
+    wait_max_s: float,
+    inputs: Sequence[Place],
+    outputs: Sequence[Place],
+) -> Generator[Step]:
+    """Take a block through the course of a step."""
+    course = _asked(form, code, node, wait_max_s)
+    block = Step(course, inputs, outputs)
+    try:
+        permitted = course.all_permitted()
+        for place in outputs:
+            with _refusing(WriteRefused, f"{place.name} is not made", course):
+                place.require_room(course)
+        if permitted:
+            course.start(permitted, has_read=False)
+        course.client.work_begins(log.warning)
+        yield block
+        block._commit()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    except StepError as exc:
+        course.say_failed(exc.codes)
+        if exc.is_local:
+            assets = sorted({output.asset for output in form.outputs})
+            refusal = RefusalForm(form.run, form.step, assets, f"Comity: {exc}", exc.codes)
+            asking.say_refused(PatientClient(course.client, 0.0), refusal)
+        raise
+    except BaseException as exc:
+        course.say_failed()
+        course.explain(exc, form.step)
+        raise
+    finally:
+        block._close()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def _asked(form: StepForm, code: CodeMeasurement, node: NodePlace | None, wait_max_s: float) -> Course:
+    """Ask the node. Raises: StepError: the work may not be done. ConfigError: the name of an asset is wrong."""
+    began = time.monotonic()
+
+    def tell(answer: StepAnswer, needs: str, left_s: float) -> None:
+        text = "Comity: step %s waits %.0f s at most for %s (intent %s)"
+        log.warning(text, form.step, left_s, needs, answer.intent[: asking.INTENT_SHOWN])
+
+    if isinstance(node, LocalNode) and not answers(node.home):
+        log.warning("Comity: %s", node.in_words())
+    try:
+        client = PatientClient(client_of(node), max(wait_max_s, NODE_WAIT_S_MIN), say=log.warning)
+        governed = read_governed_assets(node)
+    except ConfigError as exc:
+        raise unavailable(f"step {form.step} cannot be decided", exc) from exc
+    for asset in {each.asset for each in form.inputs} | {each.asset for each in form.outputs}:
+        if problem := name_problem(asset, governed):
+            raise ConfigError(problem)
+    if causes := not_ours([output.asset for output in form.outputs], governed):
+        raise StepRefused(f"step {form.step} is refused: {asking.listed(causes)}", causes)
+    try:
+        answer = asking.decided(client, form, wait_max_s, tell)
+    except NodeError as exc:
+        raise asking.not_asked(form.step, exc) from exc
+    if answer.outcome not in asking.GOES_AHEAD:
+        raise asking.not_permitted(form.step, answer, time.monotonic() - began, _RUN_AGAIN)
+    return Course(client, form, answer, code)
+
+
+@contextlib.contextmanager
+def _refusing(kind: type[StepRefused], what: str, course: Course) -> Generator[None]:
+    """Turn the errors of tables and stores into an error of the step; `what` says what they prevent."""
+    try:
+        yield
+    except UnwritableError as exc:
+        raise kind(f"{what}: {exc}", [exc.cause], course.answer) from exc
+    except CopyFailedError as exc:
+        raise unusable(kind, "the asset is made, but partners do not get it yet", exc) from exc
+    except (FileError, ConfigError) as exc:
+        raise unusable(kind, what, exc) from exc
+
+
+def _with_authority(
+    form: StepForm, credential: str, ticket: Path | str | None, node: NodePlace | None
+) -> StepForm:
+    credential, requester = who_asks(credential, None, ticket, node)
+    facts = TicketFacts(form.run, form.job, (), (), form.purpose)
+    credential, signed = authority(
+        credential, encoded_ticket(requester.sign_ticket(facts)) if requester else ""
+    )
+    return replace(form, credential=credential, ticket=signed)
+
+
+def _output_form(place: Place) -> OutputForm:
+    asset, store = place.asset, place.store
+    return OutputForm(
+        place.name,
+        asset.partition,
+        list(asset.columns) if asset.columns is not None else None,
+        reversible=store is not None and store.is_reversible,
+        isolates=store is not None,
+        external_effect=asset.external_effect,
+        column_notes=asset.column_notes(),
+    )
+
+
+def _own_place(asset: Asset, default: Store) -> Place:
+    return (
+        WithCaller(asset, asset.load) if asset.load is not None else InStore(asset, asset.store_or(default))
+    )
+
+
+def _output(asset: Asset, default: Store, node: NodePlace | None) -> Place:
+    """The place of an output. Under the rules of a local node, all results stay in that node's folder."""
+    if asset.load is not None and asset.save is None:
+        raise ConfigError(f"the output {asset.name} needs save beside load")
+    if isinstance(node, LocalNode) and node.ruled:
+        return WithLocalNode(asset, node.data)
+    return _own_place(asset, default)
+
+
+def _input(asset: Asset, default: Store, node: NodePlace | None) -> Place:
+    """The place of an input. A local node has records only of its own results, and never reads partners' data."""
+    if not (isinstance(node, LocalNode) and node.ruled):
+        return _own_place(asset, default)
+    if is_whole(asset.name):
+        samples = [node.samples / f"{asset.name}.{form}" for form in FORMATS]
+        sample = next((file for file in samples if file.is_file()), None)
+        if sample is None:
+            text = (
+                f"{asset.name} is a partner's asset, and only your organization's node can admit it. To develop without"
+                f" that node, put made-up rows into {samples[-1]} or .parquet"
+            )
+            raise missing(text, asset.name)
+        place = _own_place(Asset(asset.name, partition=asset.partition, file=sample), default)
+    elif (place := WithLocalNode(asset, node.data)).file.is_file():
+        return place
+    else:
+        place = _own_place(asset, default)
+    log.warning(
+        "Comity: %s was not made under the local node. It is read unverified, and no class follows from it.",
+        asset.name,
+    )
+    place.name, place.is_partners = f"{OUTSIDE}/{place.name}", False
+    return place
