@@ -130,8 +130,8 @@ class RequestStream:
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._until_broken, self._outbox.run)
-                    await self._until_broken(self._read)
+                    nursery.start_soon(_until_broken, self._peer, self._scope, self._outbox.run)
+                    await _until_broken(self._peer, self._scope, self._read)
         finally:
             self._open = False
             for pending in self._pending.values():
@@ -192,10 +192,6 @@ class RequestStream:
                     pending.answer = frame
                     pending.done.set()
 
-    async def _until_broken(self, part: Callable[[], Awaitable[None]]) -> None:
-        await _until_broken(self._peer, part)
-        self._scope.cancel()
-
     def _note_timeout(self, began: float) -> None:
         if self._silent_timeouts == 0:
             self._silent_since = began
@@ -222,8 +218,8 @@ class AnswerStream:
         """Answer requests until the stream ends, for whatever reason. Handlers at work are then cancelled."""
         with self._scope:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._until_broken, self._outbox.run)
-                await self._until_broken(lambda: self._read(nursery))
+                nursery.start_soon(_until_broken, self._peer, self._scope, self._outbox.run)
+                await _until_broken(self._peer, self._scope, lambda: self._read(nursery))
 
     async def _read(self, nursery: trio.Nursery) -> None:
         reader = FrameReader(self._bounds.frame_bytes)
@@ -260,19 +256,16 @@ class AnswerStream:
             frame = encode_frame(Frame(FrameKind.RESPONSE, request.request_id, answer))
         self._outbox.put(frame)
 
-    async def _until_broken(self, part: Callable[[], Awaitable[None]]) -> None:
-        await _until_broken(self._peer, part)
-        self._scope.cancel()
 
-
-async def _until_broken(peer: PeerName, part: Callable[[], Awaitable[None]]) -> None:
-    """Run one part of a stream until the stream ends. An error of the network or the peer ends it and is logged."""
+async def _until_broken(peer: PeerName, scope: trio.CancelScope, part: Callable[[], Awaitable[None]]) -> None:
+    """Run one part of a stream, and then cancel the others. An error of the network or the peer is logged."""
     try:
         await part()
     except DecodeError as exc:
         _log.warning("stream_rules_broken", extra={"peer": peer, "detail": str(exc)})
     except TransportError as exc:
         _log.debug("stream_broke", extra={"peer": peer, "detail": str(exc)})
+    scope.cancel()
 
 
 def _failure(request_id: int, reason: Reason) -> bytes:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 
@@ -97,6 +97,16 @@ def member_of(name: str) -> str:
     """The trust domain that a SPIFFE id or an asset id begins with. Empty if the name begins with no trust domain."""
     found = _DOMAIN_OF.match(name)
     return found.group(1) if found else ""
+
+
+def has_form(value: object, form: Any) -> bool:
+    """Whether a value is a name or a digest of some form, such as `SpiffeId`."""
+    try:
+        # Without `builtin_types`, a text in base64 would be accepted as bytes.
+        msgspec.convert(value, form, strict=True, builtin_types=(bytes,))
+    except msgspec.ValidationError:
+        return False
+    return True
 
 
 def pattern_matches(pattern: str, asset: str) -> bool:

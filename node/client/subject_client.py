@@ -1,5 +1,5 @@
 """The requests about indexes of subjects, for any client of a node."""
-# ruff: noqa: SLF001  # `NodeClient` has no room for them, and a subclass would lose the patience of the bridge's client
+# ruff: noqa: SLF001  # a subclass would lose the patience of the client that a step has
 # pyright: reportPrivateUsage=false
 
 from __future__ import annotations

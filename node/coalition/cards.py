@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 from comity.attestation.authority.signing import key_problem
 from comity.node.coalition.coalition_file import MemberEntry, NodeEntry
+from comity.node.coalition.warnings import FileWarning, warning
 from comity.node.home.address import ADDRESSES, dial_addresses
 from comity.node.home.owner_files import PUBLIC, read_toml, write_file
 from comity.protocol.errors import ConfigError
@@ -90,31 +91,27 @@ def read_card(path: Path) -> Card:
     return card
 
 
-def card_warnings(cards: Sequence[Card], members: Sequence[MemberEntry] = ()) -> list[dict[str, Any]]:
+def card_warnings(cards: Sequence[Card], members: Sequence[MemberEntry] = ()) -> list[FileWarning]:
     """Warnings about the addresses of nodes, each in the form of `comity policy lint`.
 
     Args:
         members: the present members of the coalition that the cards are to enter.
     """
-    warnings: list[dict[str, Any]] = []
+    warnings: list[FileWarning] = []
     taken = {address: node.node for entry in members for node in entry.nodes for address in node.addresses}
     for card in cards:
+        place = f"card of {card.member}"
         if not card.addresses:
             message = "it has no address, so nobody can dial this node; it dials the others"
             hint = "if others can reach it, write HOST:PORT into `addresses` in its card.toml"
-            warnings.append(_warning(card, "card_without_address", message, hint))
+            warnings.append(warning(place, "card_without_address", message, hint))
         for address in card.addresses:
             if address in taken:
                 message = f"{address} is the address of {taken[address]}, too: one of the two cannot be reached there"
                 hint = "set another port in `listen` of its node.toml and in `addresses` of its card.toml"
-                warnings.append(_warning(card, "card_address_taken", message, hint))
+                warnings.append(warning(place, "card_address_taken", message, hint))
             taken.setdefault(address, card.node)
     return warnings
-
-
-def _warning(card: Card, code: str, message: str, hint: str) -> dict[str, Any]:
-    place = {"file": f"card of {card.member}", "line": 0, "column": 0}
-    return place | {"code": code, "message": message, "hint": hint}
 
 
 def require_distinct(cards: list[Card]) -> None:

@@ -36,7 +36,7 @@ from comity.node.store.port import coalition_of
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.governance import Epoch, Member, NodeCertificate, PublicKey
-from comity.protocol.identifiers import MemberId, Natural, ShortText, SpiffeId, Timestamp, member_of
+from comity.protocol.identifiers import MemberId, Natural, ShortText, SpiffeId, Timestamp, has_form, member_of
 from comity.protocol.kinds import KINDS
 from comity.protocol.limits import MEMBERS_MAX
 from comity.protocol.records import decode_body
@@ -157,6 +157,21 @@ class CoalitionFile:
         return self.draft.id if self.draft is not None else None
 
     @property
+    def newest(self) -> SignedRecord | None:
+        """The draft, else the newest epoch that all have signed."""
+        return self.draft or next(reversed(self.epochs), None)
+
+    @property
+    def in_force(self) -> dict[str, Member]:
+        """The members of the newest epoch that all have signed, by their ids; none before the founding."""
+        return {member.id: member for record in self.epochs[-1:] for member in _epoch(record).members}
+
+    def keys_of(self, member: str) -> tuple[PublicKey, ...]:
+        """The keys of an organization in the epoch in force; empty if it is not a member."""
+        found = self.in_force.get(member)
+        return found.keys if found is not None else ()
+
+    @property
     def candidates(self) -> tuple[MemberEntry, ...]:
         """The organizations in the file that are in neither the newest epoch nor its draft."""
         named = {member.id for record in _newest(self) for member in _epoch(record).members}
@@ -225,7 +240,7 @@ def _epoch(record: SignedRecord) -> Epoch:
 def _problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
     """Yield the problems of a file, each with the key where it is."""
     for name, value, form in (("name", file.name, ShortText), ("made", file.made, Timestamp)):
-        if not _is(value, form):
+        if not has_form(value, form):
             yield (name,), f"{value!r:.80} is not allowed"
     try:
         yield from _record_problems(file)
@@ -275,7 +290,7 @@ def _member_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
     nodes: set[str] = set()
     for entry in file.members:
         key: Key = ("members", entry.id)
-        if not _is(msgspec.to_builtins(entry.member(), builtin_types=(bytes,)), Member):
+        if not has_form(msgspec.to_builtins(entry.member(), builtin_types=(bytes,)), Member):
             yield key, "not a member: an id in lower case, 1 to 8 keys, and namespaces"
         if entry.id in said and entry.member() not in said[entry.id]:
             yield key, f"the epoch record gives {entry.id} other keys or namespaces"
@@ -303,7 +318,7 @@ def _unlisted(member_id: str, others: list[str]) -> tuple[Key, str]:
 
 
 def _node_problems(file: CoalitionFile, entry: MemberEntry, node: NodeEntry) -> Iterator[str]:
-    if not _is(node.node, SpiffeId) or member_of(node.node) != entry.id:
+    if not has_form(node.node, SpiffeId) or member_of(node.node) != entry.id:
         yield f"{node.node!r:.80} is not the name of a node under {entry.id}"
     if len(node.transport_key) != TRANSPORT_KEY_BYTES:
         yield f"{node.node}: a transport key has {TRANSPORT_KEY_BYTES} bytes, not {len(node.transport_key)}"
@@ -323,15 +338,6 @@ def _node_problems(file: CoalitionFile, entry: MemberEntry, node: NodeEntry) -> 
             certified |= {body.transport_key} if body.key == node.key else set()
     if certified and node.transport_key not in certified:
         yield f"{node.node}: its certificate is for other keys"
-
-
-def _is(value: Any, form: Any) -> bool:
-    try:
-        # Without `builtin_types`, a text in base64 would be accepted as bytes.
-        msgspec.convert(value, form, strict=True, builtin_types=(bytes,))
-    except msgspec.ValidationError:
-        return False
-    return True
 
 
 # Reading

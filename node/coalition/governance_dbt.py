@@ -25,7 +25,7 @@ from comity.attestation.policy.value_doubts import columns_named
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.client.sql.dbt_manifest import DbtStatement, DbtTable, dbt_tables
 from comity.node.coalition.governance_files import FILE_BYTES_MAX
-from comity.node.coalition.governance_names import NameWarning, warning_at
+from comity.node.coalition.warnings import FileWarning, warning_at
 from comity.node.home.owner_files import read_file, read_toml
 from comity.protocol.errors import ConfigError
 from comity.protocol.governance import AssetRule, Policy
@@ -74,7 +74,7 @@ def read_dbt_project(path: Path) -> list[DbtTable]:
 
 def compare_with_dbt(
     file: Path, policy: Policy, tables: Sequence[DbtTable], member: str | None
-) -> tuple[list[NameWarning], list[str]]:
+) -> tuple[list[FileWarning], list[str]]:
     """Compare the assets of a policy with the tables of a dbt project.
 
     Returns the differences, and further patterns that match nothing in the project. Those are probably for assets that

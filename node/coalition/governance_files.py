@@ -6,7 +6,6 @@ Each becomes the body of a record, with a salt of its own. The epoch names the d
 from __future__ import annotations
 
 import base64
-import contextlib
 import secrets
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ import msgspec
 from comity.attestation.policy.guard import LintProblem
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.node.client.governance_forms import DraftForm
+from comity.node.coalition.warnings import FileWarning, warnings_among
 from comity.node.home.owner_files import read_file, read_toml
 from comity.protocol.encoding import Form, encode
 from comity.protocol.envelope import SignedRecord
@@ -40,6 +40,7 @@ from comity.protocol.identifiers import (
     PartsPerMillion,
     Recipient,
     ShortText,
+    has_form,
 )
 from comity.protocol.limits import COLUMN_CHARS_MAX, MEMBERS_MAX, SALT_BYTES, STRING_BYTES_MAX, TERMS_MAX
 from comity.protocol.records import decode_body
@@ -220,17 +221,17 @@ _WANTED: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class PolicySource:
-    """A policy as it was read.
-
-    Attributes:
-        name: the name under which it is published.
-        policy: the body, with a fresh salt.
-        rules_path: the Cedar file.
-    """
+class NamedPolicy:
+    """A policy and the name under which its record is published."""
 
     name: str
     policy: Policy
+
+
+@dataclass(frozen=True, slots=True)
+class PolicySource(NamedPolicy):
+    """A policy as it was read: its body has a fresh salt, and `rules_path` is its Cedar file."""
+
     rules_path: Path
 
     def problems(
@@ -290,17 +291,15 @@ def draft_form(policies: Sequence[Path], taxonomy: Path | None) -> DraftForm:
 
 def warnings_of(
     sources: Sequence[PolicySource], taxonomy: Taxonomy | None, draft: SignedRecord | None
-) -> list[dict[str, Any]]:
+) -> list[FileWarning]:
     """Warnings about the policies of a drafted epoch, each with its place, in the form of `comity policy lint`."""
     body: Any = decode_body(draft) if draft is not None else None
     epoch = body if isinstance(body, Epoch) else None
-    return [
-        {"file": str(source.rules_path)}
-        | {name: getattr(problem, name) for name in ("line", "column", "code", "message", "hint")}
-        for source in sources
-        for problem in source.problems(taxonomy, epoch, [s.policy for s in sources if s is not source])
-        if problem.severity == "warning"
-    ]
+    found: list[FileWarning] = []
+    for source in sources:
+        others = [each.policy for each in sources if each is not source]
+        found += warnings_among(str(source.rules_path), source.problems(taxonomy, epoch, others))
+    return found
 
 
 def read_taxonomy(path: Path) -> Taxonomy:
@@ -388,15 +387,11 @@ def _pattern(document: TomlDocument, position: int, text: str) -> str:
         ConfigError: the text is not a pattern.
     """
     pattern = pattern_spelled(text)
-    try:
-        return msgspec.convert(pattern, AssetPattern, strict=True)
-    except msgspec.ValidationError as exc:
-        said = f"{text!r:.80} is not {_WANTED['pattern']}"
-        with contextlib.suppress(msgspec.ValidationError):
-            # It is the path of an asset, without a member.
-            msgspec.convert(f"*/{pattern}", AssetPattern, strict=True)
-            said += f"; did you mean */{text}?"
-        raise document.error(("assets", position, "pattern"), said) from exc
+    if has_form(pattern, AssetPattern):
+        return pattern
+    # It may be the path of an asset, without a member.
+    hint = f"; did you mean */{text}?" if has_form(f"*/{pattern}", AssetPattern) else ""
+    raise document.error(("assets", position, "pattern"), f"{text!r:.80} is not {_WANTED['pattern']}{hint}")
 
 
 def read_rules(path: Path) -> str:

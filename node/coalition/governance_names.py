@@ -10,7 +10,7 @@ import difflib
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from comity.attestation.policy.classification import classification_doubts
 from comity.attestation.policy.lint import PolicyNames, lint
@@ -18,15 +18,14 @@ from comity.attestation.policy.releases import EVERYBODY
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.founding import epoch_of
 from comity.node.coalition.governance_files import FILE_BYTES_MAX, read_policy, read_taxonomy
-from comity.node.coalition.view import newest_epoch, policies_of, taxonomy_of
+from comity.node.coalition.view import policies_of, taxonomy_of
+from comity.node.coalition.warnings import FileWarning, warning, warning_at, warnings_among
 from comity.node.home.owner_files import read_toml
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
 from comity.protocol.governance import Member, Policy
 from comity.protocol.toml_document import Key, TomlDocument, nearest
 
-NameWarning = dict[str, Any]
-"""A warning in the form of `comity policy lint`: file, line, column, code, message and hint."""
 _NEAR: Final = 0.75
 """How alike a part of a path and a misspelling of it are, by difflib's ratio."""
 
@@ -46,7 +45,7 @@ def require_members(option: str, named: Iterable[str], members: Sequence[str]) -
 
 def name_warnings(
     policies: Sequence[Path], taxonomy: Path | None, members: Sequence[Member] | None = None
-) -> list[NameWarning]:
+) -> list[FileWarning]:
     """Names and entries without effect, in files that are otherwise valid.
 
     Args:
@@ -56,7 +55,7 @@ def name_warnings(
     Raises:
         ConfigError: a file is missing or not TOML.
     """
-    warnings: list[NameWarning] = []
+    warnings: list[FileWarning] = []
     names = [member.id for member in members or ()]
     bodies = [read_policy(path).policy for path in policies]
     for path, body in zip(policies, bodies, strict=True):
@@ -85,7 +84,7 @@ def name_warnings(
     return warnings
 
 
-def misspelt_assets(files: Sequence[Path], assets: Iterable[str]) -> list[NameWarning]:
+def misspelt_assets(files: Sequence[Path], assets: Iterable[str]) -> list[FileWarning]:
     """Patterns that match no known asset, and differ from a known one by a misspelt part of the path.
 
     Args:
@@ -133,21 +132,14 @@ def _path_meant(pattern: str, known: Mapping[tuple[object, ...], set[str]], name
     return ""
 
 
-def epoch_warnings(file: CoalitionFile, epoch: SignedRecord | None = None) -> list[NameWarning]:
+def epoch_warnings(file: CoalitionFile, epoch: SignedRecord | None = None) -> list[FileWarning]:
     """Entries without effect in the policies of an epoch. By default it is the file's draft, or else the newest one."""
-    epoch = epoch or newest_epoch(file)
+    epoch = epoch or file.newest
     if epoch is None:
         return []
     policies, members = policies_of(file, epoch), epoch_of(epoch).members
     return [
-        {
-            "file": f"policy {name}",
-            "line": 0,
-            "column": 0,
-            "code": d.code,
-            "message": d.message,
-            "hint": d.hint,
-        }
+        warning(f"policy {name}", d.code, d.message, d.hint)
         for name, body in policies.items()
         for d in classification_doubts(
             body, _namespaces(members), [each for each in policies.values() if each is not body]
@@ -155,27 +147,22 @@ def epoch_warnings(file: CoalitionFile, epoch: SignedRecord | None = None) -> li
     ]
 
 
-def rule_warnings(file: CoalitionFile) -> list[NameWarning]:
+def rule_warnings(file: CoalitionFile) -> list[FileWarning]:
     """Warnings of `comity policy lint` about the rules of the file's draft, or else of its newest epoch.
 
     Members that sign have only this file. The line and column are those of the policy's text.
     """
-    epoch = newest_epoch(file)
+    epoch = file.newest
     if epoch is None:
         return []
     policies, taxonomy, body = policies_of(file, epoch), taxonomy_of(file, epoch), epoch_of(epoch)
-    return [
-        {"file": f"policy {name}"}
-        | {part: getattr(problem, part) for part in ("line", "column", "code", "message", "hint")}
-        for name, policy in policies.items()
-        for problem in lint(
-            policy.rules,
-            PolicyNames.of(
-                policy, taxonomy, body, [each for each in policies.values() if each is not policy]
-            ),
+    found: list[FileWarning] = []
+    for name, policy in policies.items():
+        names = PolicyNames.of(
+            policy, taxonomy, body, [each for each in policies.values() if each is not policy]
         )
-        if problem.severity == "warning"
-    ]
+        found += warnings_among(f"policy {name}", lint(policy.rules, names))
+    return found
 
 
 def _namespaces(members: Iterable[Member] | None) -> frozenset[str] | None:
@@ -184,7 +171,7 @@ def _namespaces(members: Iterable[Member] | None) -> frozenset[str] | None:
 
 def _member_warnings(
     document: TomlDocument, key: Key, named: Iterable[str], members: Sequence[str]
-) -> Iterator[NameWarning]:
+) -> Iterator[FileWarning]:
     for name in named:
         if name not in members:
             yield warning_at(document, key, "unknown_member", f"no member is {name}", nearest(name, members))
@@ -192,22 +179,10 @@ def _member_warnings(
 
 def _approval_warnings(
     document: TomlDocument, policy: Policy, classes: Sequence[str]
-) -> Iterator[NameWarning]:
+) -> Iterator[FileWarning]:
     """Approvals of releases that nobody can give."""
     for index, release in enumerate(policy.releases):
         for name in release.approvals:
             if name not in classes:
                 key, said = ("releases", index, "approvals"), f"no class of authority is {name}"
                 yield warning_at(document, key, "name_unpublished", said, nearest(name, classes))
-
-
-def warning_at(document: TomlDocument, key: Key, code: str, message: str, hint: str) -> NameWarning:
-    """A warning about one key of a file."""
-    return {
-        "file": document.source,
-        "line": document.line_of(key) or 1,
-        "column": 1,
-        "code": code,
-        "message": f"{document.written(key)}: {message}",
-        "hint": hint,
-    }

@@ -37,10 +37,9 @@ def memberships(home: Home) -> list[Membership]:
     found: list[Membership] = []
     for each, file in files.items():
         part: Part = "member"
-        members = epoch_of(file.epochs[-1]).members if file.epochs else ()
         if any(epoch.id in succeeded for epoch in file.epochs):
             part = "succeeded"
-        elif each.left.exists() or all(other.id != member for other in members):
+        elif each.left.exists() or member not in file.in_force:
             part = "left"
         found.append(Membership(each, file, Belonging(file.name, (file.coalition or b"").hex(), part)))
     return found

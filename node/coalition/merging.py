@@ -13,7 +13,8 @@ from typing import Any
 
 from comity.attestation.authority.signing import merge_signatures
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry, NodeEntry
-from comity.node.coalition.founding import completed, verified
+from comity.node.coalition.founding import completed
+from comity.node.coalition.verifying import verified
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
 from comity.protocol.governance import NodeCertificate

@@ -18,19 +18,10 @@ from comity.node.coalition.founding import completed, epoch_of
 from comity.node.coalition.successors import draft_successor
 from comity.node.home.keystore import Passphrase, is_encrypted, load_key, load_public
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import Member, PublicKey
+from comity.protocol.governance import PublicKey
 
 KEYS_MAX: Final = 8
 """Keys of one organization: as many as an epoch allows."""
-
-
-def keys_of(file: CoalitionFile, member: str) -> tuple[PublicKey, ...]:
-    """The keys that the newest epoch of a founded coalition gives an organization; empty if it is not a member."""
-    return next((m.keys for m in _members(file) if m.id == member), ())
-
-
-def _members(file: CoalitionFile) -> tuple[Member, ...]:
-    return epoch_of(file.epochs[-1]).members if file.epochs else ()
 
 
 def read_keys(
@@ -75,7 +66,7 @@ def draft_keys(
         ConfigError: nothing would change, no key or too many would be left, a key to drop is unknown, or the new key
             has to sign and is not here.
     """
-    before = keys_of(file, author.member)
+    before = file.keys_of(author.member)
     unknown = [key_id(key).hex()[:16] for key in drop if key not in before]
     if unknown:
         raise ConfigError(f"{unknown[0]} is not a key of {author.member} in the newest epoch")
@@ -104,7 +95,7 @@ def card_in(held: CoalitionFile, given: CoalitionFile, card: Card) -> Card:
     The organization has signed that epoch with a key that it had before. If the key on the card never belonged to the
     organization, the card stays as it is. A later check refuses it.
     """
-    before, after = keys_of(held, card.member), keys_of(given, card.member)
+    before, after = held.keys_of(card.member), given.keys_of(card.member)
     if card.organization_key in after or card.organization_key not in before or not after:
         return card
     return replace(card, organization_key=next((key for key in after if key not in before), after[0]))

@@ -19,7 +19,7 @@ from comity.node.client.local_node import POLICY_FILE
 from comity.node.client.problems import first_of
 from comity.node.coalition.governance_files import TAXONOMY_TEMPLATE
 from comity.node.coalition.personal_names import personal_columns
-from comity.node.home.owner_files import PUBLIC, write_file
+from comity.node.home.owner_files import PUBLIC, translated, write_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.governance import Policy
 from comity.protocol.identifiers import pattern_matches
@@ -346,10 +346,8 @@ def write_missing(folder: Path, files: dict[str, str]) -> list[Path]:
         raise ConfigError(
             f"{folder / RULES_FILE} exists, and no {POLICY_FILE} beside it names it: write one, or move the rules away"
         )
-    try:
+    with translated(folder, "made"):
         folder.mkdir(parents=True, exist_ok=True)
-    except OSError as exc:
-        raise ConfigError(f"{folder}: cannot be made: {exc.strerror}") from exc
     wanted: Iterable[str] = (TAXONOMY_FILE,) if has_policy else files
     missing = [folder / name for name in wanted if not (folder / name).exists()]
     for path in missing:

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.epochs import EpochState, signers_missing
-from comity.attestation.authority.signing import key_id
 from comity.attestation.machines.ballots import Ballots
 from comity.attestation.machines.succession import (
     DECLINED,
@@ -28,6 +27,7 @@ from comity.attestation.machines.succession import (
 from comity.attestation.policy.guard import read_statements
 from comity.node.client.governance_forms import ProposalForm
 from comity.node.client.problems import Refused
+from comity.node.coalition.founding import signers_of
 from comity.node.core.core import Core
 from comity.node.messages.escaping import named
 from comity.node.messages.terms import require_code
@@ -103,7 +103,7 @@ def proposed(core: Core, draft: Draft) -> EpochProposal:
     """A proposal, with who has signed it, and who has declined."""
     newest, said = core.holdings.newest, proposal_of(core.holdings, draft.verified)
     body, own = draft.verified.body, core.identity.member
-    signed = _signers(draft.record, newest.body, body)
+    signed = signers_of(draft.record, newest.body, body)
     missing = signers_missing(newest.body, body, draft.record)
     over = said.withdrawn or core.clock.now() >= said.until
     return {
@@ -190,12 +190,6 @@ def _changes(core: Core, before: Epoch, after: Epoch) -> list[ProposedChange]:
     )
     found += [(what, "", message) for what, has_changed, message in parts if has_changed]
     return [{"what": what, "member": member, "message": message} for what, member, message in found]
-
-
-def _signers(record: SignedRecord, *epochs: Epoch) -> list[str]:
-    keys = {signature.key for signature in record.signatures}
-    members = (member for epoch in epochs for member in epoch.members)
-    return sorted({member.id for member in members if keys & {key_id(key) for key in member.keys}})
 
 
 def _draft(core: Core, draft: bytes) -> Draft:

@@ -17,11 +17,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from comity.node.coalition.coalition_file import read_coalition
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.founding import epoch_of, is_by_ballot
-from comity.node.coalition.view import newest_epoch
+from comity.node.coalition.warnings import FileWarning, warning
 from comity.node.home.home import Home
-from comity.node.home.owner_files import OWNER_ONLY, read_file, sync_folder, write_file
+from comity.node.home.owner_files import OWNER_ONLY, read_file, sync_folder, translated, write_file
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
 
@@ -109,6 +109,19 @@ def keep_to_successor(
         return is_replaced
 
 
+def note_drafted(home: Home, member: str, file: CoalitionFile, out: Path) -> list[FileWarning]:
+    """Note a draft that a command has just made, and will write to `out`. Warn if it replaces another one.
+
+    Raises:
+        ConfigError: as `keep_to_successor`.
+    """
+    if not keep_to_successor(home, member, file.draft, drafted_now=True, file=out):
+        return []
+    message = f"another draft of epoch {len(file.epochs)} was made here before, and no member signs both"
+    hint = "if another member has signed the earlier draft, finish that one"
+    return [warning(str(out), "draft_replaced", message, hint)]
+
+
 def note_sent(home: Home, draft: SignedRecord) -> None:
     """Note that the signature under a draft leaves through the node, before it does.
 
@@ -173,7 +186,7 @@ def take_back(home: Home, draft: str, files: Iterable[Path]) -> None:
 def _newest_in(path: Path) -> str:
     """The id of the draft in a file, or of its last epoch if all have signed; empty if it cannot be read."""
     with suppress(ConfigError):
-        newest = newest_epoch(read_coalition(path))
+        newest = read_coalition(path).newest
         return newest.id.hex() if newest is not None else ""
     return ""
 
@@ -217,10 +230,8 @@ def _alone(path: Path) -> Generator[None]:
     Two commands at once would each see that nothing was signed yet.
     """
     lock = path.with_name(f".{path.name}.lock")
-    try:
+    with translated(lock, "opened"):
         descriptor = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, OWNER_ONLY)
-    except OSError as exc:
-        raise ConfigError(f"{lock}: cannot be opened: {exc.strerror}") from exc
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield

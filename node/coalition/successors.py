@@ -14,7 +14,6 @@ from comity.attestation.bundles.engine import ENGINES, engine_id, vectors_digest
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry
 from comity.node.coalition.founding import (
-    NamedPolicy,
     digest_of,
     digests_of,
     epoch_of,
@@ -22,6 +21,7 @@ from comity.node.coalition.founding import (
     require_readable,
     write_epoch,
 )
+from comity.node.coalition.governance_files import NamedPolicy
 from comity.protocol.errors import ConfigError
 from comity.protocol.governance import Epoch, PublicKey, Taxonomy
 

@@ -10,13 +10,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from comity.attestation.authority.epochs import faults_tolerated, own_signatures_missing, quorum_of
-from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine import ENGINES
 from comity.attestation.bundles.roots import fingerprint
 from comity.attestation.policy.rules import Written, examine
 from comity.node.coalition.coalition_file import CoalitionFile, NodeEntry
-from comity.node.coalition.founding import CoalitionStanding, epoch_of, is_by_ballot, verified
+from comity.node.coalition.founding import epoch_of, is_by_ballot, signers_of
 from comity.node.coalition.tolerance import tolerance
+from comity.node.coalition.verifying import CoalitionStanding, verified
 from comity.node.messages.sentences import need_sentence, obligation_sentence
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError, DecodeError
@@ -37,17 +37,17 @@ def standing_of(file: CoalitionFile) -> Plain:
         ConfigError: a record does not verify.
     """
     _, standing = verified(file)
-    newest = newest_epoch(file)
+    newest = file.newest
     body = epoch_of(newest) if newest is not None else None
     count = len(body.members) if body is not None else 0
     return {
         "name": file.name,
         "coalition": file.coalition.hex() if file.coalition is not None else "",
-        "state": _state(file, standing),
+        "state": "draft" if file.draft is not None else "founded" if file.epochs else "gathering",
         "complete": standing.complete and file.draft is None,
         "epoch": standing.epoch.number if standing.epoch is not None else None,
         "draft": file.draft.header.number if file.draft is not None else None,
-        "members": _members(file, standing, body) if body is not None else [],
+        "members": _members(file, standing, newest) if newest is not None else [],
         "unsigned": list(standing.unsigned),
         "ballot": file.draft is not None and is_by_ballot(file.draft),
         "needed": _needed(file),
@@ -79,32 +79,10 @@ def _own_missing(file: CoalitionFile) -> list[str]:
     return [*own_signatures_missing(epoch_of(file.epochs[-1]), epoch_of(file.draft), file.draft)]
 
 
-def newest_epoch(file: CoalitionFile) -> SignedRecord | None:
-    """The draft, else the newest epoch that all have signed."""
-    if file.draft is not None:
-        return file.draft
-    return file.epochs[-1] if file.epochs else None
-
-
-def _state(file: CoalitionFile, standing: CoalitionStanding) -> str:
-    if file.draft is not None:
-        return "draft"
-    return "founded" if standing.epoch is not None else "gathering"
-
-
-def _signed(file: CoalitionFile) -> frozenset[str]:
-    """The members that have signed the draft, or the newest epoch if there is none."""
-    newest = newest_epoch(file)
-    if newest is None:
-        return frozenset()
-    keys = {signature.key for signature in newest.signatures}
-    members = (member for record in (newest, *file.epochs[-2:]) for member in epoch_of(record).members)
-    return frozenset(member.id for member in members if keys & {key_id(key) for key in member.keys})
-
-
-def _members(file: CoalitionFile, standing: CoalitionStanding, body: Epoch) -> list[Plain]:
+def _members(file: CoalitionFile, standing: CoalitionStanding, newest: SignedRecord) -> list[Plain]:
     nodes: Mapping[str, Sequence[NodeEntry]] = {entry.id: entry.nodes for entry in file.members}
-    signed = _signed(file)
+    body = epoch_of(newest)
+    signed = signers_of(newest, body, *map(epoch_of, file.epochs[-2:]))
     return [
         {
             "member": member.id,
@@ -129,7 +107,6 @@ def governance_of(file: CoalitionFile, epoch: SignedRecord) -> Plain:
     """The rules of one epoch of a file: taxonomy, policies with their rules and classification, quorum, engines."""
     body = epoch_of(epoch)
     count = len(body.members)
-    taxonomy = _with_body(file, "taxonomy", body.taxonomy)
     return {
         "epoch": epoch.header.number,
         "members": [
@@ -143,7 +120,7 @@ def governance_of(file: CoalitionFile, epoch: SignedRecord) -> Plain:
         "publishers": list(body.publishers),
         "engines": [engine.hex() for engine in body.engines],
         "engine_accepted": any(engine in ENGINES for engine in body.engines),
-        "classes": _classes(taxonomy),
+        "classes": _classes(taxonomy_of(file, epoch)),
         "policies": [_policy(record) for record in _policies(file, body)],
         "missing": bodies_missing(file, epoch),
     }
@@ -192,13 +169,10 @@ def _body(record: SignedRecord) -> Any:
         raise ConfigError(f"the {kind} {record.id.hex()[:16]} of {member} cannot be read: {exc}") from exc
 
 
-def _classes(record: SignedRecord | None) -> list[Plain]:
-    body = _body(record) if record is not None else None
-    if not isinstance(body, Taxonomy):
-        return []
+def _classes(taxonomy: Taxonomy | None) -> list[Plain]:
     return [
         {"name": c.name, "weight": c.weight, "issuers": list(c.issuers), "within": c.within or ""}
-        for c in body.classes
+        for c in (taxonomy.classes if taxonomy is not None else ())
     ]
 
 

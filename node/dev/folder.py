@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from comity.node.home.home import SOCKET_BYTES_MAX, Home
+from comity.node.home.owner_files import translated
 from comity.protocol.errors import ConfigError
 
 REALM: Final = "preview/dev"
@@ -159,12 +160,10 @@ class DevFolder:
         Raises:
             ConfigError: they cannot be made.
         """
-        try:
+        with translated(self.path, "made"):
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             for each in (self.site, self.logs, self.assets, self.dagster_home, self.location.parent):
                 each.mkdir(mode=0o700, exist_ok=True)
-        except OSError as exc:
-            raise ConfigError(f"{self.path}: cannot be made: {exc.strerror}") from exc
 
     def clear(self) -> None:
         """Remove everything in the folder, and the folder itself if the command has made it."""
@@ -194,10 +193,8 @@ def dev_folder(keep: Path | None) -> DevFolder:
     _require_short(folder, "choose a shorter one")
     if folder.path.exists() and not folder.path.is_dir():
         raise ConfigError(f"{keep}: is no folder")
-    try:
+    with translated(keep, "read"):
         filled = folder.path.exists() and any(folder.path.iterdir())
-    except OSError as exc:
-        raise ConfigError(f"{keep}: cannot be read: {exc.strerror}") from exc
     if filled and not folder.mark.exists():
         raise ConfigError(
             f"{keep}: the folder is not empty, and is none that `comity dev --keep` has made; nothing was changed"

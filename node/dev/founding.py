@@ -12,7 +12,6 @@ from typing import Final
 
 from comity.node.client import ActuationForm, NodeClient, OutputForm, StartForm, StepAnswer, StepForm
 from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
-from comity.node.coalition.founding import NamedPolicy
 from comity.node.coalition.governance_files import read_policies, read_taxonomy
 from comity.node.dev.folder import (
     AUTHORITY_CLASS,
@@ -26,6 +25,7 @@ from comity.node.dev.folder import (
     TAXONOMY,
     DevFolder,
 )
+from comity.node.home.address import bind_problem
 from comity.node.home.config import read_config
 from comity.node.home.owner_files import PUBLIC, write_file
 from comity.node.maintenance.new_coalition import NewCoalition, found_coalition
@@ -57,7 +57,7 @@ def found(folder: DevFolder) -> CoalitionFile:
     wanted = NewCoalition(
         name=COALITION,
         taxonomy=read_taxonomy(folder.site / "taxonomy.toml"),
-        policies=[NamedPolicy(s.name, s.policy) for s in read_policies([folder.site / "policy.toml"])],
+        policies=read_policies([folder.site / "policy.toml"]),
         classes=(AUTHORITY_CLASS,),
         realms=(REALM,),
         owner_rules=folder.site / "owner.cedar",
@@ -102,13 +102,8 @@ def require_free_port(port: int, remedy: str) -> None:
     Raises:
         ConfigError: the port is in use, or may not be used.
     """
-    with socket.socket() as tried:
-        # As servers do. Otherwise an earlier connection could block the port for a while.
-        tried.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            tried.bind((LOOPBACK, port))
-        except OSError as exc:
-            raise ConfigError(f"port {port} of {LOOPBACK} cannot be used ({exc.strerror}): {remedy}") from exc
+    if (problem := bind_problem(LOOPBACK, port)) is not None:
+        raise ConfigError(f"port {port} of {LOOPBACK} cannot be used ({problem}): {remedy}")
 
 
 def require_resumable(folder: DevFolder) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+import socket
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -78,11 +79,11 @@ def loopback_address(text: str) -> str:
     Raises:
         ValueError: it is not an address, or other machines may reach it.
     """
-    plain = _PLAIN.fullmatch(text)
-    if plain is None or int(plain[3]) > PORT_MAX:
+    host, port = host_and_port(text)
+    if port > PORT_MAX:
         raise ValueError(f"{text!r} is not an address")
     # A host name raises ValueError, too, because it may stand for any machine.
-    if not ipaddress.ip_address(plain[1] or plain[2]).is_loopback:
+    if not ipaddress.ip_address(host).is_loopback:
         raise ValueError(f"{text!r} is not a loopback address")
     return text
 
@@ -171,6 +172,22 @@ def host_and_port(text: str) -> tuple[str, int]:
     if plain is None:
         raise ValueError(f"{text!r} is not an address")
     return plain[1] or plain[2], int(plain[3])
+
+
+def bind_problem(host: str, number: int) -> str | None:
+    """Return why nothing can listen at this address, or None. The port is taken to find out, and released at once."""
+    try:
+        family, _, _, _, address = socket.getaddrinfo(host, number, type=socket.SOCK_STREAM)[0]
+    except OSError as exc:
+        return f"{host} is no address of this machine ({exc.strerror or exc})"
+    with socket.socket(family, socket.SOCK_STREAM) as tried:
+        # Servers set this option, too: a connection that closed a moment ago does not occupy the port.
+        tried.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            tried.bind(address)
+        except OSError as exc:
+            return exc.strerror or str(exc)
+    return None
 
 
 def _kind_of(host: str) -> str:

@@ -79,18 +79,16 @@ def _code(text: str) -> str:
     return msgspec.convert(text, Code)
 
 
-def _host_names(value: Any) -> tuple[str, ...]:
-    listed = msgspec.convert(value, tuple[str, ...])
-    if len(listed) > NAMES_MAX:
-        raise ValueError(f"{len(listed)} names")
-    return tuple(map(host_name, listed))
+def _listed(read: Callable[[str], object], what: str) -> Callable[[Any], tuple[str, ...]]:
+    """Read a list of at most `NAMES_MAX` texts."""
 
+    def read_all(value: Any) -> tuple[str, ...]:
+        listed = msgspec.convert(value, tuple[str, ...])
+        if len(listed) > NAMES_MAX:
+            raise ValueError(f"{len(listed)} {what}")
+        return tuple(str(read(each)) for each in listed)
 
-def _paths(value: Any) -> tuple[str, ...]:
-    listed = msgspec.convert(value, tuple[str, ...])
-    if len(listed) > NAMES_MAX:
-        raise ValueError(f"{len(listed)} paths")
-    return tuple(str(_path(each)) for each in listed)
+    return read_all
 
 
 def _listen(value: Any) -> str:
@@ -260,7 +258,7 @@ class Config:
     ] = ""
     workers_names: Annotated[
         tuple[str, ...],
-        Written(f"a list of at most {NAMES_MAX} host names and IP addresses", _host_names),
+        Written(f"a list of at most {NAMES_MAX} host names and IP addresses", _listed(host_name, "names")),
         "The names by which workers reach it. The first one is in the variables of new workers.",
         _Example(("node.clinic-north.example",)),
     ] = ()
@@ -279,7 +277,7 @@ class Config:
     ] = ""
     agents_data: Annotated[
         tuple[str, ...],
-        Written(f"a list of at most {NAMES_MAX} paths, each {_PATH_FORM}", _paths),
+        Written(f"a list of at most {NAMES_MAX} paths, each {_PATH_FORM}", _listed(_path, "paths")),
         "The data that agents may ask for: folders, DuckDB files, and Python files with Dagster definitions.",
         _Example(("/srv/data", "/srv/project/definitions.py")),
     ] = ()
@@ -369,19 +367,11 @@ def read_config(path: Path) -> Config:
         ConfigError: the file is missing or not TOML; a key is unknown or missing; a value is not what it has
             to be.
     """
-    return _config(read_toml(path, CONFIG_BYTES_MAX))
+    return config_in(read_toml(path, CONFIG_BYTES_MAX))
 
 
-def parse_config(text: str | bytes, source: str = "node.toml") -> Config:
-    """Read the text of a `node.toml`. `source` names it in errors.
-
-    Raises:
-        ConfigError: as `read_config`.
-    """
-    return _config(parse_toml(text, CONFIG_BYTES_MAX, source))
-
-
-def _config(document: TomlDocument) -> Config:
+def config_in(document: TomlDocument) -> Config:
+    """Raises: ConfigError: as `read_config`."""
     document.require_kind(SETTINGS)
     values = document.read(_form())
     for table in _TABLES:
@@ -416,7 +406,7 @@ def _disagreement(config: Config) -> tuple[str, str] | None:
 
 
 def format_config(config: Config) -> str:
-    """The text of a `node.toml` with a comment for every key, from which `parse_config` reads the same."""
+    """The text of a `node.toml` with a comment for every key, from which `read_config` reads the same."""
     lines: list[str] = [_HEADING]
     table = ""
     for each in fields(config):

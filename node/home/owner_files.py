@@ -19,8 +19,8 @@ _OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
 
 
 @contextmanager
-def _translated(path: Path, doing: str) -> Generator[None, None, None]:
-    """Translate errors of the file system. This is the only place that does so."""
+def translated(path: Path, doing: str) -> Generator[None, None, None]:
+    """Turn errors of the file system into `ConfigError`. `doing` is a word such as `read`, `written` or `made`."""
     try:
         yield
     except OSError as exc:
@@ -40,7 +40,7 @@ def read_file(path: Path, bytes_max: int) -> tuple[bytes, bool]:
     Raises:
         ConfigError: it is missing, unreadable, longer than `bytes_max`, or not a regular file.
     """
-    with _translated(path, "read"):
+    with translated(path, "read"):
         # Non-blocking, or opening a pipe would wait for its writer.
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         with os.fdopen(descriptor, "rb") as file:
@@ -52,6 +52,18 @@ def read_file(path: Path, bytes_max: int) -> tuple[bytes, bool]:
         raise ConfigError(f"{path}: this file is longer than {bytes_max} bytes")
     foreign = state.st_uid not in (os.geteuid(), 0)
     return data, foreign or bool(stat.S_IMODE(state.st_mode) & _OTHERS)
+
+
+def read_private(path: Path, bytes_max: int, what: str) -> bytes:
+    """Read a file that is for its owner alone. `what` names it in the error.
+
+    Raises:
+        ConfigError: as `read_file`, or others may read or write it.
+    """
+    data, shared = read_file(path, bytes_max)
+    if shared:
+        raise ConfigError(f"{path}: other users can read or write this {what}: chmod 600 {path}")
+    return data
 
 
 def read_toml(path: Path, bytes_max: int) -> TomlDocument:
@@ -70,7 +82,7 @@ def write_file(path: Path, data: bytes, *, mode: int = OWNER_ONLY, replace: bool
         ConfigError: it cannot be written, is there already and `replace` is false, or is a device or a pipe.
     """
     draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
-    with _translated(path, "written"):
+    with translated(path, "written"):
         require_no_device(path)
         descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, OWNER_ONLY)
         try:

@@ -25,7 +25,7 @@ from comity.node.client.subject_index import (
 from comity.node.client.value_forms import LISTED_BYTES, LISTED_MAX, ListedValues
 from comity.node.home.data_keys import derived_key
 from comity.node.home.home import Home
-from comity.node.home.owner_files import OWNER_ONLY, read_file, sync_folder
+from comity.node.home.owner_files import OWNER_ONLY, read_file, sync_folder, translated
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import sha256
 
@@ -49,7 +49,7 @@ def keep_part(home: Home, form: IndexPartForm) -> bool:
     if path.exists():
         return True
     draft = path.with_suffix(".part")
-    try:
+    with translated(path, "written"):
         path.parent.mkdir(mode=0o700, exist_ok=True)
         with os.fdopen(os.open(draft, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, OWNER_ONLY), "r+b") as file:
             if form.offset > file.seek(0, os.SEEK_END):
@@ -65,8 +65,6 @@ def keep_part(home: Home, form: IndexPartForm) -> bool:
             os.fsync(file.fileno())
         draft.replace(path)
         sync_folder(path.parent)
-    except OSError as exc:
-        raise ConfigError(f"{path}: cannot be written: {exc.strerror}") from exc
     return True
 
 

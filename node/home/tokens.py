@@ -12,7 +12,7 @@ from typing import Final
 
 from comity.node.client.process_lock import how_to_stop
 from comity.node.home.home import ROLES, Home
-from comity.node.home.owner_files import read_file, write_file
+from comity.node.home.owner_files import read_private, write_file
 from comity.protocol.errors import ConfigError
 
 TOKEN_BYTES: Final = 32
@@ -44,10 +44,7 @@ def read_token(path: Path) -> bytes:
     Raises:
         ConfigError: the file is missing, empty, or others may read it.
     """
-    data, shared = read_file(path, TOKEN_FILE_BYTES_MAX)
-    if shared:
-        raise ConfigError(f"{path}: other users can read or write this token: chmod 600 {path}")
-    token = data.strip()
+    token = read_private(path, TOKEN_FILE_BYTES_MAX, "token").strip()
     if len(token) < TOKEN_BYTES:
         raise ConfigError(
             f"{path}: this is not a token. Stop the node if it runs, remove the file, and start the node: it makes a "
@@ -89,10 +86,7 @@ def read_secret(home: Path, file: str, bytes_min: int = SECRET_BYTES_MIN) -> byt
     if not file:
         return b""
     path = home / file
-    data, shared = read_file(path, SECRET_BYTES_MAX)
-    if shared:
-        raise ConfigError(f"{path}: other users can read or write this secret: chmod 600 {path}")
-    secret = data.strip()
+    secret = read_private(path, SECRET_BYTES_MAX, "secret").strip()
     if len(secret) < bytes_min:
         raise ConfigError(
             f"{path}: this secret is too short; it needs at least {bytes_min} bytes, e.g. from openssl rand "

@@ -30,7 +30,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from comity.node.home.address import host_and_port
 from comity.node.home.config import Config
 from comity.node.home.home import Home
-from comity.node.home.owner_files import read_file, write_file
+from comity.node.home.owner_files import read_file, read_private, write_file
 from comity.protocol.errors import ConfigError
 
 AUTHORITY_DAYS: Final = 3_650
@@ -139,9 +139,7 @@ def _authority(home: Home, now: int) -> _Issuer:
     path = home.worker_authority
     if not path.exists():
         _make_authority(path, now)
-    data, shared = read_file(path, FILE_BYTES_MAX)
-    if shared:
-        raise ConfigError(f"{path}: other users can read or write this private key: chmod 600 {path}")
+    data = read_private(path, FILE_BYTES_MAX, "private key")
     try:
         key = load_pem_private_key(data, password=None)
         certificate = x509.load_pem_x509_certificate(data)

@@ -15,7 +15,7 @@ from typing import Annotated, Final
 import msgspec
 
 from comity.node.home.home import Home
-from comity.node.home.owner_files import read_file, write_file
+from comity.node.home.owner_files import read_private, write_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import AssetPattern, Realm, pattern_matches
 
@@ -126,9 +126,7 @@ def _require_name(name: str) -> None:
 
 def _read(home: Home, name: str) -> WorkerToken:
     path = home.worker(name)
-    data, shared = read_file(path, FILE_BYTES_MAX)
-    if shared:
-        raise ConfigError(f"{path}: other users can read or write this file: chmod 600 {path}")
+    data = read_private(path, FILE_BYTES_MAX, "file")
     try:
         return msgspec.json.decode(data, type=WorkerToken)
     except msgspec.DecodeError as exc:

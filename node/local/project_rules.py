@@ -12,8 +12,13 @@ import msgspec
 from comity.node.client.local_node import OUTSIDE, POLICY_FILE, REALM, LocalNode
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import write_coalition
-from comity.node.coalition.founding import NamedPolicy, sign_draft
-from comity.node.coalition.governance_files import TAXONOMY_TEMPLATE, read_policies, read_taxonomy
+from comity.node.coalition.founding import sign_draft
+from comity.node.coalition.governance_files import (
+    TAXONOMY_TEMPLATE,
+    NamedPolicy,
+    read_policies,
+    read_taxonomy,
+)
 from comity.node.coalition.proposed_rules import TAXONOMY_FILE
 from comity.node.coalition.successors import draft_successor
 from comity.node.home.home import Home

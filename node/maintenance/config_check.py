@@ -11,19 +11,15 @@ from dataclasses import dataclass
 
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile
-from comity.node.coalition.founding import epoch_of, verified
+from comity.node.coalition.founding import epoch_of
 from comity.node.coalition.memberships import taken_part_in, unreadable
-from comity.node.home.config import CONFIG_BYTES_MAX, Config, read_config
+from comity.node.coalition.verifying import verified
+from comity.node.home.config import CONFIG_BYTES_MAX, Config, config_in
 from comity.node.home.home import NODE_KEY, ROLES, TRANSPORT_KEY, Home
 from comity.node.home.keystore import load_key
 from comity.node.home.owner_files import read_toml
 from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
-from comity.node.home.worker_certificates import (
-    hosts_in,
-    load_into,
-    server_certificate,
-    trusted_by_workers,
-)
+from comity.node.home.worker_certificates import hosts_in, load_into, server_certificate, trusted_by_workers
 from comity.node.signing.known_names import names_of_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import member_of
@@ -52,8 +48,8 @@ def check_home(home: Home) -> Checked:
     """
     home.require_private()
     _require_there(home)
-    config = read_config(home.config)
     document = read_toml(home.config, CONFIG_BYTES_MAX)
+    config = config_in(document)
     for name in (NODE_KEY, TRANSPORT_KEY):
         load_key(home.key(name))
     read_tokens(home)

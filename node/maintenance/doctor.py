@@ -25,7 +25,15 @@ from comity.node.maintenance import (
     doctor_published,
     doctor_workers,
 )
-from comity.node.maintenance.doctor_findings import CHECKS, Check, DoctorFinding, Examination, not_tried
+from comity.node.maintenance.doctor_findings import (
+    CHECKS,
+    Check,
+    DoctorFinding,
+    Examination,
+    not_tried,
+    warning,
+    wrong,
+)
 from comity.node.maintenance.restores import restore_findings
 from comity.node.messages.commands import for_coalition
 from comity.node.messages.escaping import word
@@ -66,7 +74,7 @@ def examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[Do
         if each.part == "left" and each not in parts and not place.left.exists():
             said = "this organization is no member of its newest epoch. If that is right, confirm it"
             leave = f"comity coalition leave --at-once --coalition {word(names[place])} --home {home.word}"
-            found.append(DoctorFinding("membership", "warning", said, f"in {names[place]}", leave))
+            found.append(warning("membership", said, leave, about=f"in {names[place]}"))
     return sorted(dict.fromkeys(found), key=lambda finding: CHECKS.index(finding.check))
 
 
@@ -75,9 +83,9 @@ def _why_out(home: Home, problem: str, clock: Clock) -> list[DoctorFinding]:
     examined = Examination(home, clock, {}, entered=True)
     checks = (doctor_home.settings, doctor_home.keys, *doctor_home.CHECKS_OF_COALITION, doctor_machine.store)
     found = [each for check in checks for each in check(examined)]
-    wrong = [each for each in found if each.check in _OF_ONE_OUT and each.verdict == "wrong"]
+    reasons = [each for each in found if each.check in _OF_ONE_OUT and each.verdict == "wrong"]
     said = f"it is out, and steps that it has a say on wait: {problem}. Repair that, and restart the node"
-    return [DoctorFinding("coalition", "wrong", said), *wrong]
+    return [wrong("coalition", said), *reasons]
 
 
 def _examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[DoctorFinding]:

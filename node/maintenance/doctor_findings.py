@@ -108,12 +108,30 @@ class Examination:
         start = f"comity node start --home {self.home.word}"
         return f"stop the node, then: {start}" if self.runs or self.is_up else start
 
+    @property
+    def join(self) -> str:
+        """The command that takes a coalition file into the home."""
+        return f"comity coalition join FILE --home {self.home.word}"
+
+    @property
+    def renew(self) -> str:
+        """The command that gives the node a new key and certificate."""
+        return f"comity key renew --home {self.home.word} --organization-key FILE"
+
 
 Check: TypeAlias = Callable[[Examination], Iterable[DoctorFinding]]
 
 
 def ok(check: str, sentence: str, about: str = "") -> DoctorFinding:
     return DoctorFinding(check, "ok", sentence, about)
+
+
+def warning(check: str, sentence: str, command: str = "", about: str = "") -> DoctorFinding:
+    return DoctorFinding(check, "warning", sentence, about, command)
+
+
+def wrong(check: str, problem: str | Exception, command: str = "", about: str = "") -> DoctorFinding:
+    return DoctorFinding(check, "wrong", str(problem), about, command)
 
 
 def not_tried(check: str, because: str) -> DoctorFinding:

@@ -10,18 +10,27 @@ from comity.attestation.authority.epochs import quorum_of
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine import ENGINES
 from comity.node.client.observed import read_observed
+from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
-from comity.node.coalition.founding import DAY_S, certificate_for, epoch_of, verified
+from comity.node.coalition.founding import certificate_for, epoch_of
 from comity.node.coalition.governance_names import epoch_warnings
-from comity.node.coalition.organization_keys import keys_of
 from comity.node.coalition.successors import ballot_key_of
+from comity.node.coalition.verifying import verified
 from comity.node.coalition.view import policies_of
 from comity.node.home.config import Config, read_config
 from comity.node.home.home import NODE_KEY, ORGANIZATION_KEY, TRANSPORT_KEY
 from comity.node.home.keystore import is_encrypted, load_key
 from comity.node.home.tokens import read_tokens
-from comity.node.maintenance.doctor_findings import Check, DoctorFinding, Examination, not_tried, ok
+from comity.node.maintenance.doctor_findings import (
+    Check,
+    DoctorFinding,
+    Examination,
+    not_tried,
+    ok,
+    warning,
+    wrong,
+)
 from comity.node.messages.escaping import word
 from comity.protocol.editions import engine_for
 from comity.protocol.errors import ConfigError, DecodeError
@@ -32,23 +41,17 @@ CERTIFICATE_DAYS_MIN: Final = 30
 """If fewer days are left, the doctor warns of the certificate: `comity coalition sign` renews it from then on."""
 
 
-def _wrong(check: str, exc: ConfigError | DecodeError, command: str) -> DoctorFinding:
-    return DoctorFinding(check, "wrong", str(exc), command=command)
-
-
 def home(examined: Examination) -> Iterator[DoctorFinding]:
     """Check that the home exists, and that only this user may look into it."""
     place = examined.home
     if not place.path.is_dir() or (os.access(place.path, os.R_OK | os.X_OK) and place.is_free()):
         said = f"there is no home at {place.path}"
-        yield DoctorFinding("home", "wrong", said, command=f"comity node init --member DOMAIN {place.word}")
+        yield wrong("home", said, f"comity node init --member DOMAIN {place.word}")
         return
     if not os.access(place.path, os.R_OK | os.X_OK):
         owner = f"#{place.path.stat().st_uid}"
         said = f"this user may not look into {place.path}: the node and its doctor run as its owner, user {owner}"
-        yield DoctorFinding(
-            "home", "wrong", said, command=f"sudo -u '{owner}' comity node doctor --home {place.path}"
-        )
+        yield wrong("home", said, f"sudo -u '{owner}' comity node doctor --home {place.path}")
         return
     examined.entered = True
     try:
@@ -58,7 +61,7 @@ def home(examined: Examination) -> Iterator[DoctorFinding]:
         mended = f"chmod -R go= {place.word}" if "chmod" in str(exc) else restored
         if not place.tokens.exists():
             mended = f"mkdir -m 700 {word(place.tokens)}"
-        yield _wrong("home", exc, mended)
+        yield wrong("home", exc, mended)
         return
     yield ok("home", f"{place.path}: nobody else may look into it")
 
@@ -68,7 +71,7 @@ def settings(examined: Examination) -> Iterator[DoctorFinding]:
     try:
         examined.config = read_config(examined.home.config)
     except ConfigError as exc:
-        yield _wrong("settings", exc, f"comity config check --home {examined.home.word}")
+        yield wrong("settings", exc, f"comity config check --home {examined.home.word}")
         return
     yield ok(
         "settings",
@@ -89,7 +92,7 @@ def keys(examined: Examination) -> Iterator[DoctorFinding]:
             if path.exists() and not os.access(path, os.R_OK):
                 # A command that ran as another user, such as root, has written it.
                 mended = f"sudo chown --reference {examined.home.word} {word(path)}"
-            problems.append(DoctorFinding("keys", "wrong", str(exc), name, mended))
+            problems.append(wrong("keys", exc, mended, about=name))
     yield from problems
     if not problems:
         yield ok("keys", "the keys of the node and of its connections are here and private")
@@ -104,7 +107,7 @@ def organization_key(examined: Examination) -> Iterator[DoctorFinding]:
     try:
         encrypted = is_encrypted(path)
     except ConfigError as exc:
-        yield _wrong("organization_key", exc, f"chmod 600 {word(path)}")
+        yield wrong("organization_key", exc, f"chmod 600 {word(path)}")
         return
     if encrypted:
         yield ok("organization_key", "it is in the home, encrypted")
@@ -113,7 +116,7 @@ def organization_key(examined: Examination) -> Iterator[DoctorFinding]:
         "it lies in the home, not encrypted: whoever takes this home speaks for the organization. A running node never"
         " needs it; --organization-key FILE names it where it is kept"
     )
-    yield DoctorFinding("organization_key", "warning", said, command=f"mv {word(path)} FOLDER")
+    yield warning("organization_key", said, f"mv {word(path)} FOLDER")
 
 
 def tokens(examined: Examination) -> Iterator[DoctorFinding]:
@@ -122,7 +125,7 @@ def tokens(examined: Examination) -> Iterator[DoctorFinding]:
         read_tokens(examined.home)
     except ConfigError as exc:
         mended = f"chmod -R go= {word(examined.home.tokens)}" if "chmod" in str(exc) else examined.start
-        yield _wrong("tokens", exc, mended)
+        yield wrong("tokens", exc, mended)
         return
     yield ok("tokens", "one for each role")
 
@@ -133,12 +136,12 @@ def card(examined: Examination) -> Iterator[DoctorFinding]:
     try:
         said = read_card(examined.home.card)
     except ConfigError as exc:
-        yield _wrong("card", exc, restore)
+        yield wrong("card", exc, restore)
         return
     config = examined.config
     differs: list[str] = []
     # An interrupted renewal goes on. No backup has the node's key.
-    mended = f"comity key renew --home {examined.home.word} --organization-key FILE"
+    mended = examined.renew
     if NODE_KEY in examined.keys and said.node_key != examined.keys[NODE_KEY]:
         differs.append("its node key is another than the home's")
     if TRANSPORT_KEY in examined.keys and said.transport_key != examined.keys[TRANSPORT_KEY].value:
@@ -148,7 +151,7 @@ def card(examined: Examination) -> Iterator[DoctorFinding]:
         differs.append(f"it names {said.node}, the settings {config.node}")
         mended = restore
     if differs:
-        yield DoctorFinding("card", "wrong", "; ".join(differs), command=mended)
+        yield wrong("card", "; ".join(differs), mended)
     elif not said.addresses:
         yield ok(
             "card", "it fits the keys, and holds no address: nobody dials this node, it dials the others"
@@ -165,31 +168,25 @@ def coalition(examined: Examination) -> Iterator[DoctorFinding]:
     path = examined.home.coalition
     if not path.exists():
         said = f"{path} is missing" if examined.home.has_several else "the home belongs to no coalition yet"
-        yield DoctorFinding(
-            "coalition", "wrong", said, command=f"comity coalition join FILE --home {examined.home.word}"
-        )
+        yield wrong("coalition", said, examined.join)
         return
     try:
         file = read_coalition(path)
         _, standing = verified(file)
     except ConfigError as exc:
-        yield _wrong("coalition", exc, f"comity coalition join FILE --home {examined.home.word}")
+        yield wrong("coalition", exc, examined.join)
         return
     if not file.epochs:
         said = (
             f"{file.name}: the genesis is not signed by all yet; {', '.join(standing.unsigned)} has to sign"
         )
-        yield DoctorFinding(
-            "coalition", "wrong", said, command=f"comity coalition sign FILE --home {examined.home.word}"
-        )
+        yield wrong("coalition", said, f"comity coalition sign FILE --home {examined.home.word}")
         return
     examined.file, examined.epoch = file, standing.epoch
     newest = len(file.epochs) - 1
     if standing.missing:
         said = f"{file.name}: the file lacks {', '.join(standing.missing)}"
-        yield DoctorFinding(
-            "coalition", "warning", said, command=f"comity coalition join FILE --home {examined.home.word}"
-        )
+        yield warning("coalition", said, examined.join)
         return
     drafted = f"; epoch {newest + 1} is being signed" if file.draft is not None else ""
     yield ok("coalition", f"{file.name}, epoch {newest}: every record verifies{drafted}")
@@ -202,10 +199,10 @@ def membership(examined: Examination) -> Iterator[DoctorFinding]:
         yield not_tried("membership", "it needs sound settings and a founded coalition")
         return
     body = epoch_of(file.epochs[-1])
-    member = next((each for each in body.members if each.id == config.member), None)
+    member = file.in_force.get(config.member)
     if member is None:
         said = f"{config.member} is no member of epoch {len(file.epochs) - 1}; a member can admit it, with its card"
-        yield DoctorFinding("membership", "wrong", said, command="comity coalition admit CARD --out FILE")
+        yield wrong("membership", said, "comity coalition admit CARD --out FILE")
         return
     try:
         own = read_card(examined.home.card).organization_key
@@ -214,16 +211,14 @@ def membership(examined: Examination) -> Iterator[DoctorFinding]:
         return
     if own not in member.keys:
         said = "the epoch gives the organization another key than the card"
-        renew = f"comity key renew --home {examined.home.word} --organization-key FILE"
-        yield DoctorFinding("membership", "wrong", said, command=renew)
+        yield wrong("membership", said, examined.renew)
         return
     if _is_mute(examined, file, config):
         said = (
             f"no node of {config.member} takes part in ballots: the epoch names a key that is gone, and this node's "
             "certificate is older than that epoch. A new certificate helps, after a restart of the node"
         )
-        renew = f"comity key renew --home {examined.home.word} --organization-key FILE"
-        yield DoctorFinding("membership", "warning", said, command=renew)
+        yield warning("membership", said, examined.renew)
         return
     # An epoch names a quorum only if it is higher than the quorum for that number of members.
     votes = max(body.quorum, quorum_of(len(body.members)))
@@ -257,32 +252,27 @@ def certificate(examined: Examination) -> Iterator[DoctorFinding]:
         record = certificate_for(file.of_kind("node_certificate"), config.node, examined.keys[NODE_KEY])
         body: Any = decode_body(record) if record is not None else None
     except DecodeError as exc:
-        yield _wrong("certificate", exc, sign)
+        yield wrong("certificate", exc, sign)
         return
     if record is None:
-        yield DoctorFinding(
-            "certificate", "wrong", f"there is none for {config.node} and this home's key", command=sign
-        )
+        yield wrong("certificate", f"there is none for {config.node} and this home's key", sign)
         return
     now = examined.clock.now()
     left = (body.not_after - now) // DAY_S
-    keys = keys_of(file, config.member)
+    keys = file.keys_of(config.member)
     if keys and record.header.key not in map(key_id, keys):
         said = "the organization has dropped the key that signed it, so the votes of this node do not count"
-        renew = f"comity key renew --home {examined.home.word} --organization-key FILE"
-        yield DoctorFinding("certificate", "wrong", said, command=renew)
+        yield wrong("certificate", said, examined.renew)
     elif body.transport_key != examined.keys[TRANSPORT_KEY].value:
-        yield DoctorFinding(
-            "certificate", "wrong", "it is for another transport key than the home's", command=sign
-        )
+        yield wrong("certificate", "it is for another transport key than the home's", sign)
     elif not body.not_before <= now < body.not_after:
         said = (
             f"it holds from {date_of(body.not_before)} to {date_of(body.not_after)}, and it is {date_of(now)}"
         )
-        yield DoctorFinding("certificate", "wrong", said, command=sign)
+        yield wrong("certificate", said, sign)
     elif left < CERTIFICATE_DAYS_MIN:
         said = f"it ends on {date_of(body.not_after)}; whole days left: {left}"
-        yield DoctorFinding("certificate", "warning", said, command=sign)
+        yield warning("certificate", said, sign)
     else:
         yield ok("certificate", f"it fits the keys and holds until {date_of(body.not_after)}")
 
@@ -302,7 +292,7 @@ def engine(examined: Examination) -> Iterator[DoctorFinding]:
     listed, known = (", ".join(each.hex()[:16] for each in engines) for engines in (accepted, ENGINES))
     said = f"this release judges by the engines {known}; accepted are {listed}: its votes do not count."
     said += " Install a release with an accepted one, from where Comity was installed"
-    yield DoctorFinding("engine", "wrong", said, command="pip install '/path/to/comity[node]'")
+    yield wrong("engine", said, "pip install '/path/to/comity[node]'")
 
 
 def policies(examined: Examination) -> Iterator[DoctorFinding]:
@@ -311,7 +301,7 @@ def policies(examined: Examination) -> Iterator[DoctorFinding]:
         yield not_tried("policies", "it needs a founded coalition")
         return
     newest = examined.file.epochs[-1]
-    names = {member.id for member in epoch_of(newest).members}
+    names = examined.file.in_force
     try:
         held = policies_of(examined.file, newest)
         doubts = [
@@ -319,7 +309,7 @@ def policies(examined: Examination) -> Iterator[DoctorFinding]:
             for each in epoch_warnings(examined.file, newest)
         ]
     except (ConfigError, DecodeError) as exc:
-        yield _wrong("policies", exc, "comity coalition show --full")
+        yield wrong("policies", exc, "comity coalition show --full")
         return
     doubts += [
         f"{name} names the observer {each}, and no member is called so"
@@ -328,9 +318,7 @@ def policies(examined: Examination) -> Iterator[DoctorFinding]:
         if each not in names
     ]
     if doubts:
-        yield DoctorFinding(
-            "policies", "warning", "; ".join(doubts), command="comity policy publish POLICY --out FILE"
-        )
+        yield warning("policies", "; ".join(doubts), "comity policy publish POLICY --out FILE")
     else:
         yield ok("policies", f"{len(held)} in force; whom they name is a member, and every entry can apply")
 
@@ -340,11 +328,11 @@ def observation(examined: Examination) -> Iterator[DoctorFinding]:
     try:
         observed = read_observed(examined.home.path)
     except ConfigError as exc:
-        yield _wrong("observation", exc, f"rm {word(examined.home.observed)}")
+        yield wrong("observation", exc, f"rm {word(examined.home.observed)}")
         return
     if observed.patterns:
         said = f"no policy is enforced for {observed.words()}: its steps run as before"
-        yield DoctorFinding("observation", "warning", said, command="comity observe report")
+        yield warning("observation", said, "comity observe report")
     else:
         yield ok("observation", "policy is enforced for all assets")
 

@@ -7,16 +7,25 @@ from __future__ import annotations
 
 import re
 import shutil
-import socket
 import sqlite3
 import stat
 from collections.abc import Iterator
+from contextlib import closing
 from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
 
 from comity.node.coalition.founding import epoch_of
-from comity.node.maintenance.doctor_findings import Check, DoctorFinding, Examination, not_tried, ok
+from comity.node.home.address import bind_problem
+from comity.node.maintenance.doctor_findings import (
+    Check,
+    DoctorFinding,
+    Examination,
+    not_tried,
+    ok,
+    warning,
+    wrong,
+)
 from comity.node.messages.escaping import word
 from comity.protocol.limits import ASK_AHEAD_S
 from comity.protocol.toml_values import date_of
@@ -41,7 +50,7 @@ def clock(examined: Examination) -> Iterator[DoctorFinding]:
     file = examined.file
     if file is not None and now < (started := epoch_of(file.epochs[0]).started) - ASK_AHEAD_S:
         said = f"it is {date_of(now)} here, before epoch 0 was signed ({date_of(started)})"
-        yield DoctorFinding("clock", "wrong", said, command=set_it)
+        yield wrong("clock", said, set_it)
         return
     if not examined.runs:
         yield ok(
@@ -53,7 +62,7 @@ def clock(examined: Examination) -> Iterator[DoctorFinding]:
     told = int(examined.answers["status"]["now"])
     apart = told - min(max(told, before), after)
     if abs(apart) > CLOCKS_APART_S:
-        yield DoctorFinding("clock", "wrong", f"the node's clock is {apart} s from this one", command=set_it)
+        yield wrong("clock", f"the node's clock is {apart} s from this one", set_it)
         return
     off = sorted(
         {
@@ -65,7 +74,7 @@ def clock(examined: Examination) -> Iterator[DoctorFinding]:
     )
     if off:
         said = f"{', '.join(off)} gave no vote, because this clock or theirs is wrong"
-        yield DoctorFinding("clock", "warning", said, command=set_it)
+        yield warning("clock", said, set_it)
         return
     # The node's answers do not include declined votes on intents that were decided anyway.
     yield ok("clock", f"it is {date_of(now)}, and nothing that waits here was declined because of it")
@@ -81,15 +90,15 @@ def packages(_: Examination) -> Iterator[DoctorFinding]:
         found = _version(name)
         if found is None and name == "libp2p":
             said = f"the node reaches no other member: {_MISSING}"
-            problems.append(DoctorFinding("packages", "warning", said, name, mended))
+            problems.append(warning("packages", said, mended, about=name))
         elif found is None:
-            problems.append(DoctorFinding("packages", "wrong", _MISSING, name, mended))
+            problems.append(wrong("packages", _MISSING, mended, about=name))
         elif pinned and found != pinned:
             said = f"{found} is installed, and {pinned} is what was measured"
-            problems.append(DoctorFinding("packages", "wrong", said, name, mended))
+            problems.append(wrong("packages", said, mended, about=name))
     problem = engine_problem(_version("cedarpy") or "none")
     if problem is not None:
-        problems.append(DoctorFinding("packages", "wrong", str(problem), "cedarpy", mended))
+        problems.append(wrong("packages", str(problem), mended, about="cedarpy"))
     yield from problems
     if not problems:
         yield ok("packages", f"comity {_version('comity')} with libp2p {_version('libp2p')}, as pinned")
@@ -119,7 +128,7 @@ def environment(examined: Examination) -> Iterator[DoctorFinding]:
         said = (
             f"{', '.join(strange)} is set here: a node that is started so sends otherwise than was measured"
         )
-        yield DoctorFinding("environment", "warning", said, command=f"unset {' '.join(strange)}")
+        yield warning("environment", said, f"unset {' '.join(strange)}")
         return
     yield ok(
         "environment", "nothing here changes how connections send" if not given else "as it was measured"
@@ -141,38 +150,17 @@ def port(examined: Examination) -> Iterator[DoctorFinding]:
     if examined.runs:
         yield ok("port", f"the node listens on {', '.join(examined.answers['status']['listens']) or listen}")
         return
-    _, kind, host, _, number = listen.split("/")
+    _, _, host, _, number = listen.split("/")
     if number == "0":
         yield ok("port", "it is chosen anew at every start: others are dialled from here")
         return
-    problem = bind_problem(kind, host, int(number))
+    problem = bind_problem(host, int(number))
     if problem is None:
         yield ok("port", f"{listen} is free")
         return
-    yield DoctorFinding(
-        "port",
-        "wrong",
-        f"{listen}: {problem}; `listen` in node.toml says another",
-        command=f"ss -ltnp 'sport = :{number}'",
+    yield wrong(
+        "port", f"{listen}: {problem}; `listen` in node.toml says another", f"ss -ltnp 'sport = :{number}'"
     )
-
-
-def bind_problem(kind: str, host: str, number: int) -> str | None:
-    """Return why nothing can listen at this address, or None. The port is taken to find out, and released at once."""
-    try:
-        family, _, _, _, address = socket.getaddrinfo(host, number, type=socket.SOCK_STREAM)[0]
-    except OSError as exc:
-        return f"{host} is no address of this machine ({exc.strerror or exc})"
-    if kind.startswith("ip6") and family != socket.AF_INET6:
-        return f"{host} is no IPv6 address"
-    with socket.socket(family, socket.SOCK_STREAM) as tried:
-        # Servers set this option, too: a connection that closed a moment ago does not occupy the port.
-        tried.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            tried.bind(address)
-        except OSError as exc:
-            return exc.strerror or str(exc)
-    return None
 
 
 # Disk and store
@@ -184,13 +172,13 @@ def disk(examined: Examination) -> Iterator[DoctorFinding]:
     try:
         free = shutil.disk_usage(place).free
     except OSError as exc:
-        yield DoctorFinding("disk", "wrong", f"{place}: {exc.strerror or exc}", command=f"df {place}")
+        yield wrong("disk", f"{place}: {exc.strerror or exc}", f"df {place}")
         return
     said = f"{free // 1_048_576} MiB are free where the store is"
     if free < FREE_BYTES_MIN:
-        yield DoctorFinding("disk", "wrong", f"{said}: a node that cannot write stops", command=f"df {place}")
+        yield wrong("disk", f"{said}: a node that cannot write stops", f"df {place}")
     elif free < FREE_BYTES_WARN:
-        yield DoctorFinding("disk", "warning", said, command=f"df {place}")
+        yield warning("disk", said, f"df {place}")
     else:
         yield ok("disk", said)
 
@@ -208,7 +196,7 @@ def store(examined: Examination) -> Iterator[DoctorFinding]:
         yield ok("store", "it is made when the node starts for the first time")
         return
     if stat.S_IMODE(path.stat().st_mode) & (stat.S_IRWXG | stat.S_IRWXO):
-        yield DoctorFinding("store", "wrong", f"others can read {path}", command=f"chmod 600 {word(path)}")
+        yield wrong("store", f"others can read {path}", f"chmod 600 {word(path)}")
         return
     yield _schema_of(path)
 
@@ -225,21 +213,16 @@ def _schema_of(path: Path) -> DoctorFinding:
             f"{path}: {exc}. `comity node restore` makes a home of a backup; without one the node begins anew, and"
             " what only it held is lost"
         )
-        return DoctorFinding("store", "wrong", said, command=f"mv {word(path)} {word(f'{path}.damaged')}")
+        return wrong("store", said, f"mv {word(path)} {word(f'{path}.damaged')}")
     if not found and unfinished:
         return not_tried("store", "it was not closed, and the next start finishes what was written")
     if not found:
-        return DoctorFinding(
-            "store",
-            "wrong",
-            f"{path} is no store of Comity",
-            command=f"mv {word(path)} {word(f'{path}.other')}",
-        )
+        return wrong("store", f"{path} is no store of Comity", f"mv {word(path)} {word(f'{path}.other')}")
     schema = str(found.get("schema"))
     if schema not in map(str, range(1, SCHEMA + 1)):
         said = f"it has schema {schema}, and this release reads 1 to {SCHEMA}"
         said += ". Install a newer one from where Comity was installed"
-        return DoctorFinding("store", "wrong", said, command="pip install --upgrade '/path/to/comity[node]'")
+        return wrong("store", said, "pip install --upgrade '/path/to/comity[node]'")
     ended = "it was not closed, and the next start finishes that" if unfinished else "it was closed"
     older = "" if schema == str(SCHEMA) else f"; the next start brings it to schema {SCHEMA}"
     return ok("store", f"schema {schema}, {path.stat().st_size // 1_024} KiB; {ended}{older}")
@@ -251,15 +234,12 @@ def _facts(path: Path) -> dict[str, Any]:
     Raises:
         sqlite3.Error: the file is not a database, or one of its pages is damaged.
     """
-    connection = _read_only(path)
-    try:
+    with closing(_read_only(path)) as connection:
         tables = {row[0] for row in connection.execute("SELECT name FROM sqlite_master")}
         (said,) = connection.execute("PRAGMA quick_check(1)").fetchone()
         if said != "ok":
             raise sqlite3.DatabaseError("database disk image is malformed")
         return dict(connection.execute("SELECT name, value FROM facts")) if "facts" in tables else {}
-    finally:
-        connection.close()
 
 
 def _read_only(path: Path) -> sqlite3.Connection:
@@ -280,11 +260,8 @@ def newest_epoch(path: Path, coalition: bytes) -> tuple[int, bytes] | None:
         "SELECT number, id FROM records WHERE kind = 'epoch' AND coalition = ? ORDER BY number DESC LIMIT 1"
     )
     try:
-        connection = _read_only(path)
-        try:
+        with closing(_read_only(path)) as connection:
             row = connection.execute(query, (coalition,)).fetchone()
-        finally:
-            connection.close()
     except sqlite3.Error:
         return None
     return (int(row[0]), bytes(row[1])) if row is not None else None

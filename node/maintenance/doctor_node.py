@@ -11,9 +11,18 @@ from comity.node.client import NodeClient, NodeError, NodeNotRunningError
 from comity.node.client.governance_forms import DecisionTrialForm, DraftForm
 from comity.node.client.node_errors import NodeStartingError
 from comity.node.client.process_lock import has_process
+from comity.node.clock import DAY_S
 from comity.node.coalition.coalition_file import read_coalition
-from comity.node.coalition.founding import DAY_S, epoch_of
-from comity.node.maintenance.doctor_findings import Check, DoctorFinding, Examination, not_tried, ok
+from comity.node.coalition.founding import epoch_of
+from comity.node.maintenance.doctor_findings import (
+    Check,
+    DoctorFinding,
+    Examination,
+    not_tried,
+    ok,
+    warning,
+    wrong,
+)
 from comity.node.maintenance.doctor_machine import newest_epoch
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import PRODUCTION, sha256
@@ -59,34 +68,32 @@ def answering(examined: Examination) -> Iterator[DoctorFinding]:
         # If an answer is missing, the checks that need the node are not tried.
         examined.answers |= {"status": status} | {name: ask(client) for name, ask in _ROUTES.items()}
     except NodeStartingError as exc:
-        yield DoctorFinding("node", "warning", exc.message, command="comity node status --until quorum")
+        yield warning("node", exc.message, "comity node status --until quorum")
         return
     except NodeNotRunningError:
         left = examined.home.socket.exists()
         said = "no node runs here" + (
             "; the socket of one that was ended is removed at the next start" if left else ""
         )
-        yield DoctorFinding("node", "warning", said, command=examined.start)
+        yield warning("node", said, examined.start)
         return
     except NodeError as exc:
         examined.is_up = True
-        yield DoctorFinding(
-            "node", "wrong", f"{exc.message} [{exc.code}]", command=f"comity cause {exc.code}"
-        )
+        yield wrong("node", f"{exc.message} [{exc.code}]", f"comity cause {exc.code}")
         return
     except ConfigError as exc:
-        yield DoctorFinding("node", "wrong", str(exc), command=examined.start)
+        yield wrong("node", exc, examined.start)
         return
     said = examined.answers["status"]
     if answered - began > SLOW_S:
         what = f"it took {answered - began} s to answer, because it or this machine is busy"
-        yield DoctorFinding("node", "warning", what, command="uptime")
+        yield warning("node", what, "uptime")
     elif not said["governance_complete"]:
         what = "it runs, and taxonomy or policies of the epoch have not arrived: nothing can be judged"
-        yield DoctorFinding("node", "warning", what, command="comity node status --until quorum")
+        yield warning("node", what, "comity node status --until quorum")
     elif not said["votes"]:
         what = "it runs, and does not vote yet: it goes through the records of other members first"
-        yield DoctorFinding("node", "warning", what, command="comity node status --until quorum")
+        yield warning("node", what, "comity node status --until quorum")
     else:
         yield ok("node", f"it runs since {date_of(said['started'])}, and votes")
 
@@ -99,14 +106,11 @@ def epoch(examined: Examination) -> Iterator[DoctorFinding]:
         return
     newest = file.epochs[-1]
     number = len(file.epochs) - 1
-    join = f"comity coalition join FILE --home {examined.home.word}"
     if examined.runs:
         said = examined.answers["status"]
         held, held_id = int(said["epoch"]), str(examined.answers["coalition"]["epoch_id"])
         if said["coalition"] != file.coalition.hex():
-            yield DoctorFinding(
-                "epoch", "wrong", "the node runs in another coalition than the file", command=join
-            )
+            yield wrong("epoch", "the node runs in another coalition than the file", examined.join)
             return
     elif examined.is_up:
         yield not_tried("epoch", _SILENT)
@@ -120,20 +124,17 @@ def epoch(examined: Examination) -> Iterator[DoctorFinding]:
         held, held_id = found[0], found[1].hex()
     if held == number and held_id != newest.id.hex():
         said = f"file and node know two different epochs {number}: one of them was tampered with"
-        yield DoctorFinding("epoch", "wrong", said, command="comity coalition show --full")
+        yield wrong("epoch", said, "comity coalition show --full")
     elif held < number:
-        yield DoctorFinding(
+        yield warning(
             "epoch",
-            "warning",
             f"the file is at epoch {number}, the node at {held}: it takes the newer one when it starts",
-            command=examined.start,
+            examined.start,
         )
     elif held > number:
         said = f"the node is at epoch {held}, the file at {number}: the node writes the file within a minute"
         command = "" if examined.runs else examined.start
-        yield DoctorFinding(
-            "epoch", "warning", said if examined.runs else f"{said} of its start", command=command
-        )
+        yield warning("epoch", said if examined.runs else f"{said} of its start", command)
     else:
         yield ok("epoch", f"file and {'node' if examined.runs else 'store'} are at epoch {number}")
 
@@ -153,7 +154,7 @@ def peers(examined: Examination) -> Iterator[DoctorFinding]:
         name, since = member["member"], member["since"]
         if member["problem"]:
             command = member["cure"] or ("" if member["self"] else "comity node status")
-            yield DoctorFinding("peer", "warning", member["problem"], name, command)
+            yield warning("peer", member["problem"], command, about=name)
             continue
         if member["connected"]:
             yield ok("peer", f"in reach since {date_of(since)}", name)
@@ -161,7 +162,7 @@ def peers(examined: Examination) -> Iterator[DoctorFinding]:
         when = f"not in reach since {date_of(since)}" if since else "not in reach since this node began"
         dialled = addresses.get(name, [])
         where = f"; it is dialled at {', '.join(dialled)}" if dialled else "; no address of it is known here"
-        yield DoctorFinding("peer", "warning", when + where, name, "comity node status")
+        yield warning("peer", when + where, "comity node status", about=name)
 
 
 def quorum(examined: Examination) -> Iterator[DoctorFinding]:
@@ -175,20 +176,19 @@ def quorum(examined: Examination) -> Iterator[DoctorFinding]:
         yield ok("quorum", counted)
     elif said.get("undecidable"):
         apart = f"{counted}: nothing can be decided. No decision is possible: {said['undecidable']}"
-        yield DoctorFinding("quorum", "wrong", apart, command="comity node status --until quorum")
+        yield wrong("quorum", apart, "comity node status --until quorum")
     elif not any(each["self"] for each in said["members"]):
         yield not_tried("quorum", "this organization is no member, and takes part in no decision")
     else:
-        yield DoctorFinding(
+        yield wrong(
             "quorum",
-            "wrong",
             f"{counted}: nothing can be decided"
             + (
                 ""
                 if said["reachable"] < said["quorum"]
                 else ", because the votes of some members do not count"
             ),
-            command="comity node status --until quorum",
+            "comity node status --until quorum",
         )
 
 
@@ -210,20 +210,19 @@ def credentials(examined: Examination) -> Iterator[DoctorFinding]:
         where = ""
         if (realm := _realm(row)) != PRODUCTION:
             where = f" in {realm}"
-        yield DoctorFinding(
+        yield warning(
             "credentials",
-            "warning",
             f"the credential for {row['subject_kind']}{where} ends on {date_of(row['not_after'])}",
-            row["subject"],
             _renewal(row),
+            about=row["subject"],
         )
     if len(ending) > LISTED_MAX:
         said = f"{len(ending) - LISTED_MAX} more end within {CREDENTIAL_DAYS_MIN} days"
-        yield DoctorFinding("credentials", "warning", said, command="comity credential list")
+        yield warning("credentials", said, "comity credential list")
     unknown = sorted({name for row in newest.values() for name in row["classes_unknown"]})
     if unknown:
         said = f"the taxonomy in force does not have {', '.join(unknown)}: whatever rests on that is refused"
-        yield DoctorFinding("credentials", "warning", said, command="comity coalition show")
+        yield warning("credentials", said, "comity coalition show")
     # If an organization never had a credential for production, its automation works in previews
     # (node/facts/unnamed_runs.py).
     automation = [row for row in own if row["subject_kind"] == "automation"]
@@ -239,7 +238,7 @@ def credentials(examined: Examination) -> Iterator[DoctorFinding]:
             said = f"the credential for automation{where} ended on {date_of(newest_row['not_after'])}"
             command = _renewal(newest_row)
         effect = "runs without a launch ticket cannot be decided"
-        yield DoctorFinding("credentials", "warning", f"{said}: {effect}", command=command)
+        yield warning("credentials", f"{said}: {effect}", command)
     elif not ending and not unknown:
         yield ok(
             "credentials", f"{len(lasting)} in force, none of which ends within {CREDENTIAL_DAYS_MIN} days"
@@ -302,15 +301,13 @@ def owner_policy(examined: Examination) -> Iterator[DoctorFinding]:
     if own["classes_unknown"]:
         found = True
         said = f"it speaks of {', '.join(own['classes_unknown'])}, and no policy in force gives an asset that class"
-        yield DoctorFinding("owner_policy", "warning", said, command=publish)
+        yield warning("owner_policy", said, publish)
     for consent in own["consents"]:
         if consent["mode"] == "standing" and consent["until"] < now + CREDENTIAL_DAYS_MIN * DAY_S:
             found = True
             ends = "ended" if consent["until"] <= now else "ends"
             said = f"the standing consent for {consent['data_class']} {ends} on {date_of(consent['until'])}"
-            yield DoctorFinding(
-                "owner_policy", "warning", f"{said}: from then its vote is asked for", command=publish
-            )
+            yield warning("owner_policy", f"{said}: from then its vote is asked for", publish)
     if not found:
         yield ok("owner_policy", "every class that it consents for exists")
 
@@ -338,10 +335,10 @@ def outdated(examined: Examination) -> Iterator[DoctorFinding]:
             name = shlex.quote(each.asset.partition("/")[2])
             command = f"dagster asset materialize -f definitions.py --select {name}"
             made_by = command if each.orchestrator == "dagster" else ""
-            yield DoctorFinding("policies", "warning", said, each.asset, made_by)
+            yield warning("policies", said, made_by, about=each.asset)
         if each.members:
             said = f"{', '.join(each.members)} can read a copy, and the policy in force does not allow that"
-            yield DoctorFinding("published", "warning", f"{said}: remove the copy", each.asset)
+            yield warning("published", f"{said}: remove the copy", about=each.asset)
 
 
 CHECKS: Final[tuple[Check, ...]] = (epoch, peers, quorum, credentials, owner_policy, outdated)

@@ -12,7 +12,7 @@ from typing import Any, Final, cast
 from urllib.parse import urlsplit
 
 from comity.node.client.outgoing_http import route_to
-from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok
+from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning
 from comity.protocol.errors import ConfigError
 
 TIMEOUT_S: Final = 5.0
@@ -40,7 +40,7 @@ def page(examined: Examination) -> Iterator[DoctorFinding]:
     problem = _problem(config.page_address, config.page_listen)
     if problem:
         command = f"comity config check --home {examined.home.word}"
-        yield DoctorFinding("page", "warning", f"{config.page_address}: {problem}", command=command)
+        yield warning("page", f"{config.page_address}: {problem}", command)
     else:
         yield ok("page", f"browsers reach it at {config.page_address}")
 

@@ -9,7 +9,7 @@ import msgspec
 
 from comity.node.home.copy_notes import Note
 from comity.node.home.owner_files import read_file
-from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, ok
+from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, ok, warning
 from comity.protocol.errors import ConfigError
 
 NOTE_BYTES_MAX: Final = 65_536
@@ -24,9 +24,7 @@ def published(examined: Examination) -> Iterator[DoctorFinding]:
             note = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=Note)
         except (ConfigError, msgspec.DecodeError) as exc:
             found = True
-            yield DoctorFinding(
-                "published", "warning", f"a note of what partners can read is damaged: {path}: {exc}"
-            )
+            yield warning("published", f"a note of what partners can read is damaged: {path}: {exc}")
             continue
         if note.removed:
             continue
@@ -39,6 +37,6 @@ def published(examined: Examination) -> Iterator[DoctorFinding]:
         )
         if note.is_elsewhere:
             said += f". This check cannot look there: when the copy is removed, delete {path}"
-        yield DoctorFinding("published", "warning", said, note.asset)
+        yield warning("published", said, about=note.asset)
     if not found:
         yield ok("published", "no wildcard in `publish` has given an asset to partners")

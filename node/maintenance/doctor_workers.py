@@ -7,11 +7,18 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from comity.node.home.address import host_and_port
+from comity.node.home.address import bind_problem, host_and_port
 from comity.node.home.worker_certificates import hosts_in, names_of, server_certificate
 from comity.node.home.workers import list_tokens
-from comity.node.maintenance.doctor_findings import Check, DoctorFinding, Examination, not_tried, ok
-from comity.node.maintenance.doctor_machine import bind_problem
+from comity.node.maintenance.doctor_findings import (
+    Check,
+    DoctorFinding,
+    Examination,
+    not_tried,
+    ok,
+    warning,
+    wrong,
+)
 from comity.protocol.errors import ConfigError
 from comity.protocol.toml_values import date_of
 
@@ -44,12 +51,12 @@ def _port(examined: Examination) -> Iterator[DoctorFinding]:
         # A node that runs has the port: it does not start without it.
         return
     host, number = host_and_port(examined.config.workers_listen)
-    problem = bind_problem("ip6" if ":" in host else "ip4", host, number)
+    problem = bind_problem(host, number)
     if problem is not None:
         said = (
             f"{examined.config.workers_listen}: {problem}; `listen` under [workers] in node.toml says another"
         )
-        yield DoctorFinding("workers", "wrong", said, "port", f"ss -ltnp 'sport = :{number}'")
+        yield wrong("workers", said, f"ss -ltnp 'sport = :{number}'", about="port")
 
 
 def _certificate(examined: Examination) -> Iterator[DoctorFinding]:
@@ -60,9 +67,7 @@ def _certificate(examined: Examination) -> Iterator[DoctorFinding]:
     try:
         found = server_certificate(home, config)
     except ConfigError as exc:
-        yield DoctorFinding(
-            "workers", "wrong", str(exc), "certificate", f"comity config check --home {home.word}"
-        )
+        yield wrong("workers", exc, f"comity config check --home {home.word}", about="certificate")
         return
     ends = int(found.not_valid_after_utc.timestamp())
     if ends - examined.clock.now() < SOON_S:
@@ -71,7 +76,7 @@ def _certificate(examined: Examination) -> Iterator[DoctorFinding]:
             if config.workers_certificate_file
             else "the node renews it while it runs"
         )
-        yield DoctorFinding("workers", "warning", said, "certificate")
+        yield warning("workers", said, about="certificate")
     missing = sorted(set(config.workers_names) - hosts_in(found))
     if missing and (config.workers_certificate_file or examined.runs):
         said = (
@@ -81,7 +86,7 @@ def _certificate(examined: Examination) -> Iterator[DoctorFinding]:
         if config.workers_certificate_file:
             said += f": replace {config.workers_certificate_file}, which the node reads again within an hour"
             command = f"comity config check --home {home.word}"
-        yield DoctorFinding("workers", "wrong", said, "certificate", command)
+        yield wrong("workers", said, command, about="certificate")
 
 
 def _tokens(examined: Examination) -> Iterator[DoctorFinding]:
@@ -89,7 +94,7 @@ def _tokens(examined: Examination) -> Iterator[DoctorFinding]:
     try:
         found = list_tokens(examined.home)
     except ConfigError as exc:
-        yield DoctorFinding("workers", "wrong", str(exc), "tokens")
+        yield wrong("workers", exc, about="tokens")
         return
     for token in found:
         if token.ends - now < SOON_S:
@@ -101,7 +106,7 @@ def _tokens(examined: Examination) -> Iterator[DoctorFinding]:
                     " revoke this one if nobody needs it"
                 )
                 command = "comity worker issue NAME --asset PATTERN"
-            yield DoctorFinding("workers", "warning", said, token.name, command)
+            yield warning("workers", said, command, about=token.name)
 
 
 def separation(examined: Examination) -> Iterator[DoctorFinding]:
@@ -122,7 +127,7 @@ def separation(examined: Examination) -> Iterator[DoctorFinding]:
         f"Dagster runs as a user that can read the node's keys (process {shown}), and so can the code of its assets."
         " Run it as another user, with a token of its own (docs/operate.md)"
     )
-    yield DoctorFinding("separation", "warning", said, command="comity worker issue NAME --asset PATTERN")
+    yield warning("separation", said, "comity worker issue NAME --asset PATTERN")
 
 
 def _of_dagster(users: set[int]) -> Iterator[int]:

@@ -25,7 +25,7 @@ from comity.node.coalition.founding import certificate_for, epoch_of
 from comity.node.coalition.node_addresses import stated_addresses
 from comity.node.coalition.organization_keys import card_in
 from comity.node.home.home import Home
-from comity.node.home.owner_files import PUBLIC, write_file
+from comity.node.home.owner_files import PUBLIC, translated, write_file
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
 from comity.protocol.governance import Member, NodeCertificate
@@ -42,11 +42,9 @@ def write_roots(home: Home, file: CoalitionFile) -> None:
         ConfigError: the coalition is not founded, or a file cannot be written.
     """
     folder = home.roots_of(0).parent
-    try:
+    with translated(folder, "made"):
         for each in (home.further, home.folder, folder) if home.within else (folder,):
             each.mkdir(mode=0o700, exist_ok=True)
-    except OSError as exc:
-        raise ConfigError(f"{folder}: cannot be made: {exc.strerror}") from exc
     texts = {home.roots_of(number): file.roots(number) for number in range(len(file.epochs))}
     for path, roots in (texts | {home.roots: file.roots()}).items():
         text = format_roots(roots).encode()

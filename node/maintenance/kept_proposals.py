@@ -22,7 +22,7 @@ from comity.node.coalition.coalition_file import (
     read_coalition,
     write_coalition,
 )
-from comity.node.coalition.founding import newcomers_of
+from comity.node.coalition.verifying import newcomers_of
 from comity.node.home.home import Home
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError

@@ -8,19 +8,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
-import msgspec
-
-from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.node.home.keystore import load_public
-from comity.node.maintenance.renewal import held_credentials
+from comity.node.maintenance.renewal import held_credentials, signed_again
 from comity.node.signing.counterparts import hands_of
-from comity.node.signing.credentials import sequence_number
-from comity.node.signing.hand import Hand, credential_body, now, whole_subject
+from comity.node.signing.credentials import revocation_of
+from comity.node.signing.hand import Hand, credential_body, whole_subject
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import Credential, PublicKey, Revocation
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,16 +59,18 @@ def replace_key(
             f"{', '.join(subjects) or 'none'}"
         )
     key = load_public(new) if new is not None else None
-    if key is not None and any(credential_body(record).key == key for record in lost):
+    old_keys = [credential_body(record).key for record in lost]
+    if key in old_keys:
         raise ConfigError(
             f"{new}: this is the key that was lost; make another one with `comity key new FILE`"
         )
     above = {record.id: credential_body(record).subject for record in held}
     rooted = [record for record in lost if record.header.authority is None]
     delegated = {above.get(r.header.authority or b"", "its delegator") for r in lost if r not in rooted}
+    authors = {record.id: replace(author, coalition=record.header.coalition) for record in lost}
     return Replaced(
-        revoked=tuple((record, _taken_back(author, record, reason, since)) for record in lost),
-        issued=tuple(_given(author, record, key) for record in rooted) if key is not None else (),
+        revoked=tuple((r, revocation_of(authors[r.id], r, reason, since)) for r in lost),
+        issued=tuple(signed_again(authors[r.id], r, old_keys, key) for r in rooted) if key else (),
         to_delegate=tuple(sorted(delegated)),
     )
 
@@ -87,20 +84,3 @@ def _of(held: Sequence[SignedRecord], member: str, whose: str) -> list[SignedRec
     # The finder or thief of a key can use all its credentials, also those that name another subject.
     keys = [credential_body(record).key for record in held if credential_body(record).subject == subject]
     return [record for record in held if credential_body(record).key in keys]
-
-
-def _taken_back(author: Author, record: SignedRecord, reason: str, since: int) -> SignedRecord:
-    body = Revocation(salt=NO_SALT, reason=reason, compromised_since=since)
-    return replace(author, coalition=record.header.coalition).write(
-        "revocation", body, now(), subject=(record.id,)
-    )
-
-
-def _given(author: Author, record: SignedRecord, key: PublicKey) -> SignedRecord:
-    """Issue the same credential to another key. It ends on the same day."""
-    body: Credential = credential_body(record)
-    changes: dict[str, Any] = {"salt": NO_SALT, "key": key, "previous": record.id}
-    again = msgspec.structs.replace(body, **changes)
-    return replace(author, coalition=record.header.coalition).write(
-        "credential", again, now(), name=body.subject, number=sequence_number()
-    )

@@ -13,13 +13,9 @@ from typing import Final
 
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile
-from comity.node.coalition.founding import (
-    CERTIFICATE_DAYS,
-    NamedPolicy,
-    draft_genesis,
-    require_joinable,
-    sign_draft,
-)
+from comity.node.coalition.founding import CERTIFICATE_DAYS, draft_genesis, sign_draft
+from comity.node.coalition.governance_files import NamedPolicy
+from comity.node.coalition.verifying import require_joinable
 from comity.node.home.home import Home
 from comity.node.home.keystore import Passphrase
 from comity.node.maintenance.home_coalition import keep_coalition

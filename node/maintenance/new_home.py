@@ -116,18 +116,11 @@ def _reachable(listen: str, notes: list[str]) -> tuple[str, ...]:
 def _organization_key(home: Home, wanted: NewHome, passphrase: Passphrase) -> PublicKey:
     """Return the organization's public key: from the file that is named, or from a new key."""
     path = wanted.organization_key or home.key(ORGANIZATION_KEY)
-    if path.exists():
-        return organization_public(path, passphrase)
-    if wanted.organization_key is not None and companion(path).exists():
-        # The private key is offline, and only its companion is here.
+    if (path.exists() or wanted.organization_key is not None) and companion(path).exists():
+        # This needs no passphrase, and the private key may be offline.
         return load_public(companion(path))
+    if path.exists():
+        return load_key(path, passphrase=passphrase(path) if is_encrypted(path) else None).public
     secret = passphrase(path) if wanted.encrypt else None
     key: SigningKey = create_key(path, passphrase=secret)
     return key.public
-
-
-def organization_public(path: Path, passphrase: Passphrase) -> PublicKey:
-    """Return the public key of a private key file. This needs no passphrase if the public companion lies beside it."""
-    if companion(path).exists():
-        return load_public(companion(path))
-    return load_key(path, passphrase=passphrase(path) if is_encrypted(path) else None).public

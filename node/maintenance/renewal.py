@@ -25,17 +25,16 @@ from comity.node.client import NodeError, NodeNotRunningError
 from comity.node.coalition.cards import Card, read_card, write_card
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.founding import certificate_for, certify, epoch_of, with_node
-from comity.node.coalition.organization_keys import keys_of
 from comity.node.home.home import BALLOT_KEY, NODE_KEY, TRANSPORT_KEY, Home
 from comity.node.home.keystore import companion, create_key, load_key, write_companion
 from comity.node.home.owner_files import write_file
 from comity.node.maintenance.home_coalition import keep_coalition
-from comity.node.signing.counterparts import hands_of, known_records
-from comity.node.signing.credentials import sequence_number
+from comity.node.signing.counterparts import hands_of, known_records, revoked_by
+from comity.node.signing.credentials import revocation_of, sequence_number
 from comity.node.signing.hand import PREFIX_MIN, Hand, now
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
-from comity.protocol.governance import Credential, PublicKey, Revocation
+from comity.protocol.governance import Credential, PublicKey
 from comity.protocol.kinds import kinds_with
 from comity.protocol.records import decode_body
 
@@ -134,7 +133,7 @@ def renew(
     staged = _stage(
         hand.home, () if keeps else (NODE_KEY,) if connected else (NODE_KEY, TRANSPORT_KEY), taken
     )
-    newer = _newer_card(card, staged, signer, keys_of(hands[0].coalition(), signer.member))
+    newer = _newer_card(card, staged, signer, hands[0].coalition().keys_of(signer.member))
     signed: list[_Signed] = []
     for each, author in authors.items():
         certificate = (keeps and valid[each]) or certify(
@@ -194,11 +193,13 @@ def _sign(
     had = {key for key in (card.node_key, *map(_key_of, certificates)) if key != fresh}
     rooted = [record for record in held.counting if record.header.authority is None]
     old = [*(r for r in rooted if _holder(r) == card.node_key != fresh), *held.void]
-    anew = {record.id: _signed_again(author, record, had, fresh) for record in old}
+    anew = {record.id: signed_again(author, record, had, fresh) for record in old}
     back: tuple[SignedRecord, ...] = ()
     if taken is not None:
         under_old_keys = [r for r in held.counting if _holder(r) in had]
-        back = tuple(_taken_back(author, r, taken) for r in (*certificates, *under_old_keys))
+        back = tuple(
+            revocation_of(author, r, "key_stolen", taken.since) for r in (*certificates, *under_old_keys)
+        )
     _keep(hand.home, file, newer, (certificate, *anew.values(), *back))
     return _Signed(certificate, anew, back)
 
@@ -217,7 +218,7 @@ def _newer_card(
 
 def _author(signer: Author, file: CoalitionFile) -> Author:
     author = replace(signer, coalition=file.coalition)
-    keys = keys_of(file, author.member)
+    keys = file.keys_of(author.member)
     if not keys:
         raise ConfigError(
             f"{author.member} is no member in epoch {len(file.epochs) - 1}, so nothing that it signs counts. To come "
@@ -292,11 +293,6 @@ def _put_in_place(home: Home, name: str, taken: Taken | None) -> None:
     companion(left).unlink(missing_ok=True)
 
 
-def _taken_back_by(hand: Hand, member: str) -> set[bytes]:
-    revocations = known_records(hand, "revocation", member)
-    return {subject for record in revocations for subject in record.header.subject}
-
-
 def _held(hand: Hand, file: CoalitionFile, member: str) -> Held:
     directory = KeyDirectory()
     for epoch in file.epochs:
@@ -307,8 +303,8 @@ def _held(hand: Hand, file: CoalitionFile, member: str) -> Held:
         for record in known_records(hand, kind, member)
         if record.header.authority is not None or _is_genuine(record, directory)
     ]
-    back = _taken_back_by(hand, member)
-    keys = {key_id(key) for key in keys_of(file, member)}
+    back = revoked_by(hand, member)
+    keys = {key_id(key) for key in file.keys_of(member)}
     counting = [r for r in found if r.header.authority is not None or r.header.key in keys]
     # A revoked or ended record still replaces the one before it: ending it was not meant to bring the earlier one back.
     replaced = {getattr(decode_body(record), "previous", None) for record in counting}
@@ -384,10 +380,10 @@ def _holder(record: SignedRecord) -> PublicKey | None:
     return body.key if isinstance(body, Credential) else None
 
 
-def _signed_again(
+def signed_again(
     author: Author, record: SignedRecord, old_keys: Container[PublicKey], new_key: PublicKey
 ) -> SignedRecord:
-    """Sign a record again with the organization's current key. Credentials of the node's old keys go to `new_key`."""
+    """Sign a record again with the organization's current key. Credentials of the old keys go to `new_key`."""
     body: Any = decode_body(record)
     changes: dict[str, Any] = {"salt": NO_SALT}
     if isinstance(body, Credential):
@@ -404,14 +400,9 @@ def _signed_again(
     )
 
 
-def _taken_back(author: Author, record: SignedRecord, taken: Taken) -> SignedRecord:
-    body = Revocation(salt=NO_SALT, reason="key_stolen", compromised_since=taken.since)
-    return author.write("revocation", body, now(), subject=(record.id,))
-
-
 def _certificates(hand: Hand, card: Card) -> list[SignedRecord]:
     """Return the certificates in force for any key that the card's node has or had, from the file and the store."""
-    back = _taken_back_by(hand, card.member)
+    back = revoked_by(hand, card.member)
     found: list[SignedRecord] = []
     for record in known_records(hand, "node_certificate", card.member):
         body: Any = decode_body(record)
@@ -426,7 +417,7 @@ def _valid_certificate(hand: Hand, file: CoalitionFile, card: Card) -> SignedRec
     # After an interrupted renewal, the card may name a key that is not in place yet.
     if not path.exists() or load_key(path).public != card.node_key:
         return None
-    signers = {key_id(key) for key in keys_of(file, card.member)}
+    signers = {key_id(key) for key in file.keys_of(card.member)}
     counting = [record for record in _certificates(hand, card) if record.header.key in signers]
     return certificate_for(counting, card.node, card.node_key)
 

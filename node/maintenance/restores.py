@@ -20,7 +20,7 @@ from comity.node.core.restored import Restore, TakenBack, carried_over, taken_ba
 from comity.node.home.config import Config, read_config
 from comity.node.home.home import Home
 from comity.node.home.restores import confirming, read_restores, undone_by, write_restores
-from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok
+from comity.node.maintenance.doctor_findings import DoctorFinding, Examination, not_tried, ok, warning
 from comity.node.messages.escaping import word
 from comity.node.signing.credentials import sequence_number
 from comity.node.signing.hand import now
@@ -201,19 +201,19 @@ def restore_findings(examined: Examination) -> Iterator[DoctorFinding]:
         return
     command = confirming(home)
     if found.undone:
-        yield DoctorFinding("restore", "warning", " ".join(found.undone), command=command)
+        yield warning("restore", " ".join(found.undone), command)
     for name in map(assets_as_written, found.lists):
         said = "this list may be out of date: steps that use it wait until it is made again or confirmed"
-        yield DoctorFinding("restore", "warning", said, name, command)
+        yield warning("restore", said, command, about=name)
     for each in (*found.credentials, *found.taken_back):
         named = f"the credential {each.credential[:16]} in {each.coalition}"
         if each.state == "waits":
             said = (
                 f"{named} may have been revoked or suspended: it waits until it is issued again or confirmed"
             )
-            yield DoctorFinding("restore", "warning", said, each.subject, command)
+            yield warning("restore", said, command, about=each.subject)
         else:
             said = f"this node treats {named} as {each.state}, and the record that says so there is lost"
-            yield DoctorFinding("restore", "warning", said, each.subject, revoking(home, each))
+            yield warning("restore", said, revoking(home, each), about=each.subject)
     if found == AfterRestore():
         yield ok("restore", "nothing waits because of a restore")

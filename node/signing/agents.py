@@ -19,9 +19,10 @@ from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.credentials import widened
 from comity.node.client import NotFoundError
 from comity.node.client.agent_forms import AgentCredential
+from comity.node.clock import DAY_S
 from comity.node.home.keystore import author_from_key
-from comity.node.signing.credentials import BEFORE_S, POLL_S, patterns_of, revocation_of, sequence_number
-from comity.node.signing.hand import DAY_S, Hand, credential_body, now
+from comity.node.signing.credentials import awaited_revocation, patterns_of, revocation_of, sequence_number
+from comity.node.signing.hand import BEFORE_S, Hand, credential_body, now
 from comity.node.signing.known_names import known_names
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
@@ -235,12 +236,6 @@ def acknowledged(hand: Hand, records: Sequence[SignedRecord], wait_s: int) -> It
     """Yield who has acknowledged each suspension: as soon as all members have, or after `wait_s` seconds in all."""
     ends = time.monotonic() + wait_s
     for record in records:
-        reader = hand.within(record.header.coalition).reader()
-        while True:
-            row = next((each for each in reader.revocations() if each["record"] == record.id.hex()), None)
-            if row is None:
-                raise ConfigError(f"the node does not list the record {record.id.hex()[:16]}")
-            if not row["missing"] or time.monotonic() >= ends:
-                break
-            time.sleep(POLL_S)
-        yield row
+        yield awaited_revocation(
+            hand.within(record.header.coalition), record, ends - time.monotonic(), by_all=True
+        )

@@ -20,7 +20,7 @@ from comity.node.client.plain_values import plain
 from comity.node.home.owner_files import read_file
 from comity.node.messages.escaping import is_visible
 from comity.node.messages.misfits import misfit
-from comity.node.signing.hand import body_of, credential_body, decoded, now
+from comity.node.signing.hand import BEFORE_S, body_of, credential_body, decoded, now
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
 from comity.protocol.execution import Intent, LaunchTicket, Observation
@@ -34,8 +34,6 @@ if TYPE_CHECKING:
 
 STEP_BYTES_MAX: Final = 4 * 1_048_576
 """The longest step, as JSON, that the local API accepts."""
-BEFORE_S: Final = 300
-"""A ticket is valid from this long before it is signed, because the clocks of the members differ."""
 NO_CODE: Final = sha256(b"").hex()
 """The digest of the code of a step if only its outputs are known."""
 
@@ -204,10 +202,7 @@ def approval(holder: Author, intent: SignedRecord, *, hours: int) -> SignedRecor
     Raises:
         ConfigError: the record is not an intent.
     """
-    if intent.header.kind != "intent":
-        raise ConfigError(
-            f"only an intent can be approved, and this is a record of kind {intent.header.kind}"
-        )
+    _require_intent(intent, "approved")
     at = now()
     body = Observation(
         salt=NO_SALT, claim="approval", shown=intent.header.body.digest, not_after=at + hours * 3_600
@@ -215,6 +210,11 @@ def approval(holder: Author, intent: SignedRecord, *, hours: int) -> SignedRecor
     return holder.write(
         "observation", body, at, subject=(intent.id,), outcome="approved", realm=intent.header.realm
     )
+
+
+def _require_intent(record: SignedRecord, deed: str) -> None:
+    if record.header.kind != "intent":
+        raise ConfigError(f"only an intent can be {deed}, and this is a record of kind {record.header.kind}")
 
 
 def require_reason(reason: str) -> None:
@@ -240,10 +240,7 @@ def declining(holder: Author, intent: SignedRecord, reason: str) -> SignedRecord
     Raises:
         ConfigError: the record is not an intent, or the reason cannot be signed.
     """
-    if intent.header.kind != "intent":
-        raise ConfigError(
-            f"only an intent can be declined, and this is a record of kind {intent.header.kind}"
-        )
+    _require_intent(intent, "declined")
     require_reason(reason)
     body = Observation(
         salt=NO_SALT, claim=DECLINED, shown=intent.header.body.digest, parameters={"reason": reason}

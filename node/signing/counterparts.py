@@ -42,7 +42,7 @@ def counterparts(hand: Hand, record: SignedRecord) -> list[SignedRecord]:
     out = problems(hand.home) if hand.home.has_several else {}
     for other in hands_of(hand) if hand.home.has_several else ():
         if other.coalition_id() != record.header.coalition and other.home not in out:
-            revoked = {i for each in known_records(other, "revocation", member) for i in each.header.subject}
+            revoked = revoked_by(other, member)
             same = (each for each in known_records(other, kind, member) if _holder(each) == _holder(record))
             found += [each for each in same if each.id not in revoked and _is_in_time(each)]
     return sorted(found, key=lambda each: (each.header.at, each.header.number))
@@ -79,3 +79,9 @@ def holder_under(holder: Author, credential: SignedRecord) -> Author:
     if body.key != holder.signer.public:
         raise ConfigError(f"the credential {credential.id.hex()[:16]} of {body.subject} is for another key")
     return replace(holder, authority=credential.id, coalition=credential.header.coalition)
+
+
+def revoked_by(hand: Hand, member: str) -> set[bytes]:
+    """The ids of the records that a member has revoked."""
+    revocations = known_records(hand, "revocation", member)
+    return {subject for record in revocations for subject in record.header.subject}

@@ -19,21 +19,16 @@ from msgspec.structs import replace
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.credentials import widened
 from comity.node.client import NodeError
+from comity.node.clock import DAY_S, HOUR_S
 from comity.node.home.home import NODE_KEY
 from comity.node.home.keystore import companion, load_public
 from comity.node.messages.misfits import misfit
-from comity.node.signing.hand import (
-    DAY_S,
-    Hand,
-    credential_body,
-    now,
-    whole_subject,
-)
+from comity.node.signing.hand import BEFORE_S, Hand, credential_body, now, whole_subject
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
 from comity.protocol.extracts import extract_of
 from comity.protocol.governance import Credential, PublicKey, Revocation
-from comity.protocol.identifiers import Code, pattern_within
+from comity.protocol.identifiers import Code, has_form, pattern_within
 from comity.protocol.spelling import whole_pattern
 
 if TYPE_CHECKING:
@@ -41,9 +36,6 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 0.2
 """Time between two checks of whether a revocation is effective."""
-HOUR_S: Final = 3_600
-BEFORE_S: Final = 300
-"""A credential is valid from this long before it is signed, because the clocks of the members differ."""
 
 _OPTIONS: Final[Mapping[str, str]] = {
     "classes": "--class",
@@ -97,10 +89,7 @@ def issued(
             the bound.
         NodeError: the delegator's credential is looked up at the node, and the node does not answer.
     """
-    if bool(under) != (key is not None):
-        raise ConfigError(
-            "--under and --key go together: give the delegator's credential and the delegator's own key"
-        )
+    _require_together(under, key)
     above: SignedRecord | None = hand.credential(under) if under else None
     if above is not None and key is not None:
         author = hand.holder(key, above)
@@ -126,6 +115,13 @@ def issued(
             raise ConfigError(f"the credential would allow more than the delegator may: {bound}. {said}")
     record = author.write("credential", body, now(), name=body.subject, number=sequence_number())
     return record, body
+
+
+def _require_together(under: str, key: Path | None) -> None:
+    if bool(under) != (key is not None):
+        raise ConfigError(
+            "--under and --key go together: give the delegator's credential and the delegator's own key"
+        )
 
 
 def patterns_of(member: str, reads: Sequence[str], makes: Sequence[str], domains: Iterable[str]) -> list[str]:
@@ -283,19 +279,21 @@ def standing_before(hand: Hand, named: str) -> Before:
     return Before(row["subject"], row["state"] == "revoked", automation, tuple(others) if automation else ())
 
 
-def effective_within(hand: Hand, revocation: str, wait_s: int) -> RevocationEntry:
-    """Wait at most `wait_s` seconds until a revocation is effective. Returns its row, as `/v1/revocations` shows it.
+def awaited_revocation(
+    hand: Hand, revocation: SignedRecord, wait_s: float, *, by_all: bool = False
+) -> RevocationEntry:
+    """Who has acknowledged a revocation or suspension: as soon as a quorum has, or all have, or after `wait_s` seconds.
 
     Raises:
         NodeError: the node does not answer.
     """
-    client = hand.reader()
+    client, wanted = hand.reader(), revocation.id.hex()
     until = time.monotonic() + wait_s
     while True:
-        row = next((each for each in client.revocations() if each["record"] == revocation), None)
+        row = next((each for each in client.revocations() if each["record"] == wanted), None)
         if row is None:
-            raise ConfigError(f"the node does not hold the revocation {revocation[:16]}")
-        if row["effective"] or time.monotonic() >= until:
+            raise ConfigError(f"the node does not hold the revocation {wanted[:16]}")
+        if (not row["missing"] if by_all else row["effective"]) or time.monotonic() >= until:
             return row
         time.sleep(POLL_S)
 
@@ -316,17 +314,13 @@ def revoked(
         ConfigError: the record is of another kind, or belongs to another organization.
         NodeError: the record is looked up at the node, and the node does not answer.
     """
-    if bool(under) != (key is not None):
-        raise ConfigError(
-            "--under and --key go together: give the delegator's credential and the delegator's own key"
-        )
+    _require_together(under, key)
     target = hand.record(named, *kinds)
     if target.header.kind not in kinds:
         wanted = " or ".join(kind.replace("_", " ") for kind in kinds)
         raise ConfigError(
             f"{named} is a {target.header.kind.replace('_', ' ')}, and this command revokes a {wanted}"
         )
-    author: Author
     if key is not None:
         author = hand.holder(key, hand.credential(under))
     else:
@@ -338,16 +332,16 @@ def revoked(
     return revocation_of(author, target, reason)
 
 
-def revocation_of(author: Author, target: SignedRecord, reason: str) -> SignedRecord:
+def revocation_of(author: Author, target: SignedRecord, reason: str, since: int = 0) -> SignedRecord:
     """Sign the revocation of a record.
+
+    Args:
+        since: from when the signatures of a stolen key are in doubt, in seconds since 1970; 0 if nobody knows.
 
     Raises:
         ConfigError: the reason is not a code.
     """
-    try:
-        code = msgspec.convert(reason, Code, strict=True)
-    except msgspec.ValidationError as exc:
-        raise ConfigError(
-            f"--reason {reason!r}: write a code of lower-case letters, digits and underscores"
-        ) from exc
-    return author.write("revocation", Revocation(salt=NO_SALT, reason=code), now(), subject=(target.id,))
+    if not has_form(reason, Code):
+        raise ConfigError(f"--reason {reason!r}: write a code of lower-case letters, digits and underscores")
+    body = Revocation(salt=NO_SALT, reason=reason, compromised_since=since)
+    return author.write("revocation", body, now(), subject=(target.id,))

@@ -13,8 +13,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-import msgspec
-
 from comity.attestation.authority.authoring import Author
 from comity.node.clock import SystemClock
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
@@ -26,7 +24,7 @@ from comity.protocol.encoding import Form
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.governance import Credential
-from comity.protocol.identifiers import DIGEST_BYTES, SpiffeId, member_of
+from comity.protocol.identifiers import DIGEST_BYTES, SpiffeId, has_form, member_of
 from comity.protocol.limits import RECORD_BYTES_MAX
 from comity.protocol.records import decode_body
 
@@ -37,7 +35,8 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Form)
 
 PASSPHRASE_FILE_BYTES_MAX: Final = 4_096
-DAY_S: Final = 24 * 3_600
+BEFORE_S: Final = 300
+"""A record is valid from this long before it is signed, because the clocks of the members differ."""
 PREFIX_MIN: Final = 6
 """The fewest digits of a shortened id."""
 
@@ -379,12 +378,10 @@ def whole_subject(member: str, text: str) -> str:
         ConfigError: the text is not a SPIFFE id, or it belongs to another member.
     """
     whole = text if text.startswith("spiffe://") else f"spiffe://{member}/{text}"
-    try:
-        msgspec.convert(whole, SpiffeId, strict=True)
-    except msgspec.ValidationError as exc:
+    if not has_form(whole, SpiffeId):
         raise ConfigError(
             f"{text!r} is not a subject: write e.g. `operator/7f3a`, in lower case and without a person's name"
-        ) from exc
+        )
     if member_of(whole) != member:
         raise ConfigError(
             f"{whole} does not belong to {member}, and an organization issues credentials only to its own people"

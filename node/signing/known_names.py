@@ -11,19 +11,17 @@ import difflib
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from comity.node.client import NodeError
 from comity.node.client.problems import first_of
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile
-from comity.node.coalition.founding import epoch_of
 from comity.node.signing.counterparts import hands_of
 from comity.node.signing.hand import Hand
-from comity.protocol.errors import ConfigError, DecodeError
-from comity.protocol.governance import Epoch, Member, Policy, Taxonomy
+from comity.protocol.errors import ConfigError
+from comity.protocol.governance import Member
 from comity.protocol.identifiers import pattern_matches
-from comity.protocol.records import decode_body
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import Coalition
@@ -167,22 +165,18 @@ def names_of_file(file: CoalitionFile) -> KnownNames | None:
 
     Nothing is verified, because the names only serve for warnings.
     """
+    # Most commands get the names from the node.
+    from comity.node.coalition.view import policies_of, taxonomy_of
+
+    if not file.epochs:
+        return None
     try:
-        epoch: Any = decode_body(file.epochs[-1]) if file.epochs else None
-        bodies: dict[bytes, Any] = {
-            record.header.body.digest: decode_body(record)
-            for kind in ("taxonomy", "policy")
-            for record in file.of_kind(kind)
-        }
-    except DecodeError:
+        taxonomy, policies = taxonomy_of(file, file.epochs[-1]), policies_of(file, file.epochs[-1]).values()
+    except ConfigError:
         return None
-    if not isinstance(epoch, Epoch):
-        return None
-    taxonomy = bodies.get(epoch.taxonomy)
-    policies = [p for digest in epoch.policies if isinstance(p := bodies.get(digest), Policy)]
     return KnownNames(
-        domains=tuple(sorted(name for member in epoch.members for name in member.namespaces)),
-        classes=tuple(each.name for each in taxonomy.classes) if isinstance(taxonomy, Taxonomy) else (),
+        domains=tuple(sorted(name for member in file.in_force.values() for name in member.namespaces)),
+        classes=tuple(each.name for each in taxonomy.classes) if taxonomy is not None else (),
         purposes=tuple(sorted({each.name for policy in policies for each in policy.purposes})),
         data_classes=tuple(sorted({rule.data_class for policy in policies for rule in policy.assets})),
         patterns=tuple(sorted({rule.pattern for policy in policies for rule in policy.assets})),
@@ -202,6 +196,5 @@ def known_members(home: Path | None, cards: Iterable[Path], coalition: str = "")
     if home is not None:
         hand.require_made()
     for each in hands_of(hand) if hand.home.undecided else [hand] if hand.home.coalition.exists() else ():
-        file = each.coalition()
-        members |= {member.id: member for member in epoch_of(file.epochs[-1]).members} if file.epochs else {}
+        members |= each.coalition().in_force
     return tuple(members.values()) or None

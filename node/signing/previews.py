@@ -12,8 +12,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-import msgspec
-
 from comity.node.client import NodeError
 from comity.node.client.forms import WithdrawalForm
 from comity.node.home.workers import list_tokens, revoke
@@ -21,7 +19,7 @@ from comity.node.signing.counterparts import hands_of
 from comity.node.signing.credentials import revoked
 from comity.node.signing.hand import Hand
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import Realm
+from comity.protocol.identifiers import Realm, has_form
 from comity.protocol.ways import APART
 
 APART_FOLDER: Final = ".apart"
@@ -38,12 +36,10 @@ def realm_named(name: str) -> str:
         ConfigError: no preview can have this name.
     """
     realm = f"preview/{name}"
-    try:
-        msgspec.convert(realm, Realm)
-    except msgspec.ValidationError as exc:
+    if not has_form(realm, Realm):
         raise ConfigError(
             f"{name!r:.80} is not the name of a preview: write lower-case letters, digits and hyphens, such as pr-12"
-        ) from exc
+        )
     if realm in APART:
         raise ConfigError(f"{name} is a way of working, and not a preview: choose another name")
     return realm

@@ -13,24 +13,23 @@ from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.rules import compile_rules
 from comity.node.client.plain_values import plain
+from comity.node.clock import DAY_S
 from comity.node.coalition.founding import epoch_of
 from comity.node.coalition.governance_files import read_rules
 from comity.node.coalition.view import policies_of, taxonomy_of
 from comity.node.home.owner_files import read_file
 from comity.node.signing.credentials import sequence_number
-from comity.node.signing.hand import DAY_S, Hand, now
+from comity.node.signing.hand import BEFORE_S, Hand, now
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.evidence import Hardware
 from comity.protocol.execution import Transition
 from comity.protocol.governance import OWNER_POLICY_NAME, Consent, Endorsement, OwnerPolicy, ReferenceValues
-from comity.protocol.identifiers import ClassName, Digest
+from comity.protocol.identifiers import ClassName, Digest, has_form
 from comity.protocol.limits import ENDORSEMENT_BYTES_MAX, OWNER_RULES_BYTES_MAX
 from comity.protocol.records import decode_body
 from comity.protocol.spelling import whole_pattern
 
-BEFORE_S: Final = 300
-"""A transition is valid from this long before it is signed, because the clocks of the members differ."""
 STANDING_DAYS_MAX: Final = 3_650
 
 
@@ -134,11 +133,8 @@ def _consent(text: str) -> Consent:
     wanted = "CLASS=live or CLASS=standing:DAYS, e.g. released=standing:90; * stands for every other class"
     name, _, said = text.partition("=")
     mode, _, days = said.partition(":")
-    if name != "*":
-        try:
-            msgspec.convert(name, ClassName, strict=True)
-        except msgspec.ValidationError as exc:
-            raise ConfigError(f"--consent {text!r}: {name!r} is not a data class; write {wanted}") from exc
+    if name != "*" and not has_form(name, ClassName):
+        raise ConfigError(f"--consent {text!r}: {name!r} is not a data class; write {wanted}")
     if mode == "live" and not days:
         return Consent(data_class=name, mode="live")
     if mode == "standing" and days.isdecimal() and 1 <= int(days) <= STANDING_DAYS_MAX:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from comity.node.clock import DAY_S
 from comity.node.core.core import Core
 from comity.node.facts.credential_states import credential_state, replaced_since
 from comity.protocol.governance import Credential
 
 SUBJECT_KINDS: Final[tuple[str, ...]] = ("agent", "automation", "person")
-DAY_S: Final = 86_400
 NOTICE_S: Final = 14 * DAY_S
 """The longest notice before a credential ends, as in the alert `ComityCredentialEnds`."""
 NOTICE_PART: Final = 4

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import duckdb
 
-from comity.steps.agent_queries.sql_types import quoted, result_copy, selection, type_shown
+from comity.steps.agent_queries.sql_types import literal, quoted, result_copy, selection, type_shown
 from comity.steps.agent_queries.statement import StatementError, sources, table_names
 from comity.steps.agent_queries.walls import FILE_BYTES_MAX, confine, is_alone
 
@@ -43,10 +43,6 @@ _NUMBERS: Final = frozenset(
 )
 _PLAIN: Final = ("DATE", "DECIMAL", "INTERVAL", "TIME", "UUID")
 """The beginnings of types whose text cannot be a sentence."""
-
-
-def _literal(text: object) -> str:
-    return "'" + str(text).replace("'", "''") + "'"
 
 
 class Sandbox:
@@ -77,12 +73,12 @@ class Sandbox:
                 database.execute(f"ATTACH IF NOT EXISTS ':memory:' AS {above[0]}")
             if above:
                 database.execute(f"CREATE SCHEMA IF NOT EXISTS {'.'.join(above)}")
-            read = f"read_parquet([{', '.join(map(_literal, files))}], union_by_name = true, hive_partitioning = false)"
+            read = f"read_parquet([{', '.join(map(literal, files))}], union_by_name = true, hive_partitioning = false)"
             database.execute(
                 f"CREATE VIEW IF NOT EXISTS {'.'.join(names)} AS SELECT {selection(files)} FROM {read}"
             )
         paths = [*(file for _, files in views for file in files), self._work / RESULT]
-        database.execute(f"SET allowed_paths = [{', '.join(map(_literal, paths))}]")
+        database.execute(f"SET allowed_paths = [{', '.join(map(literal, paths))}]")
         database.execute("SET enable_external_access = false")
         database.execute("SET lock_configuration = true")
         return database
@@ -90,7 +86,7 @@ class Sandbox:
     def _tree(self, sql: str) -> Any:
         """The tree of a text that is one query."""
         # Before `extract_statements`, which runs pragmas in some versions.
-        (text,) = self._database.execute(f"SELECT json_serialize_sql({_literal(sql)})").fetchone()
+        (text,) = self._database.execute(f"SELECT json_serialize_sql({literal(sql)})").fetchone()
         said = json.loads(text)
         if said.get("error_type") == "parser":
             raise StatementError("sql_wrong", "the SQL cannot be parsed", said["error_message"])
@@ -124,7 +120,7 @@ class Sandbox:
             return {"names": names}
         if views != self._views:
             self._database, self._views = self._connected(views), views
-        columns = self._columns(f"query({_literal(sql)})")
+        columns = self._columns(f"query({literal(sql)})")
         if len(columns) > COLUMNS_MAX:
             raise StatementError("answer_large", f"the result has more than {COLUMNS_MAX} columns")
         said: dict[str, Any] = {"columns": columns}
@@ -149,7 +145,7 @@ class Sandbox:
         ]
 
     def _write(self, sql: str, columns: list[tuple[str, str]]) -> None:
-        query, names = f"query({_literal(sql)})", [name for name, _ in columns]
+        query, names = f"query({literal(sql)})", [name for name, _ in columns]
         kinds = self._database.sql(f"FROM {query}").types
         self._database.execute(result_copy(query, names, kinds, self._work / RESULT))
 
@@ -159,7 +155,7 @@ class Sandbox:
             f"#{place}" if kind in _NUMBERS else f"left(#{place}::VARCHAR, {CELL_CHARS_MAX + 1})"
             for place, kind in enumerate(kinds, 1)
         )
-        fetched = self._database.execute(f"SELECT {shown} FROM query({_literal(sql)}) LIMIT {most + 1}")
+        fetched = self._database.execute(f"SELECT {shown} FROM query({literal(sql)}) LIMIT {most + 1}")
         rows: list[list[Any]] = []
         size, cut = 0, ""
         while (row := fetched.fetchone()) is not None:

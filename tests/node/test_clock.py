@@ -6,7 +6,8 @@ import time
 
 import pytest
 
-from comity.node.clock import Clock, ManualClock, SystemClock
+from comity.node.clock import Clock, SystemClock
+from manual_clock import ManualClock
 
 
 def test_the_system_clock_tells_the_machines_time() -> None:

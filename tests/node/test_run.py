@@ -20,10 +20,9 @@ from api_calls import equip, make, step, submit
 from comity.gossip.transport import Handler
 from comity.node import upkeep
 from comity.node.api.socket_server import open_socket
-from comity.node.clock import ManualClock
+from comity.node.clock import DAY_S
 from comity.node.coalition.cards import write_card
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
-from comity.node.coalition.founding import DAY_S
 from comity.node.core import service
 from comity.node.core.service import Service
 from comity.node.home.home import NODE_KEY, Home
@@ -48,6 +47,7 @@ from houses import (
     sign,
     street,
 )
+from manual_clock import ManualClock
 from memory_store import MemoryStore
 from nodes import Inline, still
 from world import NORTH, SOUTH, World

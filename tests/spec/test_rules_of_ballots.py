@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from comity.attestation.machines.ballots import Choice, Said, may_commit, may_prepare
-from comity.node.clock import ManualClock
 from comity.node.core.core import Core
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingOffer
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.frames import OfferFrame, decode_request
+from manual_clock import ManualClock
 from memory_store import MemoryStore
 from next_epochs import commits, successor
 from world import ENGINES, INSTITUTE, NORTH, SOUTH, START, World

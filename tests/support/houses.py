@@ -27,7 +27,9 @@ from comity.node.client import NodeClient
 from comity.node.clock import SystemClock
 from comity.node.coalition.cards import Card, read_card
 from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
-from comity.node.coalition.founding import NamedPolicy, draft_genesis, require_joinable, sign_draft
+from comity.node.coalition.founding import draft_genesis, sign_draft
+from comity.node.coalition.governance_files import NamedPolicy
+from comity.node.coalition.verifying import require_joinable
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
 from comity.node.home.owner_files import PUBLIC, write_file

@@ -14,13 +14,11 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.listing import seconds_of
 from comity.node.cli.terminal.options import Here, Signer, argument, flag, number, option
-from comity.node.cli.terminal.output import show, show_rows
+from comity.node.cli.terminal.output import Console, show, show_rows
 from comity.node.cli.terminal.words import counted, minute, short, when
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.client.agent_client import AgentClient
     from comity.node.client.agent_forms import AgentCall, AgentCredential, AgentDetails
     from comity.node.signing.agents import Narrowing, Owner

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -22,12 +23,10 @@ from comity.node.cli.terminal.options import (
     number,
     option,
 )
-from comity.node.cli.terminal.output import show, warn
+from comity.node.cli.terminal.output import Console, show, warn
 from comity.node.cli.terminal.words import minute, short, when
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.client.governance_answers import CredentialEntry, RevocationEntry, RevokedRecord
     from comity.node.signing.hand import Hand
     from comity.protocol.envelope import SignedRecord
@@ -288,7 +287,7 @@ def revoke(
 
     The same holder and key lose their credentials in the home's other coalitions, too, unless you give --coalition.
     """
-    from comity.node.signing.credentials import effective_within, revoked, standing_before
+    from comity.node.signing.credentials import awaited_revocation, revoked, standing_before
 
     hand = at.hand().holding(credential)
     before = standing_before(hand, credential)
@@ -303,7 +302,7 @@ def revoke(
         "left": list(before.others),
         "elsewhere": elsewhere,
     } | done
-    reach = effective_within(hand, record.id.hex(), wait) if wait and out is None else None
+    reach = awaited_revocation(hand, record, wait) if wait and out is None else None
     if reach is not None:
         found: Mapping[str, object] = reach
         value |= {each: found[each] for each in ("acknowledged", "missing", "quorum", "effective")}
@@ -337,8 +336,6 @@ def _revoke_counterparts(
     hand: Hand, named: str, reason: str, at: Signer, *, signs: bool
 ) -> list[dict[str, str]]:
     """Revoke what vouches for the same holder and key in other coalitions, or only list it."""
-    from dataclasses import replace
-
     from comity.node.signing.counterparts import counterparts
     from comity.node.signing.credentials import revocation_of
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from comity.node.cli.terminal.commands import command, new_app
+from comity.node.cli.terminal.listing import seconds_of
 from comity.node.cli.terminal.options import (
     JsonOption,
     NodeDaysOption,
@@ -16,13 +17,11 @@ from comity.node.cli.terminal.options import (
     flag,
     option,
 )
-from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.words import counted, short, when
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.maintenance.renewal import Renewed
     from comity.node.signing.hand import Hand
 
@@ -71,14 +70,13 @@ def key_new(
         "encrypted": encrypt,
     }
 
-    def say(out: Console) -> None:
-        out.print(f"Private key: {file}. Keep it, and give it to nobody.")
-        out.print(f"Public key:  {companion(file)}. Ask the organization to issue a credential for it:")
-        out.print(
-            f"  comity credential issue --subject operator/7f3a --kind person --public {companion(file)} ..."
-        )
-
-    show(value, as_json, say)
+    show_lines(
+        value,
+        as_json,
+        f"Private key: {file}. Keep it, and give it to nobody.",
+        f"Public key:  {companion(file)}. Ask the organization to issue a credential for it:",
+        f"  comity credential issue --subject operator/7f3a --kind person --public {companion(file)} ...",
+    )
 
 
 @command(app, "renew", "comity key renew --organization-key FILE")
@@ -160,7 +158,6 @@ def _doubted(since: str) -> int:
     Raises:
         ConfigError: it is not a time, or in the future. Signatures of the thief before that time would count.
     """
-    from comity.node.cli.terminal.listing import seconds_of
     from comity.node.signing.hand import now
 
     doubted = seconds_of("--since", since)

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import Here, argument, flag, option, require_free
-from comity.node.cli.terminal.output import show, warn
+from comity.node.cli.terminal.output import show_lines, warn
 from comity.node.messages.escaping import word
+from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.signing.hand import Hand
@@ -46,7 +47,7 @@ def share(
         f"Each other owner runs this, and deletes the file: comity key take {word(out.name)}",
     )
     value = {"purpose": purpose, "key": key_id(key).hex(), "file": str(out)}
-    show(value, at.as_json, lambda console: console.print(*lines, sep="\n"))
+    show_lines(value, at.as_json, *lines)
 
 
 @command(app, "take", "comity key take study.key")
@@ -58,7 +59,6 @@ def take(
     """Take the key that another owner shares, so that your pseudonyms join theirs."""
     from comity.node.client.value_forms import key_id
     from comity.node.home.data_keys import read_handed, shared_key
-    from comity.protocol.errors import ConfigError
 
     hand = at.hand()
     hand.require_made()
@@ -70,7 +70,7 @@ def take(
         )
     warn(_keep(hand, purpose, coalitions, key), strict=False)
     said = f"Took key {key_id(key).hex()} for the purpose {purpose}. Delete {file}, and make a new backup of the node."
-    show({"purpose": purpose, "key": key_id(key).hex()}, at.as_json, lambda console: console.print(said))
+    show_lines({"purpose": purpose, "key": key_id(key).hex()}, at.as_json, said)
 
 
 def _coalitions(hand: Hand, named: str, purpose: str, *, is_new: bool) -> list[bytes]:
@@ -90,7 +90,7 @@ def _coalitions(hand: Hand, named: str, purpose: str, *, is_new: bool) -> list[b
     if not found or (not named and not is_new and has_only_unbound(hand.home, purpose)):
         return []
     present = (each for each in found if each.belonging.part == "member")
-    partners = [each for each in present if len(epoch_of(each.file.epochs[-1]).members) > 1]
+    partners = [each for each in present if len(each.file.in_force) > 1]
     one = chosen([each.belonging for each in (found if named else partners or found)], named)
     file, ids = next((each.file for each in found if each.belonging == one), None), list[bytes]()
     while file is not None and file.coalition is not None:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import Here, PassphraseOption, option
+from comity.node.client import NodeClient, worker_access
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -28,15 +30,12 @@ def mcp(
     The agent's client starts this command. It finds the node by the file beside the key that ends with `.env`, as
     `comity worker issue --agent` writes it. Without that file it takes the variables of a worker, or else the home.
     """
-    from importlib.util import find_spec
-
     if find_spec("mcp") is None:
         raise ConfigError(
             "this command needs the package mcp. Install it from where Comity was installed: pip install"
             " '/path/to/comity[mcp]'"
         )
     from comity.node.cli.authority.mcp_server import Caller, serve
-    from comity.node.client import NodeClient, worker_access
     from comity.node.client.agent_client import AgentClient
     from comity.node.home.home import find_home
     from comity.node.home.keystore import author_from_key

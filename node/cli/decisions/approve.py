@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -10,7 +9,7 @@ import typer
 
 from comity.node.cli.decisions.intent_words import say_intent
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.errors import NEGATIVE, require_yes
 from comity.node.cli.terminal.options import (
     Here,
     IntentArgument,
@@ -22,12 +21,10 @@ from comity.node.cli.terminal.options import (
     number,
     option,
 )
-from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.output import Console, show
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.attestation.authority.authoring import Author
     from comity.node.client.answers import IntentDetails
     from comity.node.signing.hand import Hand
@@ -106,8 +103,13 @@ def approve(
 
     if not at.as_json:
         show(shown, at.as_json, say)
+    if not yes and not at.can_ask:
+        raise ConfigError(
+            "nothing was signed, because nobody can be asked here: read the intent (comity intent show ID), then "
+            "add --yes"
+        )
     if not yes:
-        _require_yes("Approve this?" if decline is None else "Decline to approve this?", as_json=at.as_json)
+        require_yes("Approve this?" if decline is None else "Decline to approve this?")
     done = hand.deliver(_word(holder, signed_intent, hours, decline), out, publish=out is None)
     done |= {"intent": intent_id, "notes": notes}
     _say_signed(hand, done, out, declined=decline is not None, as_json=at.as_json)
@@ -182,17 +184,6 @@ def _require_declinable(shown: IntentDetails, key: str, credential: str, reason:
         raise ConfigError(
             "this key has approved the intent, and the approval counts: withdraw it first, with --withdraw"
         )
-
-
-def _require_yes(question: str, *, as_json: bool) -> None:
-    """Ask the user to agree before anything is signed."""
-    if as_json or not sys.stdin.isatty():
-        raise ConfigError(
-            "nothing was signed, because nobody can be asked here: read the intent (comity intent show ID), then "
-            "add --yes"
-        )
-    if not typer.confirm(question):
-        raise typer.Exit(NEGATIVE)
 
 
 def _why_in_vain(hand: Hand, intent_id: str, approval: str) -> str:

@@ -6,11 +6,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import JsonOption, argument
-from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.output import Console, show
+from comity.node.client.problems import Refused
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.messages.catalogue import CausePage
 
 app = new_app()
@@ -31,7 +30,6 @@ def cause(
     The command needs no node and no network. If a code belongs to a policy's own rule, ask the author of the policy,
     or see comity coalition show --full.
     """
-    from comity.node.client.problems import Refused
     from comity.node.messages.catalogue import near, pages
 
     if code is None:

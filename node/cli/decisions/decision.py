@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -13,12 +13,9 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.listing import assets_wanted, page_of, show_list
 from comity.node.cli.terminal.options import Here, Lister, argument, flag
-from comity.node.cli.terminal.output import show, table
+from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import minute
-
-if TYPE_CHECKING:
-    from rich.console import Console
 
 app = new_app("decision", "List and show decisions: permits and refusals, with every vote.")
 

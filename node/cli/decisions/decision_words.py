@@ -5,11 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from comity.node.cli.decisions.intent_words import MODES, because, columns_of
+from comity.node.cli.terminal.output import Console
 from comity.node.cli.terminal.words import slot_of, when
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.client.answers import CastVote, DecisionDetails, Term
     from comity.node.messages.catalogue import CausePage, Family
 

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
+from comity.node.cli.terminal.output import Console
 from comity.node.cli.terminal.words import counted, short, slot_of, term, when
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from rich.console import Console
-
     from comity.node.client.reason_answers import (
         DecisionWorkings,
         JudgedClass,

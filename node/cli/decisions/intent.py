@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -31,9 +31,11 @@ from comity.node.cli.terminal.options import (
     number,
     option,
 )
-from comity.node.cli.terminal.output import show, warn
+from comity.node.cli.terminal.output import show, show_lines, warn
 from comity.node.cli.terminal.words import minute
+from comity.node.client import WithdrawalForm
 from comity.protocol.errors import ConfigError
+from comity.protocol.spelling import whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.signing.asking import StepWords
@@ -122,8 +124,6 @@ def explain(
     With --policy the node judges by these policies instead of those in force, before anybody has signed them. Inputs
     that were not made yet are then assumed, with the classes that these policies give them.
     """
-    from dataclasses import asdict
-
     from comity.node.signing.asking import StepWords, step_form
     from comity.node.signing.known_names import wanted_purpose_warnings
 
@@ -168,7 +168,6 @@ def _misnamed(hand: Hand, words: StepWords, drafts: Iterable[Path], *, near_only
     """
     from comity.node.coalition.governance_files import read_policy
     from comity.node.signing.known_names import known_names
-    from comity.protocol.spelling import whole_pattern
 
     known = known_names(hand)
     if known is None:
@@ -227,14 +226,6 @@ def withdraw(at: Here, intent: IntentArgument) -> None:
     effect. A run that is held for the intent ends as canceled. If somebody wants the same again, it is asked for
     anew.
     """
-    from dataclasses import asdict
-
-    from comity.node.client import WithdrawalForm
-
     hand = at.hand()
     said = hand.operator().withdraw_intent(WithdrawalForm(hand.id_of(intent, "intent")))
-    show(
-        asdict(said),
-        at.as_json,
-        lambda out: out.print(f"Withdrawn by {said.revocation}; every member learns of it."),
-    )
+    show_lines(asdict(said), at.as_json, f"Withdrawn by {said.revocation}; every member learns of it.")

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final
 
+from comity.node.cli.terminal.output import Console
 from comity.node.cli.terminal.words import own_name, short, slot_of, term, when
 from comity.node.messages.escaping import named
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.spelling import column_as_written
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from rich.console import Console
-
     from comity.node.client import ExplainAnswer, PermittedOutput
     from comity.node.client.answers import (
         IntentDetails,
@@ -246,7 +244,6 @@ def _say_statement(out: Console, said: IntentDetails) -> None:
         out.print(
             "  the code is this SQL:",
             *(f"    | {line}" for line in given["text"].expandtabs(4).split("\n")),
-            sep="\n",
         )
     if any(source_of(group["asset"]) for group in said["body"]["classes"]):
         out.print("  a permit also serves the agent's further queries on these versions of the tables")

@@ -17,7 +17,7 @@ from comity.node.cli.terminal.options import (
     option,
     require_free,
 )
-from comity.node.cli.terminal.output import show, warn
+from comity.node.cli.terminal.output import show_lines, warn
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ def ticket(
     told, where = f"run {run}" if run else "one run", f"in {out}" if out else "which goes on with it"
     file = str(out) if out else ""
     value = {"ticket": record.id.hex(), "file": file, "credential": held.id.hex(), "warnings": warnings}
-    show(value, at.as_json, lambda console: console.print(f"Ticket {record.id.hex()} for {told}, {where}"))
+    show_lines(value, at.as_json, f"Ticket {record.id.hex()} for {told}, {where}")
 
 
 def _hand_in(hand: Hand, tickets: list[SignedRecord], out: Path | None, *, force: bool) -> None:

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from comity.node.cli.decisions.intent_words import say_waiting
+from comity.node.cli.membership.coalition_proposals import say_proposals
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.listing import page_of, show_list
 from comity.node.cli.terminal.options import Lister
-
-if TYPE_CHECKING:
-    from rich.console import Console
+from comity.node.cli.terminal.output import Console
 
 app = new_app()
 
@@ -23,8 +20,6 @@ def waiting(at: Lister) -> None:
     an approval which its people may give, and steps whose results partners get as soon as somebody agrees. After the
     list come the proposals of another epoch that this organization has not signed.
     """
-    from comity.node.cli.membership.coalition_proposals import say_proposals
-
     hand = at.hand()
     page = page_of(at, "waiting")
 

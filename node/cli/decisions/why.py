@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.decisions.cause import plain_page
 from comity.node.cli.decisions.decision_words import say_decided, say_term
+from comity.node.cli.decisions.decision_workings import say_lines
 from comity.node.cli.decisions.intent_words import MODES, VOTES, because_open, say_ways, slots_of
 from comity.node.cli.decisions.why_column import say_column
-from comity.node.cli.decisions.why_subject import about_subject
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import Here, argument, option
-from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.words import short, when
 from comity.node.messages.escaping import named, visible, word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rich.console import Console
-
     from comity.node.client.answers import ApprovalSummary, IntentDetails, WaitingSummary
     from comity.node.client.forms import ModeForm
     from comity.node.client.reason_answers import BridgeRefusal, ReasonIntent, Reasons
@@ -93,6 +90,8 @@ def why(
     if len(what) > NAME_BYTES_MAX:
         raise ConfigError(f"a name has to have 1 to {NAME_BYTES_MAX} bytes")
     if subject is not None:
+        from comity.node.cli.decisions.why_subject import about_subject
+
         about_subject(at, subject, what)
         return
     if not what:
@@ -384,8 +383,6 @@ def _say_open(out: Console, asked: IntentDetails) -> None:
 
 def _say_evidence(out: Console, asked: IntentDetails) -> None:
     """Print the tier of the evidence. Its checks follow if a device gave it, or if a tier or freshness is missing."""
-    from comity.node.cli.decisions.decision_workings import say_lines
-
     terms = {term["code"] for term in (*asked.get("needs", ()), *asked.get("causes", ()))}
     is_lacking = bool(terms & {"tier", "fresh", "trust_slope"})
     if is_lacking and not asked["evidence"]:

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from comity.node.cli.terminal.output import Console
 from comity.node.cli.terminal.words import term
 from comity.node.messages.escaping import named
 from comity.protocol.spelling import column_as_written
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rich.console import Console
-
     from comity.node.client.answers import VoteCause
     from comity.node.client.reason_answers import ReasonIntent, Reasons
 

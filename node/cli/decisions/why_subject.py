@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 import difflib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import typer
 
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import Here
-from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.words import counted, short, slot_of, when
+from comity.node.client.subject_client import indexed_versions
+from comity.node.client.subject_forms import DecisionInput, SubjectDecision, SubjectReport
+from comity.node.client.subject_index import subject_text
+from comity.node.home.subject_indexes import search
 from comity.node.messages.escaping import named
 from comity.protocol.errors import ConfigError
-
-if TYPE_CHECKING:
-    from rich.console import Console
-
-    from comity.node.client.subject_forms import DecisionInput, SubjectDecision, SubjectReport
 
 INPUTS_SHOWN_MAX: Final = 10
 
@@ -40,10 +39,6 @@ def about_subject(at: Here, subject: str, what: str) -> None:
         ConfigError: the subject is empty, or no version of `what` has an index.
         typer.Exit: an index could not be searched, so the list may be incomplete.
     """
-    from comity.node.client.subject_client import indexed_versions
-    from comity.node.client.subject_index import subject_text
-    from comity.node.home.subject_indexes import search
-
     if not (text := subject_text(subject)):
         raise ConfigError("--subject is empty: give the value that the column of subjects has for the person")
     hand, (asset, at_sign, partition) = at.hand(), what.partition("@")

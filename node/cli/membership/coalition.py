@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from comity.node.cli.membership.coalition_proposals import require_kept
-from comity.node.cli.membership.coalition_sign import renew_certificates, sign_file, undo_signature
 from comity.node.cli.membership.coalition_words import (
     RULE_WARNINGS_MAX,
     say_changes,
@@ -35,19 +34,18 @@ from comity.node.cli.terminal.options import (
     option,
     require_free,
 )
-from comity.node.cli.terminal.output import show, show_rows
+from comity.node.cli.terminal.output import Console, show, show_rows
 from comity.node.cli.terminal.words import short
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.coalition.coalition_file import CoalitionFile
     from comity.node.signing.hand import Hand
 
 app = new_app("coalition", "Found a coalition, sign it, join it, and change it.")
 
+FileArgument = Annotated[Path | None, argument("FILE", "The coalition file. Default: the one in the home.")]
 CardsOption = Annotated[
     list[Path], option("FILE", "The public card of a member's node. Give one for each member.", "--card")
 ]
@@ -104,7 +102,7 @@ def new(
     from comity.node.cli.membership.consequences import newly_shared
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
     from comity.node.coalition.coalition_file import write_coalition
-    from comity.node.coalition.founding import NamedPolicy, draft_genesis, sign_draft
+    from comity.node.coalition.founding import draft_genesis, sign_draft
     from comity.node.coalition.governance_files import read_policies, read_taxonomy, warnings_of
     from comity.node.coalition.governance_names import name_warnings, require_members
     from comity.node.coalition.view import standing_of
@@ -119,9 +117,8 @@ def new(
     members = [each.member for each in cards]
     require_members("--publisher", publisher or (), members)
     author = hand.organization(at.organization_key, None)
-    policies = [NamedPolicy(source.name, source.policy) for source in sources]
     file = draft_genesis(
-        name, cards, classes, policies, author, now(), publishers=publisher or (), quorum=quorum
+        name, cards, classes, sources, author, now(), publishers=publisher or (), quorum=quorum
     )
     warnings = [
         *card_warnings(cards),
@@ -170,6 +167,8 @@ def sign(
 
     With --undo, FILE can also be the id of the draft, if you have deleted the signed file.
     """
+    from comity.node.cli.membership.coalition_sign import renew_certificates, sign_file, undo_signature
+
     if file is None and (undo or out is not None):
         raise ConfigError("--undo and --out need a coalition file: name it")
     if file is None:
@@ -191,9 +190,7 @@ def sign(
 )
 def show_file(
     at: Here,
-    file: Annotated[
-        Path | None, argument("FILE", "The coalition file. Default: the one in the home.")
-    ] = None,
+    file: FileArgument = None,
     full: Annotated[bool, flag("--full", "Print the text of the rules, too.")] = False,
 ) -> None:
     """Show what a coalition file says: who belongs, by which rules, and who has signed.
@@ -203,7 +200,7 @@ def show_file(
     """
     from comity.node.coalition.coalition_file import read_coalition
     from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
-    from comity.node.coalition.view import changes_of, governance_of, newest_epoch, standing_of
+    from comity.node.coalition.view import changes_of, governance_of, standing_of
 
     hand = at.hand()
     if file is not None:
@@ -211,7 +208,7 @@ def show_file(
     given = read_coalition(file) if file is not None else hand.coalition()
     with naming(file or hand.home.coalition):
         standing = standing_of(given)
-        newest = newest_epoch(given)
+        newest = given.newest
         governance = governance_of(given, newest) if newest is not None else None
         changes = changes_of(given)
         warnings, doubts = epoch_warnings(given), rule_warnings(given)
@@ -383,9 +380,7 @@ def merge(
 )
 def roots(
     at: Here,
-    file: Annotated[
-        Path | None, argument("FILE", "The coalition file. Default: the one in the home.")
-    ] = None,
+    file: FileArgument = None,
     epoch: Annotated[
         int | None,
         typer.Option(min=0, metavar="N", help="The number of the epoch to pin. Default: the newest."),
@@ -402,7 +397,7 @@ def roots(
     """
     from comity.attestation.bundles.roots import fingerprint, format_roots
     from comity.node.coalition.coalition_file import read_coalition
-    from comity.node.coalition.founding import verified
+    from comity.node.coalition.verifying import verified
     from comity.node.home.owner_files import PUBLIC, write_file
 
     require_free(out, force=force)
@@ -438,7 +433,6 @@ def list_coalitions(at: Here) -> None:
 
     Other commands take a name or an id of this list with --coalition.
     """
-    from comity.node.coalition.founding import epoch_of
     from comity.node.coalition.memberships import belongings, memberships
 
     hand = at.hand()
@@ -449,7 +443,7 @@ def list_coalitions(at: Here) -> None:
             "coalition": each.belonging.coalition,
             "part": each.belonging.part,
             "epoch": len(each.file.epochs) - 1,
-            "members": [member.id for epoch in each.file.epochs[-1:] for member in epoch_of(epoch).members],
+            "members": list(each.file.in_force),
             "file": str(each.home.coalition),
             "roots": str(each.home.roots),
         }

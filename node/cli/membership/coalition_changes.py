@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-from comity.node.cli.membership.coalition_words import replaced_draft, say_drafted
+from comity.node.cli.membership.coalition_words import say_drafted
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import naming
 from comity.node.cli.terminal.options import (
@@ -19,13 +20,11 @@ from comity.node.cli.terminal.options import (
     option,
     require_free,
 )
-from comity.node.cli.terminal.output import console, show
+from comity.node.cli.terminal.output import Console, show, show_lines, warn
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.attestation.authority.authoring import Author
     from comity.node.coalition.coalition_file import CoalitionFile
     from comity.node.signing.hand import Hand
@@ -34,50 +33,47 @@ app = new_app()
 
 
 def _draft(
+    at: Signer,
     hand: Hand,
-    organization_key: Path | None,
     out: Path,
-    draft: Callable[[CoalitionFile, Author], CoalitionFile],
+    draft: Callable[[CoalitionFile, Author, int], CoalitionFile],
     *,
     force: bool,
     signs: bool = True,
-    tell: bool = True,
 ) -> dict[str, Any]:
-    """Draft the next epoch, sign it, and write it to a file. Return the values that the command prints.
+    """Draft the next epoch, say its consequences, sign it, and write it. Return the values that the command prints.
 
     Args:
+        draft: gets the coalition file of the home, the organization's author, and the time.
         signs: whether this organization still has to sign what `draft` returns.
-        tell: whether the consequences are printed before the draft is signed.
     """
     from comity.node.cli.membership.consequences import consequences
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.coalition_file import write_coalition
     from comity.node.coalition.founding import sign_draft
     from comity.node.coalition.governance_names import epoch_warnings
-    from comity.node.coalition.signed_successors import keep_to_successor
+    from comity.node.coalition.signed_successors import note_drafted
     from comity.node.coalition.view import changes_of, standing_of
     from comity.node.signing.hand import now
 
     held = hand.coalition()
-    author = hand.organization(organization_key, held.coalition)
-    file = draft(held, author)
+    author = hand.organization(at.organization_key, held.coalition)
+    file = draft(held, author, now())
     changes, said = changes_of(file), consequences(hand, file)
-    if tell:
-        for sentence in said:
-            console().print(sentence)
-    warnings: list[Any] = [*epoch_warnings(file)] if signs else []
-    if keep_to_successor(hand.home, author.member, file.draft, drafted_now=True, file=out):
-        warnings.append(replaced_draft(out, len(file.epochs)))
+    for sentence in () if at.as_json else said:
+        Console().print(sentence)
+    warnings = epoch_warnings(file) if signs else []
+    warnings += note_drafted(hand.home, author.member, file, out)
     if signs:
         file = sign_draft(file, author, read_card(hand.home.card), now())
-    standing = standing_of(file)
-    write_coalition(out, file, replace=force)
-    return standing | {
+    value = standing_of(file) | {
         "file": str(out),
         "changes": changes,
         "consequences": said,
         "warnings": warnings,
     }
+    write_coalition(out, file, replace=force)
+    return value
 
 
 @command(
@@ -101,10 +97,8 @@ def admit(
     A new member can get all records, also earlier ones. Do not admit partners to your coalition of one.
     """
     from comity.node.cli.membership.consequences import ALL_RECORDS
-    from comity.node.cli.terminal.output import warn
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
     from comity.node.coalition.successors import draft_successor
-    from comity.node.signing.hand import now
 
     require_free(out, force=force)
     hand = at.hand()
@@ -113,14 +107,7 @@ def admit(
     doubts = card_warnings(cards, hand.coalition().members)
     if len(hand.coalition().members) == 1:
         warn([ALL_RECORDS], strict=False)
-    value = _draft(
-        hand,
-        at.organization_key,
-        out,
-        lambda held, author: draft_successor(held, author, now(), cards=cards),
-        force=force,
-        tell=not at.as_json,
-    )
+    value = _draft(at, hand, out, partial(draft_successor, cards=cards), force=force)
     value["warnings"] = [*doubts, *value["warnings"]]
     show(value, at.as_json, lambda out_: say_drafted(out_, hand, value))
 
@@ -164,20 +151,19 @@ def upgrade(
     from comity.node.coalition.founding import epoch_of
     from comity.node.coalition.governance_names import require_members
     from comity.node.coalition.successors import Changes, draft_successor
-    from comity.node.signing.hand import now
 
     require_free(out, force=force)
     hand = at.hand()
 
-    def draft(held: CoalitionFile, author: Author) -> CoalitionFile:
+    def draft(held: CoalitionFile, author: Author, now: int) -> CoalitionFile:
         newest = held.epochs and epoch_of(held.epochs[-1]).engines == (engine_id(),)
         changes: Changes = {"upgrade": not (newest and (ballots or publisher)), "ballots": ballots}
         if publisher:
-            require_members("--publisher", publisher, [each.id for each in epoch_of(held.epochs[-1]).members])
+            require_members("--publisher", publisher, list(held.in_force))
             changes["publishers"] = publisher
-        return draft_successor(held, author, now(), **changes)
+        return draft_successor(held, author, now, **changes)
 
-    value = _draft(hand, at.organization_key, out, draft, force=force, tell=not at.as_json)
+    value = _draft(at, hand, out, draft, force=force)
     show(value, at.as_json, lambda out_: say_drafted(out_, hand, value))
 
 
@@ -216,29 +202,17 @@ def rekey(
     """
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.organization_keys import draft_keys, read_keys
-    from comity.node.signing.hand import now
 
     require_free(out, force=force)
     hand = at.hand()
     added, signer = read_keys(add or (), hand.passphrase)
     dropped, _ = read_keys(drop or (), hand.passphrase)
-    value = _draft(
-        hand,
-        at.organization_key,
-        out,
-        lambda held, author: draft_keys(
-            held,
-            author,
-            now(),
-            add=added,
-            drop=dropped,
-            signer=signer,
-            voter=read_card(hand.home.card).node_key,
-        ),
-        force=force,
-        signs=False,
-        tell=not at.as_json,
-    )
+
+    def draft(held: CoalitionFile, author: Author, now: int) -> CoalitionFile:
+        voter = read_card(hand.home.card).node_key
+        return draft_keys(held, author, now, add=added, drop=dropped, signer=signer, voter=voter)
+
+    value = _draft(at, hand, out, draft, force=force, signs=False)
 
     def say(out_: Console) -> None:
         say_drafted(out_, hand, value)
@@ -315,33 +289,22 @@ def _leave_at_once(at: Here) -> None:
         )
     write_file(hand.home.left, b"")
 
-    def say(out: Console) -> None:
-        out.print(
-            f"This home has left {file.name}. Its node keeps the records, and takes part in no decision there."
-        )
-        out.print(
-            "Steps that read data of its other members are refused, because these cannot be asked any more."
-        )
-        out.print(f"To come back: comity coalition join {word(hand.home.coalition)}")
-
-    show({"name": file.name, "coalition": hand.coalition_id().hex(), "left": True}, at.as_json, say)
+    show_lines(
+        {"name": file.name, "coalition": hand.coalition_id().hex(), "left": True},
+        at.as_json,
+        f"This home has left {file.name}. Its node keeps the records, and takes part in no decision there.",
+        "Steps that read data of its other members are refused, because these cannot be asked any more.",
+        f"To come back: comity coalition join {word(hand.home.coalition)}",
+    )
 
 
 def _leave(at: Signer, member: str, out: Path, *, force: bool) -> None:
     from comity.node.coalition.founding import epoch_of
     from comity.node.coalition.successors import draft_successor
-    from comity.node.signing.hand import now
 
     require_free(out, force=force)
     hand = at.hand()
-    value = _draft(
-        hand,
-        at.organization_key,
-        out,
-        lambda held, author: draft_successor(held, author, now(), without=member),
-        force=force,
-        tell=not at.as_json,
-    )
+    value = _draft(at, hand, out, partial(draft_successor, without=member), force=force)
     by_ballot = bool(epoch_of(hand.coalition().epochs[-1]).ballot_keys)
 
     def say(out_: Console) -> None:
@@ -382,7 +345,8 @@ def succeed(
     """
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
     from comity.node.coalition.coalition_file import read_coalition, write_coalition
-    from comity.node.coalition.founding import NamedPolicy, draft_genesis, sign_draft
+    from comity.node.coalition.founding import draft_genesis, sign_draft
+    from comity.node.coalition.governance_files import NamedPolicy
     from comity.node.coalition.view import policies_of, standing_of, taxonomy_of
     from comity.node.signing.hand import now
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -10,22 +11,21 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import naming
 from comity.node.cli.terminal.options import Here, argument, number, option
-from comity.node.cli.terminal.output import show, table, warn
+from comity.node.cli.terminal.output import Console, show, table, warn
 from comity.node.cli.terminal.words import counted, when
+from comity.node.client import NodeError
+from comity.node.clock import DAY_S
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import SIGNING_S_MAX
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.client.governance_answers import EpochProposal
     from comity.node.coalition.coalition_file import CoalitionFile
     from comity.node.signing.hand import Hand
 
 app = new_app()
 
-DAY_S: Final = 86_400
 DAYS: Final = 14
 ReasonOption = Annotated[
     str,
@@ -66,7 +66,7 @@ def propose(
     ballots, the nodes choose the epoch as soon as a quorum has signed it. Otherwise all members have to sign.
     """
     from comity.node.coalition.coalition_file import read_coalition
-    from comity.node.coalition.founding import require_author, verified
+    from comity.node.coalition.verifying import require_author, verified
     from comity.node.signing.hand import now
 
     given = read_coalition(file)
@@ -129,7 +129,6 @@ def require_open(hand: Hand, file: CoalitionFile, deed: str) -> None:
     Raises:
         ConfigError: another epoch, or this one, is in force already; or its author has withdrawn the proposal.
     """
-    from comity.node.client import NodeError
     from comity.node.coalition.founding import is_by_ballot
 
     held = hand.coalition() if hand.home.coalition.exists() else None
@@ -174,13 +173,10 @@ def require_kept(hand: Hand, file: Path) -> None:
 
 def hand_in(hand: Hand, file: CoalitionFile, *, until: int = 0, reason: str = "") -> EpochProposal:
     """Give the newest epoch of a file to the running node, with its signatures and the records that it names."""
-    import base64
-
     from comity.node.client.governance_forms import ProposalForm
     from comity.node.coalition.signed_successors import note_sent
-    from comity.node.coalition.view import newest_epoch
 
-    newest = newest_epoch(file)
+    newest = file.newest
     if newest is None:
         raise ConfigError("the file has no epoch")
     held = {record.id for record in hand.coalition().records}
@@ -271,7 +267,6 @@ def say_proposals(out: Console, hand: Hand, found: Sequence[EpochProposal]) -> N
 def _say(out: Console, hand: Hand, said: Any) -> None:
     """Print one proposal, with the next command."""
     from comity.node.maintenance.kept_proposals import proposal_file
-    from comity.node.messages.escaping import word
 
     why = f" ({said['reason']})" if said["reason"] else ""
     out.print(f"Epoch {said['epoch']}, proposed by {said['member']}{why}, {_STATES[said['state']]}.")

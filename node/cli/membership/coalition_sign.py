@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import sys
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import typer
 
-from comity.node.cli.membership.coalition_proposals import require_kept, require_open
+from comity.attestation.authority.authoring import Author
+from comity.node.cli.membership.coalition_proposals import hand_in, require_kept, require_open
 from comity.node.cli.membership.coalition_words import (
     RULE_WARNINGS_MAX,
     say_changes,
@@ -18,32 +19,30 @@ from comity.node.cli.membership.coalition_words import (
     say_standing,
     say_warnings,
 )
-from comity.node.cli.terminal.errors import NEGATIVE, naming
+from comity.node.cli.membership.consequences import consequences
+from comity.node.cli.terminal.errors import NEGATIVE, naming, require_yes
 from comity.node.cli.terminal.invocation import running
 from comity.node.cli.terminal.options import Signer
-from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.words import when
+from comity.node.client import NodeError
+from comity.node.client.coalition_choice import present
+from comity.node.coalition.cards import read_card
+from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
+from comity.node.coalition.founding import certificate_for, sign_draft
+from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
+from comity.node.coalition.memberships import belongings, require_new_name
+from comity.node.coalition.signed_successors import keep_to_successor, take_back, unsent
+from comity.node.coalition.verifying import require_author, verified
+from comity.node.coalition.view import bodies_missing, changes_of, governance_of, standing_of
+from comity.node.maintenance.joining import join_coalition
+from comity.node.maintenance.kept_proposals import proposal_file
+from comity.node.signing.hand import Hand, is_prefix, now
 from comity.protocol.errors import ComityError, ConfigError
-
-if TYPE_CHECKING:
-    from rich.console import Console
-
-    from comity.attestation.authority.authoring import Author
-    from comity.node.coalition.coalition_file import CoalitionFile
-    from comity.node.signing.hand import Hand
+from comity.protocol.records import decode_body
 
 
 def sign_file(at: Signer, file: Path, days: int, out: Path | None, *, yes: bool) -> None:
-    from comity.node.cli.membership.consequences import consequences
-    from comity.node.coalition.cards import read_card
-    from comity.node.coalition.coalition_file import read_coalition, write_coalition
-    from comity.node.coalition.founding import require_author, sign_draft, verified
-    from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
-    from comity.node.coalition.memberships import require_new_name
-    from comity.node.coalition.signed_successors import keep_to_successor
-    from comity.node.coalition.view import changes_of, standing_of
-    from comity.node.maintenance.kept_proposals import proposal_file
-    from comity.node.signing.hand import now
 
     hand = at.hand()
     require_kept(hand, file)
@@ -59,10 +58,9 @@ def sign_file(at: Signer, file: Path, days: int, out: Path | None, *, yes: bool)
         _require_visible(given)
     effects = consequences(hand, given)
     if not at.as_json:
-        show(changes, at.as_json, lambda console: _say_draft(console, given, changes, hand, effects))
-    asks = given.draft is not None and not yes and not at.as_json and sys.stdin.isatty()
-    if asks and not typer.confirm("Sign this?"):
-        raise typer.Exit(NEGATIVE)
+        _say_draft(Console(), given, changes, hand, effects)
+    if given.draft is not None and not yes and at.can_ask:
+        require_yes("Sign this?")
     author = hand.organization(at.organization_key, given.coalition)
     with naming(file):
         keep_to_successor(hand.home, author.member, given.draft, file=out or file)
@@ -108,13 +106,9 @@ def _say_signed(console: Console, value: Any, given: CoalitionFile, hand: Hand) 
 
 def _hand_in(hand: Hand, file: CoalitionFile) -> bool:
     """Give the signature to the running node. Return whether it has it."""
-    from comity.node.cli.membership.coalition_proposals import hand_in
-    from comity.node.client import NodeError
-    from comity.node.coalition.view import newest_epoch
-
     if not hand.home.coalition.exists():
         return False
-    newest = newest_epoch(file)
+    newest = file.newest
     try:
         hand_in(hand, file)
     except NodeError:
@@ -131,8 +125,6 @@ def _require_visible(file: CoalitionFile) -> None:
     Raises:
         ConfigError: they are not.
     """
-    from comity.node.coalition.view import bodies_missing
-
     missing = bodies_missing(file, file.draft) if file.draft is not None else []
     if missing:
         raise ConfigError(
@@ -145,16 +137,9 @@ def _say_draft(
     console: Console, file: CoalitionFile, changes: list[dict[str, Any]], hand: Hand, effects: list[str]
 ) -> None:
     """Print what is about to be signed: all rules for a new member, otherwise what changes in them."""
-    from comity.node.coalition.founding import epoch_of
-    from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
-    from comity.node.coalition.view import governance_of
-
     if file.draft is None:
         return
-    belongs = file.epochs and hand.config().member in {
-        member.id for member in epoch_of(file.epochs[-1]).members
-    }
-    if not belongs:
+    if hand.config().member not in file.in_force:
         say_governance(console, governance_of(file, file.draft))
     if file.epochs:
         say_changes(console, changes, len(file.epochs) - 1)
@@ -168,11 +153,6 @@ def _say_draft(
 
 def renew_certificates(at: Signer, days: int) -> None:
     """Certify the node again in each coalition in which its certificate ends within 30 days."""
-    from dataclasses import replace
-
-    from comity.node.client.coalition_choice import present
-    from comity.node.coalition.memberships import belongings
-
     hand = at.hand()
     if at.coalition or not hand.home.has_several:
         hand.coalition()
@@ -210,12 +190,6 @@ def renew_certificates(at: Signer, days: int) -> None:
 
 
 def _renew(hand: Hand, author: Author, days: int) -> dict[str, Any]:
-    from comity.node.coalition.cards import read_card
-    from comity.node.coalition.coalition_file import write_coalition
-    from comity.node.coalition.founding import certificate_for, sign_draft, verified
-    from comity.node.maintenance.joining import join_coalition
-    from comity.node.signing.hand import now
-    from comity.protocol.records import decode_body
 
     held, card = hand.coalition(), read_card(hand.home.card)
     verified(held)
@@ -233,9 +207,6 @@ def _renew(hand: Hand, author: Author, days: int) -> dict[str, Any]:
 
 def undo_signature(at: Signer, named: Path, *, yes: bool) -> None:
     """Delete a signed file that was never sent, and forget its signature. `named` is the file, or the draft's id."""
-    from comity.node.coalition.signed_successors import take_back, unsent
-    from comity.node.signing.hand import is_prefix
-
     hand = at.hand()
     member = hand.config().member
     is_id = is_prefix(str(named)[:63]) and not named.exists()
@@ -244,11 +215,11 @@ def undo_signature(at: Signer, named: Path, *, yes: bool) -> None:
         "no copy with your signature has left this machine, and no other copy exists. If one does, and all members sign"
         " both drafts, the coalition splits in two"
     )
-    if not yes and (at.as_json or not sys.stdin.isatty()):
+    if not yes and not at.can_ask:
         raise ConfigError(f"nothing was changed. Repeat the command with --yes only if {claim}")
-    if not yes and not typer.confirm(f"Go on only if {claim}. Take the signature back?"):
-        raise typer.Exit(NEGATIVE)
+    if not yes:
+        require_yes(f"Go on only if {claim}. Take the signature back?")
     take_back(hand.home, draft, files)
     deleted = f", and deleted {', '.join(map(str, files))}" if files else ""
     said = f"Took back the signature under the draft {draft[:16]}{deleted}. You can sign another draft now."
-    show({"draft": draft, "deleted": list(map(str, files))}, at.as_json, lambda out: out.print(said))
+    show_lines({"draft": draft, "deleted": list(map(str, files))}, at.as_json, said)

@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.cli.terminal.output import table
+from comity.node.cli.terminal.output import Console, table
 from comity.node.cli.terminal.words import counted, when
 from comity.node.messages.escaping import named
+from comity.protocol.limits import LEASE_S
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
-    from rich.console import Console
-
     from comity.node.signing.hand import Hand
     from comity.protocol.envelope import SignedRecord
 
@@ -92,18 +89,6 @@ def say_warnings(out: Console, warnings: Sequence[Any], most: int | None = None)
         out.print(f"{where}warning: {each['message']} [{each['code']}]{hint}")
     if most is not None and len(warnings) > most:
         out.print(f"{counted(len(warnings) - most, 'more warning')}: comity coalition show FILE --json")
-
-
-def replaced_draft(out: Path, number: int) -> dict[str, Any]:
-    """Return the warning about a draft that replaces another draft of the same epoch."""
-    return {
-        "file": str(out),
-        "line": 0,
-        "column": 0,
-        "code": "draft_replaced",
-        "message": f"another draft of epoch {number} was made here before, and no member signs both",
-        "hint": "if another member has signed the earlier draft, finish that one",
-    }
 
 
 def say_drafted(console: Console, hand: Hand, value: Any) -> None:
@@ -301,7 +286,6 @@ def say_slow_draft(out: Console, epoch: SignedRecord | None) -> None:
     from comity.node.coalition.founding import epoch_of
     from comity.node.signing.hand import now
     from comity.protocol.editions import BOUNDS, engine_for
-    from comity.protocol.limits import LEASE_S
 
     if epoch is None or epoch.header.number == 0:
         return

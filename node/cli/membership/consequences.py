@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from comity.attestation.authority.signing import key_id
 from comity.node.cli.terminal.words import counted
+from comity.node.client import NodeError
+from comity.node.client.problems import first_of
+from comity.node.client.selections import LIMIT_MAX, Selection
+from comity.node.coalition.coalition_file import CoalitionFile
+from comity.node.coalition.founding import epoch_of
+from comity.node.coalition.memberships import taken_part_in
+from comity.node.coalition.tolerance import tolerance
+from comity.node.coalition.view import policies_of
+from comity.node.signing.hand import Hand
+from comity.protocol.envelope import SignedRecord
+from comity.protocol.errors import ConfigError
+from comity.protocol.governance import Epoch
 from comity.protocol.identifiers import pattern_matches
-
-if TYPE_CHECKING:
-    from comity.node.coalition.coalition_file import CoalitionFile
-    from comity.node.signing.hand import Hand
-    from comity.protocol.envelope import SignedRecord
-    from comity.protocol.governance import Epoch
 
 ALL_RECORDS: Final = (
     "this is your coalition of one. A partner that you admit can get all of its records, also earlier ones: the names,"
@@ -23,9 +30,6 @@ _STAY: Final = "Its versions stay valid, and bundles that hold them verify."
 
 def consequences(hand: Hand, file: CoalitionFile) -> list[str]:
     """The sentences to read before one signs the draft in a file."""
-    from comity.node.coalition.founding import epoch_of
-    from comity.node.coalition.tolerance import tolerance
-
     if file.draft is None or not file.epochs:
         return newly_shared(hand, file)
     before, after = epoch_of(file.epochs[-1]), epoch_of(file.draft)
@@ -54,12 +58,6 @@ def consequences(hand: Hand, file: CoalitionFile) -> list[str]:
 
 def newly_shared(hand: Hand, file: CoalitionFile) -> list[str]:
     """A sentence about internal assets that partners would decide on under the draft in a file."""
-    from comity.node.client import NodeError
-    from comity.node.client.problems import first_of
-    from comity.node.client.selections import LIMIT_MAX, Selection
-    from comity.node.coalition.memberships import taken_part_in
-    from comity.node.coalition.view import policies_of
-    from comity.protocol.errors import ConfigError
 
     def covers(epoch: SignedRecord, asset: str) -> bool:
         return any(
@@ -81,8 +79,6 @@ def newly_shared(hand: Hand, file: CoalitionFile) -> list[str]:
 
 def _renewals(hand: Hand, file: CoalitionFile, before: Epoch, after: Epoch) -> list[str]:
     """The effects on votes, if the draft drops the key that certified a node."""
-    from comity.attestation.authority.signing import key_id
-
     had = {member.id: set(member.keys) for member in before.members}
     certified = {(record.header.member, record.header.key) for record in file.of_kind("node_certificate")}
     said: list[str] = []
@@ -109,19 +105,15 @@ def _renewals(hand: Hand, file: CoalitionFile, before: Epoch, after: Epoch) -> l
 
 def departures(hand: Hand, file: CoalitionFile) -> list[str]:
     """The effects of the draft in a file on the data of members that it leaves out, and on this organization."""
-    from comity.node.coalition.founding import epoch_of
-
     if file.draft is None or not file.epochs:
         return []
     staying = {member.id for member in epoch_of(file.draft).members}
-    leaving = [member.id for member in epoch_of(file.epochs[-1]).members if member.id not in staying]
+    leaving = [member for member in file.in_force if member not in staying]
     return [sentence for member in leaving for sentence in _of_departure(hand, member)]
 
 
 def _of_departure(hand: Hand, member: str) -> list[str]:
     """The effects on the data, the consent, the credentials and the open intents of a member that leaves."""
-    from comity.node.client import NodeError
-
     general = [
         f"{member} makes no new versions. {_STAY}",
         f"Credentials that {member} issued end, and nobody votes on its intents.",

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import Here
-from comity.node.cli.terminal.output import show
-
-if TYPE_CHECKING:
-    from rich.console import Console
+from comity.node.cli.terminal.output import Console, show
 
 app = new_app("config", "Check the settings of a node.")
 

@@ -14,14 +14,13 @@ import typer
 from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposals
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import Here, argument, option
-from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.output import Console, show
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER, local_node_for
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
+from comity.protocol.identifiers import sha256
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.home.home import Home
     from comity.node.maintenance.new_home import NewHome
 
@@ -71,7 +70,7 @@ def init(
             f"{home.path} has a node already, and nothing was changed. To write rules for a project: comity policy"
             f" template {RULES_FOLDER} --dagster ."
         )
-    named = member or _asked(as_json=at.as_json)
+    named = member or _asked(at)
     if "." not in named:
         raise ConfigError(
             f"{named} has no dot. An organization is named by its domain, such as clinic-north.example, and cannot"
@@ -95,42 +94,36 @@ def init(
     show(value, at.as_json, lambda out: _say_made(out, value, home))
 
 
-def _asked(*, as_json: bool) -> str:
+def _asked(at: Here) -> str:
     """Ask for the organization's name.
 
     Raises:
         ConfigError: nobody can answer.
     """
-    if as_json or not sys.stdin.isatty():
+    if not at.can_ask:
         raise ConfigError("name your organization by its domain: comity init clinic-north.example")
     return str(typer.prompt("The domain of your organization, e.g. clinic-north.example")).strip()
 
 
 def _free_address(member: str) -> str:
     """An address of this machine. The port follows from the name, because the node of another home may not run yet."""
-    from comity.node.dev.founding import LOOPBACK, free_ports, require_free_port
-    from comity.protocol.identifiers import sha256
+    from comity.node.dev.founding import LOOPBACK, free_ports
+    from comity.node.home.address import bind_problem
 
     port = PORTS[int.from_bytes(sha256(member.encode(errors="replace"))[:4]) % len(PORTS)]
-    try:
-        require_free_port(port, "")
-    except ConfigError:
-        return f"{LOOPBACK}:{free_ports(1)[0]}"
-    return f"{LOOPBACK}:{port}"
+    return f"{LOOPBACK}:{port if bind_problem(LOOPBACK, port) is None else free_ports(1)[0]}"
 
 
 def _found(home: Home, wanted: NewHome, policy: Path, taxonomy: Path) -> None:
     """Make the home, and found a coalition of one under the rules of a folder."""
-    from comity.node.coalition.founding import NamedPolicy
     from comity.node.coalition.governance_files import read_policies, read_taxonomy
     from comity.node.maintenance.new_coalition import NewCoalition, found_coalition
 
     classes, (source,) = read_taxonomy(taxonomy), read_policies([policy])
     # The steps of today keep their purpose when the policy gets another one.
     purpose = source.policy.purposes[0].name if source.policy.purposes else ""
-    policies = [NamedPolicy(source.name, source.policy)]
     classes_held = (classes.classes[0].name,)
-    coalition = NewCoalition(wanted.member, classes, policies, classes_held, consents=False)
+    coalition = NewCoalition(wanted.member, classes, [source], classes_held, consents=False)
     is_new = home.is_free()
     try:
         found_coalition(coalition, [(home, replace(wanted, purpose=purpose))])

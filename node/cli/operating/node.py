@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import gc
 import importlib.util
+import os
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from comity import __version__
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import (
     Here,
@@ -20,12 +23,10 @@ from comity.node.cli.terminal.options import (
     hand_of,
     option,
 )
-from comity.node.cli.terminal.output import print_json, show
+from comity.node.cli.terminal.output import Console, print_json, show
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.coalition.cards import Card
     from comity.node.home.home import Home
     from comity.node.run import HomeContents, MakeTransport, Ready
@@ -169,8 +170,6 @@ def start(
     words if it goes to a terminal (`log_format`). It never contains bodies, tokens or keys. In another terminal,
     `comity node status` shows which members the node reaches.
     """
-    import os
-
     from comity.node.client.process_lock import hold_process_lock
 
     place = at.hand().home
@@ -218,11 +217,10 @@ def start(
 def transport_for(house: HomeContents) -> MakeTransport:
     """Return what connects a node with other members: libp2p. A coalition of one also works without that package."""
     from comity.gossip.no_peers import NoPeers
-    from comity.node.coalition.founding import epoch_of
     from comity.node.run import libp2p_transport
 
     files = [each.file for each in (house, *house.further) if not each.is_past]
-    is_alone = all(file.epochs and len(epoch_of(file.epochs[-1]).members) == 1 for file in files)
+    is_alone = all(len(file.in_force) == 1 for file in files)
     if is_alone and importlib.util.find_spec("libp2p") is None:
         return lambda _house, _handler: NoPeers()
     return libp2p_transport
@@ -240,11 +238,8 @@ def _begin_log(home: Home, file: Path | None) -> None:
     Raises:
         ConfigError: the home or its settings are not sound, or the file cannot be written.
     """
-    import sys
-
     import structlog
 
-    from comity import __version__
     from comity.node.home.config import read_config
     from comity.node.telemetry.log_lines import RotatedFile, configure_log
     from comity.node.telemetry.signals import outlast_signals

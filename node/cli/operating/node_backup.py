@@ -7,11 +7,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
-import typer
-
 from comity.node.cli.authority.key import renewed_value, say_renewed
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.errors import require_yes
 from comity.node.cli.terminal.options import (
     ForceOption,
     Here,
@@ -24,14 +22,13 @@ from comity.node.cli.terminal.options import (
     flag,
     hand_of,
 )
-from comity.node.cli.terminal.output import console, show
+from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import short, when
 from comity.protocol.errors import ConfigError
+from comity.protocol.spelling import assets_as_written
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.maintenance.restores import AfterRestore
     from comity.node.signing.hand import Hand
 
@@ -70,14 +67,13 @@ def backup(
         "files": sorted(made.files),
     }
 
-    def say(out: Console) -> None:
-        out.print(f"Wrote {file}: {made.node} as of {when(made.made)}, {size / MIB:.1f} MiB.")
-        out.print(
-            "The backup has no key that signs. To restore a node from it, you also need the organization's key:"
-        )
-        out.print(f"  comity node restore {file} HOME --organization-key FILE")
-
-    show(value, at.as_json, say)
+    show_lines(
+        value,
+        at.as_json,
+        f"Wrote {file}: {made.node} as of {when(made.made)}, {size / MIB:.1f} MiB.",
+        "The backup has no key that signs. To restore a node from it, you also need the organization's key:",
+        f"  comity node restore {file} HOME --organization-key FILE",
+    )
 
 
 @command(
@@ -176,10 +172,9 @@ def _confirm(hand: Hand, *, as_json: bool) -> None:
     hand.require_made()
     found = after_restore(hand.home)
     if not as_json:
-        _say_after_restore(console(), hand, found)
-        asks = bool(found.lists or found.credentials) and sys.stdin.isatty()
-        if asks and not typer.confirm("Is each list up to date, and may each credential count again?"):
-            raise typer.Exit(NEGATIVE)
+        _say_after_restore(Console(), hand, found)
+        if (found.lists or found.credentials) and sys.stdin.isatty():
+            require_yes("Is each list up to date, and may each credential count again?")
     is_new = confirm(hand.home)
     said = (
         "Confirmed: the lists and credentials that waited count again."
@@ -187,12 +182,11 @@ def _confirm(hand: Hand, *, as_json: bool) -> None:
         else "Nothing waits for a confirmation in this home."
     )
     value = {"home": str(hand.home.path), "confirmed": is_new} | asdict(found)
-    show(value, as_json, lambda out: out.print(said))
+    show_lines(value, as_json, said)
 
 
 def _say_after_restore(out: Console, hand: Hand, found: AfterRestore) -> None:
     from comity.node.maintenance.restores import revoking
-    from comity.protocol.spelling import assets_as_written
 
     for sentence in found.undone:
         out.print(sentence)

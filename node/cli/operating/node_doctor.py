@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Final
 
 import typer
@@ -11,11 +12,10 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.invocation import Verbatim, local_home
 from comity.node.cli.terminal.options import Here
-from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.output import Console, show
+from comity.node.clock import SystemClock
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.maintenance.doctor_findings import DoctorFinding
 
 app = new_app()
@@ -30,9 +30,6 @@ def doctor(at: Here) -> None:
     The command works whether the node runs or not. Checks that need a running node are otherwise not tried. Status 1
     if something is wrong; a warning alone gives 0.
     """
-    from dataclasses import asdict
-
-    from comity.node.clock import SystemClock
     from comity.node.home.home import find_home
     from comity.node.maintenance.doctor import examine
 

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import sys
-from typing import TYPE_CHECKING, Annotated, Any, Final
-
-import typer
+from typing import Annotated, Any, Final
 
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.errors import require_yes
 from comity.node.cli.terminal.options import Here, flag, number
-from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, when
-
-if TYPE_CHECKING:
-    from rich.console import Console
+from comity.node.clock import DAY_S
+from comity.protocol.errors import ConfigError
 
 app = new_app()
 
@@ -44,8 +40,7 @@ def prune(
     """
     from comity.node.home.config import read_config
     from comity.node.maintenance.pruning import carry_out, open_store, plan
-    from comity.node.signing.hand import DAY_S, now
-    from comity.protocol.errors import ConfigError
+    from comity.node.signing.hand import now
 
     home = at.hand().home
     path = home.store_at(read_config(home.config).store)
@@ -67,14 +62,14 @@ def prune(
             "removed": False,
         }
         if not at.as_json:
-            show(value, at.as_json, lambda out: _say(out, value))
-        if not yes and (at.as_json or not planned.records or not store.is_free or not sys.stdin.isatty()):
+            _say(Console(), value)
+        if not yes and not (at.can_ask and planned.records and store.is_free):
             left = f"Nothing was removed. To remove them, {'add --yes' if store.is_free else 'stop the node first'}."
             end = left if planned.records else "There is nothing to remove."
-            show(value, at.as_json, lambda out: out.print(end))
+            show_lines(value, at.as_json, end)
             return
-        if not yes and not typer.confirm("Remove them?"):
-            raise typer.Exit(NEGATIVE)
+        if not yes:
+            require_yes("Remove them?")
         with work("removing records", as_json=at.as_json):
             compacted = carry_out(store, planned)
     value |= {"removed": True, "store_bytes": path.stat().st_size, "compacted": compacted}

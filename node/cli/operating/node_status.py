@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
@@ -10,15 +11,12 @@ import typer
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE, fail
 from comity.node.cli.terminal.options import Here, number
-from comity.node.cli.terminal.output import show, table
+from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, short, term, when
+from comity.node.client import NodeError, NodeNotRunningError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rich.console import Console
-
     from comity.node.client import NodeClient
     from comity.node.client.answers import Misbehaviour, NodeStatus
 
@@ -45,7 +43,6 @@ def status(
     ] = 30.0,
 ) -> None:
     """Show the state of the node: which members it reaches, whether a decision is possible, and what is open."""
-    from comity.node.client import NodeError
     from comity.node.core.reach import OUT
 
     try:
@@ -78,7 +75,6 @@ def awaited_status(
     Args:
         told: is called with the reason for the wait.
     """
-    from comity.node.client import NodeNotRunningError
     from comity.node.client.node_errors import NodeStartingError
 
     deadline = time.monotonic() + within_s

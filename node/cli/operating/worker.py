@@ -5,19 +5,22 @@ from __future__ import annotations
 import time
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import Here, JsonOption, argument, flag, number, option
-from comity.node.cli.terminal.output import show, show_rows, warn
+from comity.node.cli.terminal.output import show_lines, show_rows, warn
 from comity.node.cli.terminal.words import when
+from comity.node.client import NodeClient, worker_access
+from comity.node.clock import DAY_S
+from comity.protocol.errors import ConfigError
+from comity.protocol.spelling import whole_pattern
 
 if TYPE_CHECKING:
     from comity.node.signing.hand import Hand
 
 app = new_app("worker", "Let programs on other hosts, or of other users, run governed steps.")
 
-DAY_S: Final = 86_400
 
 NameArgument = Annotated[str, argument("NAME", "The name of the worker, such as etl-1.")]
 
@@ -52,12 +55,11 @@ def issue(
     The lines are ready for a file with variables, or for a secret of Kubernetes. The node must serve
     workers: set `listen` in the table `workers` of its node.toml. The token is in force at once, and is shown only now.
     """
-    from comity.node.home.address import host_and_port
+    from comity.node.home.address import bind_problem, host_and_port
     from comity.node.home.config import read_config
     from comity.node.home.owner_files import write_file
     from comity.node.home.worker_certificates import names_of, trusted_by_workers
     from comity.node.home.workers import issue as issue_token
-    from comity.protocol.errors import ConfigError
 
     if bool(asset) == agent:
         raise ConfigError("give either --asset PATTERN, for steps, or --agent, for `comity mcp`")
@@ -92,17 +94,16 @@ def issue(
     if out is not None:
         write_file(out, "\n".join((*lines, "")).encode(), replace=False)
         lines = [f"{out} has the variables of {name}. The token is stored nowhere else."]
-    if _is_free(config.workers_listen):
+    if bind_problem(*host_and_port(config.workers_listen)) is None:
         # Standard output may be the file of the variables, so the line is a comment there.
         idle = f"No node listens on {config.workers_listen} yet: start the node, or restart it."
         lines.append(idle if out is not None else f"# {idle}")
-    show(value, at.as_json, lambda console: console.print(*lines, sep="\n"))
+    show_lines(value, at.as_json, *lines)
 
 
 def _patterns(hand: Hand, given: list[str]) -> tuple[tuple[str, ...], list[str]]:
     """Return whole patterns of assets, and the printed warnings about those that no policy knows."""
     from comity.node.signing.known_names import known_names
-    from comity.protocol.spelling import whole_pattern
 
     whole = partial(whole_pattern, member=hand.config().member, domains=hand.domains(), of_everybody=True)
     assets, known = tuple(dict.fromkeys(map(whole, given))), known_names(hand)
@@ -111,23 +112,13 @@ def _patterns(hand: Hand, given: list[str]) -> tuple[tuple[str, ...], list[str]]
     return assets, warnings
 
 
-def _is_free(listen: str) -> bool:
-    from comity.node.home.address import host_and_port
-    from comity.node.maintenance.doctor_machine import bind_problem
-
-    address, port = host_and_port(listen)
-    return bind_problem("ip6" if ":" in address else "ip4", address, port) is None
-
-
 @command(app, "check", "comity worker check")
 def check(*, as_json: JsonOption = False) -> None:
     """Check that this worker reaches its node, with the three variables in its environment.
 
     The command compares the certificate of the node and its answer to the token. It asks for no step.
     """
-    from comity.node.client import NodeClient, worker_access
     from comity.node.client.connections import NODE_VARIABLE
-    from comity.protocol.errors import ConfigError
 
     access = worker_access()
     if access is None:
@@ -136,10 +127,10 @@ def check(*, as_json: JsonOption = False) -> None:
             " `comity worker issue` prints"
         )
     member = NodeClient.of_worker(access).governed_assets().member
-    show(
+    show_lines(
         {"node": access.node, "member": member},
         as_json,
-        lambda out: out.print(f"The node of {member} answers at {access.node}, and the token is in force."),
+        f"The node of {member} answers at {access.node}, and the token is in force.",
     )
 
 
@@ -180,4 +171,4 @@ def revoke(at: Here, name: NameArgument) -> None:
     from comity.node.home.workers import revoke as revoke_token
 
     revoke_token(at.hand().home, name)
-    show({"name": name}, at.as_json, lambda out: out.print(f"The token of {name} is revoked."))
+    show_lines({"name": name}, at.as_json, f"The token of {name} is revoked.")

@@ -6,21 +6,23 @@ import difflib
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
+import msgspec
 import typer
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.listing import seconds_of
 from comity.node.cli.terminal.options import Here, flag, option
-from comity.node.cli.terminal.output import show, warn
+from comity.node.cli.terminal.output import Console, show, warn
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted
+from comity.node.clock import DAY_S
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
+from comity.protocol.identifiers import pattern_matches
+from comity.protocol.spelling import whole_pattern
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.audit.coverage import Coverage
     from comity.node.audit.page import Audit
     from comity.node.audit.past import Past
@@ -28,7 +30,6 @@ if TYPE_CHECKING:
     from comity.node.store.history import History
 
 app = new_app()
-DAY_S: Final = 86_400
 SAID_MAX: Final = 20
 """Findings that are printed. The page and `--json` have more."""
 Since = Annotated[str, option("TIME", "The first day or moment, in UTC: 2026-11-01, or 2026-11-01T18:00:00.")]
@@ -86,7 +87,6 @@ def audit(
     from comity.node.audit.question import Question
     from comity.node.audit.report import Writer
     from comity.node.audit.sources import sources
-    from comity.protocol.spelling import whole_pattern
 
     hand, names = at.hand(), names or bool(person)
     with sources(hand, names=names) as given:
@@ -124,7 +124,7 @@ def _say_written(out: Path, report: Audit, unproved: int, *, as_json: bool) -> N
     from comity.node.audit.report import PAGE
 
     def say(console: Console) -> None:
-        console.print(f"Wrote {out}: {rows_in_words(report.totals)}.", f"Read {out / PAGE}.", sep="\n")
+        console.print(f"Wrote {out}: {rows_in_words(report.totals)}.", f"Read {out / PAGE}.")
         say_coverage(console, report.coverage)
         if unproved:
             console.print(f"No bundle proves {counted(unproved, 'row')}. docs/audit.md names the reasons.")
@@ -153,7 +153,6 @@ def _require_known(question: Question) -> None:
 def _unknown_names(question: Question, past: Past, store: History) -> list[str]:
     """Warnings about conditions that name nothing known. A mistyped one would give an empty report."""
     from comity.node.audit.question import is_named
-    from comity.protocol.identifiers import pattern_matches
 
     policies = [each.body for (kind, _), each in past.governing.items() if kind == "policy"]
     rules = [rule for policy in policies for rule in policy.assets]
@@ -193,7 +192,6 @@ def rows_in_words(totals: dict[str, int]) -> str:
 
 
 def coverage_value(coverage: Coverage) -> dict[str, Any]:
-    import msgspec
 
     return {"complete": coverage.is_complete, **msgspec.structs.asdict(coverage)}
 

@@ -19,14 +19,12 @@ from comity.node.cli.terminal.options import (
     option,
     require_free,
 )
-from comity.node.cli.terminal.output import show, table, warn
+from comity.node.cli.terminal.output import Console, show, show_lines, table, warn
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, minute, short, slot_of, term, when
 from comity.node.messages.escaping import named, word
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.client.version_answers import Lineage, MadeVersion, PartitionList
     from comity.protocol.bundle import Bundle
 
@@ -293,10 +291,7 @@ def carry(
         client.submit_record(note.encoded())
     value = {"carried": len(notes), "notes": [note.id.hex() for note in notes]}
 
-    def say(out: Console) -> None:
-        out.print(f"{counted(len(notes), 'version')} named after the old coalition's.")
-
-    show(value, at.as_json, say)
+    show_lines(value, at.as_json, f"{counted(len(notes), 'version')} named after the old coalition's.")
 
 
 def _target_of(bundle: Bundle) -> str:

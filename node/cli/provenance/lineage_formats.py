@@ -6,13 +6,14 @@ from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.cli.terminal.output import show
+import msgspec
+
+from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.words import counted, short
 from comity.node.messages.escaping import named
+from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.signing.hand import Hand
     from comity.protocol.bundle import Bundle
 
@@ -33,13 +34,10 @@ def export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: boo
     Raises:
         ConfigError: the format has nothing to say about the target, or the file cannot be written.
     """
-    import msgspec
-
     from comity.node.formats import dsse, in_toto, prov
     from comity.node.home.home import NODE_KEY
     from comity.node.home.keystore import load_key
     from comity.node.home.owner_files import PUBLIC, write_file
-    from comity.protocol.errors import ConfigError
 
     lines: list[Any]
     keys: list[dict[str, str]] = []
@@ -65,7 +63,7 @@ def export_as(form: Format, bundle: Bundle, hand: Hand, out: Path, *, force: boo
     def say(console: Console) -> None:
         console.print(f"Wrote {out}: {written}.")
         for each in keys if form is Format.IN_TOTO else ():
-            console.print(f"Public key (Ed25519): {each['public']}", f"Key id: {each['id']}", sep="\n")
+            console.print(f"Public key (Ed25519): {each['public']}", f"Key id: {each['id']}")
         for each in left_out[:LEFT_OUT_MAX]:
             console.print(f"{_why(each)}.")
         if len(left_out) > LEFT_OUT_MAX:

@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
+import msgspec
 import typer
 
 from comity.node.cli.provenance.audit import SAID_MAX, Names, Since, Until, period_of
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import Here, option
-from comity.node.cli.terminal.output import show, table
+from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, short
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
-
-if TYPE_CHECKING:
-    from rich.console import Console
-
 
 app = new_app()
 
@@ -81,7 +78,6 @@ def usage(
 
 
 def _compare(at: Here, folder: Path) -> None:
-    import msgspec
 
     from comity.attestation.bundles.roots import Roots
     from comity.node.audit.folder import STATEMENT, decoded, verified_statement

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Annotated, Final
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.listing import seconds_of
 from comity.node.cli.terminal.options import Here, argument, flag, option
-from comity.node.cli.terminal.output import show, table
+from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, minute, own_name, slot_of, when
+from comity.node.client.problems import first_of
+from comity.protocol.limits import INT_MAX
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.client.version_answers import AssetsMade, AssetUse, AssetUses, PartnerCopy
 
 EVERY: Final = {"*": "every member"}
@@ -52,8 +52,6 @@ def uses(
     of the local node, and ends with what they cannot tell. If somebody reads the data without Comity, there is no
     record.
     """
-    from comity.protocol.limits import INT_MAX
-
     begin, end = seconds_of("--since", since), seconds_of("--before", before) or INT_MAX
     hand = at.hand()
     reader, own = hand.reader(), hand.config().member
@@ -122,7 +120,6 @@ def _say_copies(out: Console, said: AssetUses) -> None:
 
 
 def _say_made(out: Console, said: AssetsMade, own: str) -> None:
-    from comity.node.client.problems import first_of
 
     table(
         out,

@@ -19,14 +19,13 @@ from comity.node.cli.terminal.options import (
     flag,
     option,
 )
-from comity.node.cli.terminal.output import show, table
+from comity.node.cli.terminal.output import Console, show, show_lines, table
 from comity.node.cli.terminal.words import short, slot_of, when
+from comity.node.client import TermForm, VerificationForm, WithdrawalForm
 from comity.node.messages.escaping import named
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.client import NodeClient, TermForm
     from comity.node.client.version_answers import VersionReport
 
@@ -72,8 +71,6 @@ def publish(
     nobody may use the version any more, its writer's node withdraws it, and what was made from it is marked. A failed
     verification by another member is kept, and has no effect.
     """
-    from comity.node.client import VerificationForm
-
     if failed and passed:
         raise ConfigError("--failed and --passed exclude each other: give one of them, not both")
     if not (failed or passed or file):
@@ -114,23 +111,21 @@ def _say_others(version: str, found: TermForm, *, as_json: bool) -> None:
     """Print that a file differs from a version. This is about the file, so nobody else learns of it."""
     value = {"actuation": version, "outcome": "differs", "published": False, "checks": [asdict(found)]}
 
-    def say(out: Console) -> None:
-        out.print(f"{found.message}. Nothing was published.")
-        out.print("If this is the file of that version and it was changed, report that with --failed.")
-
-    show(value, as_json, say)
+    show_lines(
+        value,
+        as_json,
+        f"{found.message}. Nothing was published.",
+        "If this is the file of that version and it was changed, report that with --failed.",
+    )
 
 
 def _term(code: str) -> TermForm:
-    from comity.node.client import TermForm
 
     return TermForm(code)
 
 
 def _compared(reader: NodeClient, name: str, partition: str | None, file: Path) -> tuple[str, list[TermForm]]:
     """Return the id of the version that is meant, and how a file differs from its record."""
-    from comity.node.client import TermForm
-
     digest, size = _digest_of(file)
     found = reader.lineage(name, partition)
     if "partitions" in found:
@@ -217,13 +212,7 @@ def withdraw(
     If the writer's node has taken the version back because of the report, that stays so, and what was made from the
     version stays marked. Otherwise the effects of the report end.
     """
-    from comity.node.client import WithdrawalForm
-
     hand = at.hand()
     whole = hand.id_of(record, "verification", "observation")
     said = hand.operator().withdraw_verification(WithdrawalForm(whole))
-    show(
-        asdict(said),
-        at.as_json,
-        lambda out: out.print(f"Withdrawn by {said.revocation}; every member learns of it."),
-    )
+    show_lines(asdict(said), at.as_json, f"Withdrawn by {said.revocation}; every member learns of it.")

@@ -13,13 +13,14 @@ from comity.node.cli.provenance.audit import SAID_MAX, coverage_value, rows_in_w
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import JsonOption, argument, option
-from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, short, when
+from comity.node.client.problems import Refused
+from comity.protocol.errors import DecodeError, VerificationError
+from comity.protocol.limits import BUNDLE_BYTES_MAX
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.attestation.bundles.offline import Report
     from comity.attestation.bundles.roots import Roots
 
@@ -59,10 +60,7 @@ def verify(
     member has: `comity coalition roots --epoch N`.
     """
     from comity.attestation.bundles.roots import parse_roots, require_fingerprint
-    from comity.node.client.problems import Refused
     from comity.node.home.owner_files import read_file
-    from comity.protocol.errors import VerificationError
-    from comity.protocol.limits import BUNDLE_BYTES_MAX
 
     path = roots or bundle / "roots.toml"
     if roots is None and not path.exists():
@@ -90,8 +88,6 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
     from comity.attestation.bundles.offline import verify_bundle
     from comity.attestation.bundles.roots import fingerprint
     from comity.node.home.owner_files import read_file
-    from comity.protocol.errors import DecodeError
-    from comity.protocol.limits import BUNDLE_BYTES_MAX
 
     found = fingerprint(pinned).hex()
     data, _ = read_file(bundle, BUNDLE_BYTES_MAX)

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import Here, argument
-from comity.node.cli.terminal.output import show, table, warn
+from comity.node.cli.terminal.output import Console, show, table, warn
 from comity.node.cli.terminal.words import counted, minute
+from comity.protocol.identifiers import member_of
+from comity.protocol.spelling import whole_pattern
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.client.version_answers import WithheldRows
 
 VALUES_SHOWN_MAX: Final = 10
@@ -32,8 +32,6 @@ def withheld(
     are not listed.
     """
     from comity.node.signing.known_names import known_names
-    from comity.protocol.identifiers import member_of
-    from comity.protocol.spelling import whole_pattern
 
     hand = at.hand()
     client, member = hand.operator(), hand.config().member

@@ -16,13 +16,11 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.listing import seconds_of
 from comity.node.cli.terminal.options import JsonOption, argument, option
-from comity.node.cli.terminal.output import Json, show
+from comity.node.cli.terminal.output import Console, Json, show
 from comity.node.cli.terminal.words import when
 from comity.protocol.errors import ConfigError, DecodeError
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.protocol.evidence import Hardware, Quoted
 
 app = new_app("evidence", "Check the evidence of a TPM or a confidential machine.")

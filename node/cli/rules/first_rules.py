@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from comity.node.cli.terminal.options import option
-from comity.node.cli.terminal.output import table
+from comity.node.cli.terminal.output import Console, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted
 from comity.node.client.local_node import POLICY_FILE
@@ -14,8 +14,6 @@ from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.dev.dagster_processes import Location
 
 _SIGNS: Final = ("workspace.yaml", "definitions.py", "dg.toml", "pyproject.toml")

@@ -4,28 +4,29 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
+from collections.abc import Callable, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
+import msgspec
+
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import Here, argument, number, option
-from comity.node.cli.terminal.output import show, warn
+from comity.node.cli.terminal.output import Console, show, show_lines, warn
 from comity.node.cli.terminal.words import counted, when
 from comity.node.client.problems import first_of
+from comity.node.clock import DAY_S
 from comity.node.messages.escaping import visible_word
+from comity.protocol.identifiers import pattern_matches
+from comity.protocol.spelling import whole_pattern
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from rich.console import Console
-
     from comity.node.client.governance_answers import LeftOpen, ObservationEntry, ObservationReport
     from comity.node.client.observed import Observed
     from comity.node.home.home import Home
 
 app = new_app("observe", "Let assets run as before, and see what policy would change.")
 
-DAY_S: Final = 86_400
 _ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", "ungoverned")
 """The outcomes in the order of the report: first come the assets for which policy would change something."""
 _END: Final = "comity observe end "
@@ -62,7 +63,6 @@ def _change(at: Here, patterns: list[str], change: Callable[[Observed, str], Obs
     from comity.node.client.observed import read_observed
     from comity.node.home.config import read_config
     from comity.node.home.home import write_observed
-    from comity.protocol.spelling import whole_pattern
 
     hand = at.hand()
     home, domains = hand.home, hand.domains()
@@ -77,15 +77,11 @@ def _change(at: Here, patterns: list[str], change: Callable[[Observed, str], Obs
     ]
     warn(warnings, strict=False)
     value = {"patterns": list(observed.patterns), "warnings": warnings}
-    show(value, at.as_json, lambda out: out.print(_in_words(value["patterns"])))
+    show_lines(value, at.as_json, _in_words(value["patterns"]))
 
 
 def _may_be_governed(home: Home, pattern: str) -> bool:
     """Whether policy covers an asset, as the node has written down. Patterns with wildcards are not looked at."""
-    import msgspec
-
-    from comity.protocol.identifiers import pattern_matches
-
     if "*" in pattern or not home.governed.exists():
         return True
     try:

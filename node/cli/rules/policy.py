@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from comity.node.cli.membership.coalition_words import replaced_draft, say_changes, say_next, say_warnings
-from comity.node.cli.membership.consequences import newly_shared
+from comity.node.cli.membership.coalition_words import say_changes, say_next, say_warnings
 from comity.node.cli.rules.first_rules import DagsterOption, propose_rules, say_proposals
 from comity.node.cli.rules.observe import say_left_open
 from comity.node.cli.terminal.commands import command, new_app
@@ -26,23 +27,22 @@ from comity.node.cli.terminal.options import (
     option,
     require_free,
 )
-from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted
+from comity.node.client import NodeError
 from comity.node.client.problems import first_of
+from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
+from comity.protocol.limits import INT_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rich.console import Console
-
     from comity.attestation.policy.guard import LintProblem
     from comity.attestation.policy.obligations import Obliged
     from comity.attestation.policy.vocabulary import PolicyNames
     from comity.node.client.governance_answers import LeftOpen
     from comity.node.client.governance_forms import DraftForm
-    from comity.node.coalition.governance_names import NameWarning
+    from comity.node.coalition.warnings import FileWarning
     from comity.node.signing.hand import Hand
     from comity.protocol.governance import Policy
 
@@ -77,12 +77,10 @@ def template(
         show({"files": made["written"]} | made, as_json, lambda out: _say_proposed(out, folder, made))
         return
     from comity.node.coalition.governance_files import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
-    from comity.node.home.owner_files import PUBLIC, write_file
+    from comity.node.home.owner_files import PUBLIC, translated, write_file
 
-    try:
+    with translated(folder, "made"):
         folder.mkdir(parents=True, exist_ok=True)
-    except OSError as exc:
-        raise ConfigError(f"{folder}: cannot be made: {exc.strerror}") from exc
     texts = {
         "taxonomy.toml": TAXONOMY_TEMPLATE,
         "policy.toml": POLICY_TEMPLATE,
@@ -92,13 +90,14 @@ def template(
         write_file(folder / name, text.encode(), mode=PUBLIC, replace=False)
     files = [str(folder / name) for name in texts]
 
-    def say(out: Console) -> None:
-        out.print("Wrote " + ", ".join(files))
-        out.print("Next: change them to say what you share and for what purpose, and check them:")
-        out.print(f"  comity policy lint {files[1]} --taxonomy {files[0]}")
-        out.print("Then draft a coalition with them: `comity coalition new`, with the cards of its members.")
-
-    show({"files": files}, as_json, say)
+    show_lines(
+        {"files": files},
+        as_json,
+        "Wrote " + ", ".join(files),
+        "Next: change them to say what you share and for what purpose, and check them:",
+        f"  comity policy lint {files[1]} --taxonomy {files[0]}",
+        "Then draft a coalition with them: `comity coalition new`, with the cards of its members.",
+    )
 
 
 def _say_proposed(out: Console, folder: Path, made: dict[str, Any]) -> None:
@@ -140,15 +139,13 @@ def lint_policy(
     knows, if it runs. With --dbt, data classes and columns are compared with those of a dbt project. It belongs to the
     home's organization, or else to that of the first card.
     """
-    from dataclasses import asdict
-
     from comity.attestation.policy.lint import PolicyNames, lint
     from comity.node.coalition.governance_files import read_policy, read_rules, read_taxonomy
     from comity.node.coalition.governance_names import misspelt_assets, name_warnings
     from comity.node.coalition.left_open import in_policy
     from comity.node.signing.known_names import known_members
 
-    names: list[NameWarning]
+    names: list[FileWarning]
     members = known_members(at.home, card or (), at.coalition) if file.suffix != ".cedar" else None
     published = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
     compared, left_open = None, list["LeftOpen"]()
@@ -200,7 +197,6 @@ def _say_linted(
 
 def _known_assets(at: Here) -> set[str]:
     """The assets that the node has been asked for lately or has observed; none if no node answers."""
-    from comity.node.client import NodeError
     from comity.node.client.selections import LIMIT_MAX, Selection
 
     try:
@@ -248,7 +244,7 @@ def _counting(obliged: Obliged) -> str:
 
 def _compared_with_dbt(
     at: Here, file: Path, policy: Policy, project: Path, cards: Sequence[Path]
-) -> tuple[list[NameWarning], dict[str, Any], list[LeftOpen]]:
+) -> tuple[list[FileWarning], dict[str, Any], list[LeftOpen]]:
     """The differences between a policy and a dbt project, what was compared, and what the policy leaves open."""
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.governance_dbt import compare_with_dbt, read_dbt_project
@@ -286,7 +282,7 @@ def try_policy(
     from comity.node.cli.rules.policy_test_words import grouped, say_tried
     from comity.node.client.governance_forms import DecisionTrialForm, OtherDecision, UnjudgedDecision
     from comity.node.coalition.governance_files import draft_form
-    from comity.node.signing.hand import DAY_S, now
+    from comity.node.signing.hand import now
 
     hand = at.hand()
     client, draft = hand.reader(), draft_form(files, taxonomy_file)
@@ -363,12 +359,13 @@ def publish(
     prints what changes, and the warnings of `comity policy lint`. If the node runs, the command also names this
     organization's assets that hold columns which the new policies withhold.
     """
+    from comity.node.cli.membership.consequences import newly_shared
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.coalition_file import write_coalition
-    from comity.node.coalition.founding import NamedPolicy, sign_draft
+    from comity.node.coalition.founding import sign_draft
     from comity.node.coalition.governance_files import draft_form, read_policies, read_taxonomy, warnings_of
     from comity.node.coalition.governance_names import misspelt_assets, name_warnings
-    from comity.node.coalition.signed_successors import keep_to_successor
+    from comity.node.coalition.signed_successors import note_drafted
     from comity.node.coalition.successors import draft_successor
     from comity.node.coalition.view import changes_of, standing_of, taxonomy_of
     from comity.node.signing.hand import now
@@ -379,8 +376,7 @@ def publish(
     sources, held = read_policies(files), hand.coalition()
     classes = read_taxonomy(taxonomy_file) if taxonomy_file is not None else None
     author = hand.organization(at.organization_key, held.coalition)
-    policies = [NamedPolicy(source.name, source.policy) for source in sources]
-    file = draft_successor(held, author, now(), taxonomy=classes, policies=policies)
+    file = draft_successor(held, author, now(), taxonomy=classes, policies=sources)
     changes = changes_of(file)
     before, number = held.epochs[-1], len(held.epochs)
     if not changes:
@@ -391,9 +387,8 @@ def publish(
         *misspelt_assets(files, _known_assets(at)),
         *newly_shared(hand, file),
         *warnings_of(sources, classes or taxonomy_of(held, before), file.draft),
+        *note_drafted(hand.home, author.member, file, out),
     ]
-    if keep_to_successor(hand.home, author.member, file.draft, drafted_now=True):
-        warnings.append(replaced_draft(out, number))
     file = sign_draft(file, author, read_card(hand.home.card), now())
     standing = standing_of(file)
     value: dict[str, Any] = {
@@ -419,11 +414,7 @@ def publish(
 
 def _outdated(hand: Hand, draft: DraftForm) -> list[dict[str, Any]] | None:
     """Return this organization's assets that a draft does not allow as they are; None if no node tells it."""
-    from dataclasses import asdict
-
-    from comity.node.client import NodeError
     from comity.node.client.governance_forms import DecisionTrialForm
-    from comity.protocol.limits import INT_MAX
 
     # No decision is that new, so none is judged again.
     form = DecisionTrialForm(draft, since=INT_MAX)

@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from comity.node.cli.terminal.output import table
+from comity.node.cli.terminal.output import Console, table
 from comity.node.cli.terminal.words import counted, own_name, short
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from rich.console import Console
-
-    from comity.node.client.forms import TermForm
-    from comity.node.client.governance_forms import OtherDecision, UnjudgedDecision
+from comity.node.client.forms import TermForm
+from comity.node.client.governance_forms import OtherDecision, UnjudgedDecision
+from comity.node.messages.sentences import with_columns
 
 
 def grouped(
@@ -54,7 +50,6 @@ def grouped(
 
 def say_tried(out: Console, said: dict[str, Any], own: str) -> None:
     """Print the result of a trial at the member `own`."""
-    from comity.node.client.forms import TermForm
 
     def terms(listed: Sequence[dict[str, Any]]) -> list[TermForm]:
         return [TermForm(**each) for each in listed]
@@ -93,6 +88,5 @@ def _columns(difference: dict[str, Any]) -> str:
 
 
 def _why(causes: Sequence[TermForm], gone: Sequence[TermForm]) -> str:
-    from comity.node.messages.sentences import with_columns
 
     return "; ".join([*map(with_columns, causes), *(f"no longer: {with_columns(each)}" for each in gone)])

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import Here, argument, option
-from comity.node.cli.terminal.output import print_json, show
+from comity.node.cli.terminal.output import show_lines
+from comity.node.messages.escaping import json_line
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from rich.console import Console
-
     from comity.node.signing.hand import Hand
     from comity.protocol.envelope import SignedRecord
 
@@ -31,11 +29,12 @@ def deliver(
 ) -> None:
     done = hand.deliver(signed, out, publish=out is None) | {"warnings": list(warnings)}
 
-    def say(console: Console) -> None:
-        console.print(f"{sentence} Record {signed.id.hex()}")
-        console.print(f"  written to {out}" if out is not None else "  published: every member learns of it")
-
-    show(done, as_json, say)
+    show_lines(
+        done,
+        as_json,
+        f"{sentence} Record {signed.id.hex()}",
+        f"  written to {out}" if out is not None else "  published: every member learns of it",
+    )
 
 
 @command(app, "submit", "comity record submit approval.bin")
@@ -45,11 +44,7 @@ def submit(
     """Submit a signed record to the local node, which sends it to the members concerned."""
     hand = at.hand()
     done = hand.deliver(hand.record(str(file)), None)
-    show(
-        done,
-        at.as_json,
-        lambda console: console.print(f"The node has taken {done['kind']} {done['record']}."),
-    )
+    show_lines(done, at.as_json, f"The node has taken {done['kind']} {done['record']}.")
 
 
 @command(app, "show", "comity record show RECORD", "comity record show credential.bin")
@@ -76,14 +71,4 @@ def show_record(
     if out is not None:
         write_record(out, signed)
     value = described(signed)
-
-    def say(console: Console) -> None:
-        from comity.node.messages.escaping import json_line
-
-        for line in json_line(value, indent=2).split("\n"):
-            console.print(line)
-
-    if at.as_json:
-        print_json(value)
-    else:
-        show(value, at.as_json, say)
+    show_lines(value, at.as_json, *json_line(value, indent=2).split("\n"))

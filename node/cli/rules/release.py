@@ -11,13 +11,15 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.listing import page_of, show_listed
 from comity.node.cli.terminal.options import DaysOption, Lister, OutOption, Signer, argument, option
-from comity.node.cli.terminal.output import show
+from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.words import minute, short
+from comity.node.client import NodeError, ReleaseForm
+from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
+from comity.protocol.identifiers import pattern_matches
+from comity.protocol.spelling import whole_pattern
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.attestation.authority.authoring import Author
     from comity.node.client.forms import TermForm
     from comity.node.signing.hand import Hand
@@ -58,16 +60,14 @@ def approve(
     If the agreement changes nothing for the newest version, the command says why, and ends with status 1.
     """
     from comity.attestation.machines.releasing import agreement
-    from comity.node.coalition.founding import epoch_of
-    from comity.node.signing.hand import DAY_S, now
-    from comity.protocol.spelling import whole_pattern
+    from comity.node.signing.hand import now
 
     hand = at.hand()
     author = _author(at, hand, key, credential)
     whole = whole_pattern(asset, member=author.member, domains=hand.domains())
     if "*" in whole:
         raise ConfigError(f"{asset}: name one asset, because each asset is released by itself")
-    members = sorted(each.id for each in epoch_of(hand.coalition().epochs[-1]).members)
+    members = sorted(hand.coalition().in_force)
     if to not in (*members, "*"):
         raise ConfigError(f"--to {to}: the members are {', '.join(members)}; or write '*' for all of them")
     signed = agreement(author, whole, to, now() + days * DAY_S, now())
@@ -111,7 +111,7 @@ def withdraw(
     author = _author(at, hand, key, credential)
     record = hand.id_of(named, "observation")
     done = hand.deliver(withdrawal(author, record), out, publish=out is None) | {"withdrawn": record}
-    show(done, at.as_json, lambda console: console.print(f"{author.member} withdraws {short(record)}."))
+    show_lines(done, at.as_json, f"{author.member} withdraws {short(record)}.")
 
 
 @command(app, "list", "comity release list", "comity release list --json", in_each=True)
@@ -142,8 +142,6 @@ def _lacking(hand: Hand, asset: str, to: str) -> list[TermForm]:
 
     It is empty if the node cannot say: another member made the asset, or nobody yet.
     """
-    from comity.node.client import NodeError, ReleaseForm
-
     try:
         version = hand.reader().said_of_version(asset)["actuation"]
         return hand.bridge().releasable(ReleaseForm(version, to)).causes
@@ -154,7 +152,6 @@ def _lacking(hand: Hand, asset: str, to: str) -> list[TermForm]:
 def _why_in_vain(hand: Hand, credential: str, asset: str, lacking: list[TermForm]) -> str:
     """Why an agreement has not helped a copy that still lacks something."""
     from comity.node.signing.hand import credential_body
-    from comity.protocol.identifiers import pattern_matches
 
     classes = sorted({str(each.parameters["class"]) for each in lacking if "class" in each.parameters})
     if not classes:

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import JsonOption, argument
-from comity.node.cli.terminal.output import show, table
-
-if TYPE_CHECKING:
-    from rich.console import Console
+from comity.node.cli.terminal.output import Console, show, table
 
 app = new_app("taxonomy", "Check the taxonomy, which publishes the classes of authority.")
 

@@ -21,7 +21,9 @@ from comity.node.cli.terminal.options import (
 )
 from comity.node.cli.terminal.output import warn
 from comity.node.cli.terminal.words import minute, short
+from comity.node.client import NodeError
 from comity.protocol.errors import ConfigError
+from comity.protocol.spelling import whole_pattern
 
 app = new_app("transition", "Release an owner's say over data, or let its trust tier fall.")
 
@@ -66,7 +68,6 @@ def publish_transition(
     from comity.node.signing.hand import is_id
     from comity.node.signing.known_names import known_names
     from comity.node.signing.publications import transition_record
-    from comity.protocol.spelling import whole_pattern
 
     if (kind == "cross") != is_id(to) or (to and kind != "cross"):
         raise ConfigError(
@@ -133,7 +134,6 @@ def withdraw_transition(
     out: OutOption = None,
 ) -> None:
     """Withdraw a transition with the organization's key. Decisions that used it stand."""
-    from comity.node.client import NodeError
     from comity.node.signing.credentials import revoked
 
     hand, warnings = at.hand().holding(named), list[str]()

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -12,14 +12,12 @@ import typer
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE
 from comity.node.cli.terminal.options import Here, RunCredentialOption, argument, number, option
-from comity.node.cli.terminal.output import show, table
+from comity.node.cli.terminal.output import Console, show, table, tell
 from comity.node.cli.terminal.words import counted
-from comity.node.messages.escaping import visible, visible_word
+from comity.node.messages.escaping import visible_word
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.client.version_answers import AdoptionReport
 
 app = new_app()
@@ -72,7 +70,7 @@ def adopt(
         "credential": hand.id_of(credential, "credential") if credential else "",
         "wait_s": float(wait),
     }
-    report = _program()(wish, _say)
+    report = _program()(wish, tell)
     show(report, at.as_json, lambda out: _print(out, report))
     if report["outcome"] in ("defer", "held"):
         raise typer.Exit(DEFERRED)
@@ -87,7 +85,6 @@ def _program() -> Callable[[dict[str, Any], Callable[[str], None]], AdoptionRepo
         ConfigError: Dagster is not installed.
     """
     from importlib.metadata import entry_points
-    from importlib.util import find_spec
 
     found = list(entry_points(group=ENTRY_POINTS))
     if not found or find_spec("dagster") is None:
@@ -97,11 +94,6 @@ def _program() -> Callable[[dict[str, Any], Callable[[str], None]], AdoptionRepo
         )
     program: Callable[[dict[str, Any], Callable[[str], None]], AdoptionReport] = found[0].load()
     return program
-
-
-def _say(text: str) -> None:
-    sys.stderr.write(f"comity: {visible(text)}\n")
-    sys.stderr.flush()
 
 
 def _print(out: Console, report: AdoptionReport) -> None:

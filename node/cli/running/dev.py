@@ -14,7 +14,8 @@ from comity.node.cli.running.dev_words import say_end, say_ready, say_real_store
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import JsonOption, number, option
-from comity.node.cli.terminal.output import console, print_json, show
+from comity.node.cli.terminal.output import Console, print_json, show
+from comity.node.messages.escaping import json_line
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -177,7 +178,7 @@ class _Session:
             if self.as_json:
                 print_json(made)
             else:
-                say_ready(console(), made, runs=self.runs)
+                say_ready(Console(), made, runs=self.runs)
             end = self._last(household)
         except KeyboardInterrupt:
             end = {"reason": "interrupted"}
@@ -207,7 +208,6 @@ class _Session:
         from comity.node.dev.folder import COALITION, REALM
         from comity.node.dev.founding import FIRST_ASSET, found, make_first_asset, require_resumable
         from comity.node.home.owner_files import write_file
-        from comity.node.messages.escaping import json_line
 
         folder = self.folder
         if resumed:
@@ -224,7 +224,7 @@ class _Session:
         # A mistake in the project, or in what is to be made of it, is told before any node starts.
         project = answer_of(self.program) if self.program is not None else None
         if project is not None and not self.as_json:
-            in_danger = say_real_stores(console(), project)
+            in_danger = say_real_stores(Console(), project)
             if in_danger and self.runs and sys.stdin.isatty():
                 typer.confirm("Go on?", abort=True)
         self._say("Starting three nodes")
@@ -290,4 +290,4 @@ class _Session:
 
     def _say(self, line: str) -> None:
         if not self.as_json:
-            console().print(line)
+            Console().print(line)

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from comity.node.cli.terminal.output import table
+from comity.node.cli.terminal.output import Console, table
 from comity.node.cli.terminal.words import counted, short
 from comity.node.messages.escaping import word
-
-if TYPE_CHECKING:
-    from rich.console import Console
 
 
 def say_ready(out: Console, made: dict[str, Any], *, runs: bool) -> None:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import base64
-import sys
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
@@ -23,10 +23,11 @@ from comity.node.cli.terminal.options import (
     number,
     option,
 )
-from comity.node.cli.terminal.output import print_json, warn
-from comity.node.cli.terminal.words import short
-from comity.node.messages.escaping import visible
+from comity.node.cli.terminal.output import print_json, tell, warn
+from comity.node.cli.terminal.words import short, term
+from comity.node.client import worker_access
 from comity.protocol.errors import ConfigError
+from comity.protocol.limits import RECORD_BYTES_MAX
 
 app = new_app()
 
@@ -102,7 +103,7 @@ def exec_process(
     document = _document(intent, command, wait, run, credential, ticket, at)
     process = _process()
     _warn_of_purpose(document.values)
-    report = process(document, _say)
+    report = process(document, tell)
     status = _status(report)
     if at.as_json:
         print_json(report)
@@ -116,9 +117,7 @@ def _document(
     intent: Path, command: list[str], wait: int, run: str, credential: str, ticket: Path | None, at: Here
 ) -> TomlDocument:
     """Read the intent file, and add the values of the command line. The file must not have these values itself."""
-    from comity.node.client import worker_access
     from comity.node.home.owner_files import read_file, read_toml
-    from comity.protocol.limits import RECORD_BYTES_MAX
 
     document = read_toml(intent, INTENT_BYTES_MAX)
     # A worker has no home: the variables that it has instead are read when the node is asked.
@@ -159,7 +158,6 @@ def _process() -> Process:
         ConfigError: the package, or one that it needs, is not installed.
     """
     from importlib.metadata import entry_points
-    from importlib.util import find_spec
 
     found = list(entry_points(group=ENTRY_POINTS))
     missing = sorted(name for name in PACKAGES if find_spec(name) is None)
@@ -187,49 +185,41 @@ def _status(report: ExecReport) -> int:
     return 0 if _AS_WANTED.issuperset(made) else NEGATIVE
 
 
-def _say(text: str) -> None:
-    sys.stderr.write(f"comity: {visible(text)}\n")
-    sys.stderr.flush()
-
-
 def _say_report(report: ExecReport) -> None:
     """Print the result to the error output, because the standard output belongs to the command."""
-    from comity.node.cli.terminal.words import term
-
     intent = f" (intent {short(report['intent'])})" if report["intent"] else ""
     if report["status"] is None:
         if report["outcome"] == "refuse" and report["permit"]:
-            _say(f"not started: refuse, by this machine{intent}; the members permit it, and that is not used")
+            tell(f"not started: refuse, by this machine{intent}; the members permit it, and that is not used")
         else:
-            _say(f"not started: {report['outcome']}{intent}")
+            tell(f"not started: {report['outcome']}{intent}")
         for cause in report["causes"]:
-            _say(f"  because {term(cause)}")
+            tell(f"  because {term(cause)}")
         for need in report["needs"]:
-            _say(f"  needs {term(need)}")
+            tell(f"  needs {term(need)}")
         for member, vote in report["votes"].items():
-            _say(f"  vote of {member}: {vote}")
+            tell(f"  vote of {member}: {vote}")
         if any(need["code"] in ("tier", "fresh") for need in report["needs"]):
-            _say(f"  the checks of the evidence: comity why {report['intent'][:16]}")
+            tell(f"  the checks of the evidence: comity why {report['intent'][:16]}")
         if report["outcome"] in ("defer", "held"):
-            _say(f"  to continue under the same intent: --run {report['run']}")
+            tell(f"  to continue under the same intent: --run {report['run']}")
         return
     if report["status"]:
-        _say(f"nothing is promoted: the command ended with {report['status']}{intent}")
+        tell(f"nothing is promoted: the command ended with {report['status']}{intent}")
         return
     _say_outputs(report, intent)
 
 
 def _say_outputs(report: ExecReport, intent: str) -> None:
-    from comity.node.cli.terminal.words import term
 
     for name, made in report["outputs"].items():
         became = made["became"].replace("_", " ")
         record = f" by {short(made['actuation'])}" if made["actuation"] else ""
         if made["became"] == "taken_away":
-            _say(f"{name}: a dry run, verified and taken away{record}; {made['file']} is as it was{intent}")
+            tell(f"{name}: a dry run, verified and taken away{record}; {made['file']} is as it was{intent}")
         else:
-            _say(f"{name}: {became}{record}, {made['file']}{intent}")
+            tell(f"{name}: {became}{record}, {made['file']}{intent}")
         for change in made["changes"]:
-            _say(f"  {change}")
+            tell(f"  {change}")
         for cause in made["causes"]:
-            _say(f"  because {term(cause)}")
+            tell(f"  because {term(cause)}")

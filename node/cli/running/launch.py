@@ -22,12 +22,10 @@ from comity.node.cli.terminal.options import (
     number,
     option,
 )
-from comity.node.cli.terminal.output import show, warn
+from comity.node.cli.terminal.output import Console, show, warn
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.client.dagster_webserver import RunState, Webserver
 
 app = new_app()
@@ -169,9 +167,9 @@ def _show(state: RunState, url: str, more: dict[str, Any], *, as_json: bool) -> 
     value = {"run": state.run, "url": where, "status": state.status, "tags": tags, **more}
 
     def say(console: Console) -> None:
-        console.print(f"Run {state.run} is {state.status}: {where}", highlight=False)
+        console.print(f"Run {state.run} is {state.status}: {where}")
         for name, text in tags.items():
-            console.print(f"  {name.removeprefix('comity/')}: {text}", highlight=False, markup=False)
+            console.print(f"  {name.removeprefix('comity/')}: {text}")
 
     show(value, as_json, say)
 

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
-
-import typer
 
 from comity.node.cli.authority.credential import (
     AssetsOption,
@@ -15,14 +12,12 @@ from comity.node.cli.authority.credential import (
     credential_warnings,
 )
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.errors import require_yes
 from comity.node.cli.terminal.options import Signer, argument, flag, number, option
-from comity.node.cli.terminal.output import show, warn
+from comity.node.cli.terminal.output import Console, show, show_lines, warn
 from comity.node.cli.terminal.words import counted, short, when
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from comity.node.signing.previews import Remains
 
 app = new_app("preview", "Try a pull request beside production, and remove everything afterwards.")
@@ -145,12 +140,11 @@ def end(
         "bytes": size,
     }
     if not at.as_json:
-        show(value, at.as_json, lambda out: _say(out, realm, left, files, size, named=bool(folder)))
-    asks = not yes and not at.as_json and sys.stdin.isatty()
-    if asks and not typer.confirm("End it?"):
-        raise typer.Exit(NEGATIVE)
+        _say(Console(), realm, left, files, size, named=bool(folder))
+    if not yes and at.can_ask:
+        require_yes("End it?")
     previews.end(hand, left, at.organization_key)
-    show(value, at.as_json, lambda out: out.print(f"{realm} has ended."))
+    show_lines(value, at.as_json, f"{realm} has ended.")
 
 
 def _say(out: Console, realm: str, left: Remains, files: int, size: int, *, named: bool) -> None:

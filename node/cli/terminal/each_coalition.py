@@ -7,7 +7,7 @@ from collections.abc import Callable
 import typer
 
 from comity.node.cli.terminal.errors import OK, described
-from comity.node.cli.terminal.output import console
+from comity.node.cli.terminal.output import Console
 from comity.node.client import NotFoundError
 from comity.node.client.coalition_choice import label, present
 from comity.node.coalition.memberships import belongings, problems
@@ -24,7 +24,7 @@ def run_in_each(home: Home, command: Callable[[str], None]) -> None:
     """
     found = belongings(home)
     every = list(found.values())
-    chosen, out = present(every), console()
+    chosen, out = present(every), Console()
     status, unanswered = OK, list[ComityError]()
     for place, each in found.items():
         if each not in chosen:

@@ -12,6 +12,14 @@ import typer
 
 from comity.node.cli.terminal import invocation
 from comity.node.cli.terminal.output import print_json
+from comity.node.client import (
+    FormInvalidError,
+    NodeError,
+    NodeUnreachableError,
+    RoleForbiddenError,
+    TokenWrongError,
+)
+from comity.node.client.problems import Refused
 from comity.node.messages.escaping import visible
 from comity.protocol.errors import ComityError, ConfigError, DecodeError, StoreError, VerificationError
 
@@ -39,6 +47,12 @@ def naming(file: Path) -> Generator[None, None, None]:
         raise exc if str(exc).startswith(str(file)) else ConfigError(f"{file}: {exc}") from exc
 
 
+def require_yes(question: str) -> None:
+    """Ask the person at the terminal, and end the command unless the answer is yes."""
+    if not typer.confirm(question):
+        raise typer.Exit(NEGATIVE)
+
+
 def fail(exc: ComityError, *, as_json: bool) -> NoReturn:
     """Print an error to the error output, and for programs also to the output, and end."""
     code, message, hint = described(exc)
@@ -53,9 +67,6 @@ def fail(exc: ComityError, *, as_json: bool) -> NoReturn:
 
 def described(exc: ComityError) -> tuple[str, str, str]:
     """Return code, message and hint of an error."""
-    from comity.node.client import NodeError
-    from comity.node.client.problems import Refused
-
     if isinstance(exc, NodeError | Refused):
         return exc.code, exc.message, exc.hint
     if isinstance(exc, VerificationError):
@@ -70,7 +81,6 @@ def described(exc: ComityError) -> tuple[str, str, str]:
 
 def status_of(exc: ComityError) -> int:
     """Return the exit status for an error."""
-    from comity.node.client import FormInvalidError, NodeUnreachableError, RoleForbiddenError, TokenWrongError
     from comity.node.client.coalition_choice import UNDECIDED, UNKNOWN
     from comity.node.client.dagster_webserver import OrchestratorUnreachableError
 

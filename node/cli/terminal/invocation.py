@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from comity.node.client.local_node import latest_local_node
 from comity.node.messages.commands import ACTING, LOOKING, NEED_COALITION, completed
 from comity.protocol.errors import ComityError
 
@@ -96,7 +97,6 @@ def local_home(given: Path | None) -> Path | None:
     is_named = given is not None or HOME_VARIABLE in os.environ
     if is_named or not running().only_reads or find_home(None, os.environ).config.exists():
         return None
-    from comity.node.client.local_node import latest_local_node
 
     node = latest_local_node(Path.cwd())
     return node.home if node is not None else None

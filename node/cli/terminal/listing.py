@@ -10,13 +10,12 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.cli.terminal.output import console, show, table, warn
+from comity.node.cli.terminal.options import Lister
+from comity.node.cli.terminal.output import Console, show, table, warn
 from comity.protocol.errors import ConfigError
+from comity.protocol.spelling import whole_pattern
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
-    from comity.node.cli.terminal.options import Lister
     from comity.node.client.node_client import ListName
     from comity.node.client.selections import Listed, Selection
 
@@ -49,7 +48,6 @@ def assets_wanted(at: Lister) -> str:
     """The pattern of whole asset ids that a list was asked for; empty for all assets."""
     if not at.asset:
         return ""
-    from comity.protocol.spelling import whole_pattern
 
     hand = at.hand()
     return whole_pattern(at.asset, member=hand.config().member, domains=hand.domains(), of_everybody=True)
@@ -139,7 +137,7 @@ def say_left_out(page: Listed, at: Lister) -> None:
             " --class, --outcome, --person, --member.\n"
         )
     elif not page.rows and not at.as_json and (chosen := _options_of(at)):
-        console().print(f"The list has only entries that match {' '.join(chosen)}.")
+        Console().print(f"The list has only entries that match {' '.join(chosen)}.")
 
 
 def _options_of(at: Lister) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -134,6 +135,11 @@ class Here:
     home: HomeOption = None
     as_json: JsonOption = False
     coalition: CoalitionOption = ""
+
+    @property
+    def can_ask(self) -> bool:
+        """Whether a person is there to answer a question."""
+        return not self.as_json and sys.stdin.isatty()
 
     def hand(self, passphrase_file: Path | None = None) -> Hand:
         """The home that the command works with."""

@@ -2,21 +2,39 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from comity.node.cli.terminal import invocation
 from comity.node.messages.escaping import json_line, names_as_written, visible
 from comity.protocol.errors import ConfigError
 
-if TYPE_CHECKING:
-    from rich.console import Console
-
-
 WIDTH: Final = 1_000
 """Columns if the output is not a terminal, so that `grep` finds each cell of a table whole."""
 Json: TypeAlias = Any
+
+
+class Console:
+    """Prints lines for people. A record cannot begin another line or move the cursor, whatever it says.
+
+    Commands in a line get the options that they need in this home.
+    """
+
+    def __init__(self) -> None:
+        self.width = shutil.get_terminal_size().columns if sys.stdout.isatty() else WIDTH
+
+    def print(self, *lines: str) -> None:
+        """Print lines, or an empty one. If the reader of the output has gone, the command ends unfinished."""
+        try:
+            sys.stdout.write("\n".join(visible(invocation.as_typed(line)) for line in lines) + "\n")
+            sys.stdout.flush()
+        except BrokenPipeError:
+            # Python would try again at its exit.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+            sys.exit(1)
 
 
 def show(value: Json, as_json: bool, people: Callable[[Console], None]) -> None:  # noqa: FBT001  the switch
@@ -24,7 +42,12 @@ def show(value: Json, as_json: bool, people: Callable[[Console], None]) -> None:
     if as_json:
         print_json(value)
         return
-    people(console())
+    people(Console())
+
+
+def show_lines(value: Json, as_json: bool, *lines: str) -> None:  # noqa: FBT001  the switch
+    """Print a value: as JSON in one line, or as these lines for people."""
+    show(value, as_json, lambda out: out.print(*lines))
 
 
 def print_json(value: Json) -> None:
@@ -33,21 +56,10 @@ def print_json(value: Json) -> None:
     sys.stdout.flush()
 
 
-def console() -> Console:
-    """The console for lines. A record cannot begin another line or move the cursor, whatever it says.
-
-    Commands in a line get the options that they need in this home.
-    """
-    from rich.console import Console
-
-    class Lines(Console):
-        def print(self, *objects: Any, **options: Any) -> None:
-            super().print(
-                *(visible(invocation.as_typed(o)) if isinstance(o, str) else o for o in objects), **options
-            )
-
-    width = None if sys.stdout.isatty() else WIDTH
-    return Lines(file=sys.stdout, width=width, highlight=False, markup=False, emoji=False, soft_wrap=True)
+def tell(text: str) -> None:
+    """Print a line to the error output, if the output belongs to a program that the command runs."""
+    sys.stderr.write(f"comity: {visible(text)}\n")
+    sys.stderr.flush()
 
 
 def warn(warnings: Sequence[str], *, strict: bool) -> None:

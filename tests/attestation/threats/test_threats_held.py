@@ -205,10 +205,10 @@ def test_revoked_grandparent_credential_is_said_to_be_revoked() -> None:
 
 
 def test_member_that_revokes_anothers_certificate_cuts_nobody_off() -> None:
-    from comity.node.clock import ManualClock
     from comity.node.core.core import Core
     from comity.node.core.identity import Identity
     from comity.node.core.peers import peers_from
+    from manual_clock import ManualClock
     from memory_store import MemoryStore
     from world import ENGINES
 

@@ -12,7 +12,7 @@ import pytest
 
 from comity.attestation.authority.signing import SigningKey, add_signature
 from comity.node.cli.terminal.columns import table_lines
-from comity.node.cli.terminal.output import console, table
+from comity.node.cli.terminal.output import Console, table
 from comity.node.cli.terminal.words import own_name
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
 from comity.node.home.keystore import companion, load_key
@@ -196,12 +196,12 @@ def test_what_the_system_does_not_allow_is_said_with_its_file(place: Path) -> No
 def test_a_cell_of_a_table_is_whole_in_a_file() -> None:
     out = StringIO()
     with redirect_stdout(out):
-        table(console(), ("A", "B"), [("x" * 150, "y" * 150)], "")
+        table(Console(), ("A", "B"), [("x" * 150, "y" * 150)], "")
     assert f"{'x' * 150}  {'y' * 150}" in out.getvalue()
 
 
 def test_names_ids_and_times_stay_whole_at_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
-    out = console()
+    out = Console()
     out.width = 100
     row = ("partner_export", "execute", "2026-12-22T10:20Z", "partner_export", "4f3a2b1c", "ab" * 6, "cd" * 6)
     headings = ("ASSETS", "OUTCOME", "AT", "STEP", "RUN", "DECISION", "INTENT")

@@ -17,14 +17,10 @@ from comity.node.coalition.coalition_file import (
     read_coalition,
     write_coalition,
 )
-from comity.node.coalition.founding import (
-    certify,
-    require_joinable,
-    sign_draft,
-    verified,
-)
+from comity.node.coalition.founding import certify, sign_draft
 from comity.node.coalition.merging import Copy, merge_copies
 from comity.node.coalition.successors import draft_successor
+from comity.node.coalition.verifying import require_joinable, verified
 from comity.node.home.home import Home
 from comity.node.maintenance.joining import merged_records
 from comity.protocol.errors import ConfigError

@@ -12,6 +12,7 @@ import pytest
 from comity.node.cli.terminal.invocation import as_typed
 from comity.node.client.local_node import LocalNode, latest_local_node
 from comity.node.coalition.cards import read_card, write_card
+from comity.node.coalition.coalition_file import read_coalition
 from comity.node.local.project_rules import bring_into_force
 from comity.node.messages.commands import ACTING, LOOKING, NEED_COALITION, for_coalition
 from command_line import comity, commands
@@ -93,6 +94,9 @@ def test_a_signature_that_never_left_can_be_taken_back(here: Studies) -> None:
     north, south, institute = members = [here.member(name) for name in (NORTH, SOUTH, INSTITUTE)]
     here.found("study", members, IN_STUDY)
     first, second = here.place / "first.toml", here.place / "second.toml"
+    north.comity("policy", "publish", here.site("x", AT_HOME) / "policy.toml", "--out", first)
+    north.comity("coalition", "sign", read_coalition(first).draft.id.hex()[:16], "--undo", "--yes")
+    assert not first.exists()
     for drafter, file in ((north, first), (institute, second)):
         drafter.comity("policy", "publish", here.site("x", AT_HOME) / "policy.toml", "--out", file)
     south.comity("coalition", "sign", first)

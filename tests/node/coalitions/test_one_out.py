@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 
 from comity.node.client import ActuationForm, NodeError, StartForm
+from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
-from comity.node.coalition.founding import DAY_S, certify
+from comity.node.coalition.founding import certify
 from comity.node.core import service
 from comity.node.core.core import Core
 from comity.node.home.home import Home

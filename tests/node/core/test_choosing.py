@@ -13,7 +13,6 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import add_signature
 from comity.attestation.machines.holdings import EPOCHS_COMING_MAX
 from comity.attestation.machines.succession import BALLOT_S, DRAFT_BYTES_PER_MEMBER_MAX
-from comity.node.clock import ManualClock
 from comity.node.core.answering import answer_peer
 from comity.node.core.batches import Brought
 from comity.node.core.choosing import SILENCE_S
@@ -31,6 +30,7 @@ from comity.protocol.governance import Commit, Member, Prepare
 from comity.protocol.limits import PAGE_BYTES_MAX
 from comity.protocol.records import decode_body
 from comity.protocol.toml_values import date_of
+from manual_clock import ManualClock
 from memory_store import MemoryStore
 from next_epochs import EAST, commits, successor
 from world import BOARD, ENGINES, FOUR, INSTITUTE, NORTH, SOUTH, START, Organization, World, key

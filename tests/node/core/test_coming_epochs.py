@@ -11,7 +11,6 @@ import trio.testing
 
 from comity.attestation.machines.holdings import EPOCHS_COMING_MAX
 from comity.attestation.machines.requester_events import IntentFiled, SendAsk
-from comity.node.clock import ManualClock
 from comity.node.core.answering import answer_peer
 from comity.node.core.core import Core
 from comity.node.core.identity import Identity
@@ -21,6 +20,7 @@ from comity.node.store.sqlite import SqliteStore
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.frames import Answer, AskFrame, PageFrame, VoteFrame, decode_answer, encode_frame
 from comity.protocol.limits import ASK_AHEAD_S, START_MARGIN_S
+from manual_clock import ManualClock
 from memory_store import MemoryStore
 from next_epochs import successor
 from nodes import running, until

@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from comity.attestation.authority.signing import SigningKey
-from comity.node.clock import ManualClock, SystemClock
+from comity.node.clock import DAY_S, SystemClock
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
-from comity.node.coalition.founding import DAY_S, certify
+from comity.node.coalition.founding import certify
 from comity.node.core.answering import answer_peer
 from comity.node.core.core import Core
 from comity.node.core.identity import Identity
@@ -25,6 +25,7 @@ from comity.protocol.frames import (
     encode_frame,
 )
 from houses import card_of, found, hand_of, sign, street
+from manual_clock import ManualClock
 from memory_store import MemoryStore
 from metrics_read import scraped
 from world import ENGINES, NORTH, SOUTH, START, World

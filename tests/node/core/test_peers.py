@@ -6,7 +6,6 @@ from typing import Any
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.gossip.transport import PEERS_MAX, check_peers
-from comity.node.clock import ManualClock
 from comity.node.core.core import Core
 from comity.node.core.identity import Identity
 from comity.node.core.peers import ends_of, former_of, peers_from
@@ -14,6 +13,7 @@ from comity.protocol.envelope import SignedRecord
 from comity.protocol.governance import NodeCertificate
 from comity.protocol.identifiers import sha256
 from comity.protocol.limits import NODES_PER_MEMBER_MAX
+from manual_clock import ManualClock
 from memory_store import MemoryStore
 from next_epochs import commits, successor
 from world import BOARD, ENGINES, INSTITUTE, NORTH, SOUTH, START, YEAR, Organization, World, key

@@ -10,7 +10,6 @@ import trio
 import trio.testing
 
 from comity.attestation.authority.authoring import NO_SALT
-from comity.node.clock import ManualClock
 from comity.node.core.answering import answer_peer
 from comity.node.core.batches import PORTION_RECORDS_MAX
 from comity.node.core.core import Core
@@ -22,6 +21,7 @@ from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Observation
 from comity.protocol.frames import AskFrame, FeedFrame, OfferFrame, PageFrame, encode_frame
+from manual_clock import ManualClock
 from memory_store import MemoryStore
 from world import BOARD, ENGINES, NORTH, SOUTH, START, World
 

@@ -11,8 +11,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.node.home.address import dial_address, listen_address
-from comity.node.home.config import Config, format_config, parse_config, read_config, write_config
+from comity.node.home.config import (
+    CONFIG_BYTES_MAX,
+    Config,
+    config_in,
+    format_config,
+    read_config,
+    write_config,
+)
 from comity.protocol.errors import ConfigError
+from comity.protocol.toml_document import parse_toml
 
 MEMBER, NODE = "clinic-north.example", "spiffe://clinic-north.example/node/n1"
 SOUTH, BOARD = "spiffe://clinic-south.example/node/n1", "spiffe://board.example/node/n1"
@@ -33,6 +41,10 @@ FULL = Config(
         BOARD: ("/ip4/192.0.2.7/tcp/1",),
     },
 )
+
+
+def parse_config(text: str | bytes, source: str = "node.toml") -> Config:
+    return config_in(parse_toml(text, CONFIG_BYTES_MAX, source))
 
 
 def test_the_least_that_a_node_has_to_say() -> None:

@@ -20,9 +20,8 @@ from api_calls import equip, released, submit_record
 from comity.node.api.socket_server import open_socket
 from comity.node.client import NodeClient
 from comity.node.client.observed import EVERYTHING, Observed
-from comity.node.clock import ManualClock, SystemClock
+from comity.node.clock import DAY_S, SystemClock
 from comity.node.coalition.coalition_file import read_coalition, write_coalition
-from comity.node.coalition.founding import DAY_S
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import NODE_KEY, Home, write_observed
 from comity.node.maintenance import doctor_home, doctor_machine
@@ -35,6 +34,7 @@ from comity.node.store.sqlite import SqliteStore
 from comity.protocol.editions import Edition
 from command_line import comity, problem_of
 from houses import found, hand_of, inhabited, make_member
+from manual_clock import ManualClock
 from world import NORTH, SOUTH, policy_body
 
 SOLO = (NORTH,)

@@ -12,8 +12,9 @@ import trio
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.roots import parse_roots
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
-from comity.node.coalition.founding import certify, epoch_of, require_joinable, verified
+from comity.node.coalition.founding import certify, epoch_of
 from comity.node.coalition.successors import ballot_key_of, draft_successor
+from comity.node.coalition.verifying import require_joinable, verified
 from comity.node.home.home import Home
 from comity.node.maintenance.home_coalition import Learned, bring_up_to_date, continued, keep_coalition
 from comity.protocol.errors import ConfigError

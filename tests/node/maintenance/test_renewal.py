@@ -16,13 +16,14 @@ from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.engine import ENGINES
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.nodes_in_force import nodes_of_members
+from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card, write_card
 from comity.node.coalition.founding import certify
 from comity.node.home.home import Home
 from comity.node.home.keystore import create_key, load_key, load_public
 from comity.node.maintenance.lost_keys import replace_key
 from comity.node.run import read_home_contents
-from comity.node.signing.hand import DAY_S, credential_body, now
+from comity.node.signing.hand import credential_body, now
 from comity.node.store.sqlite import SqliteStore
 from comity.protocol.encoding import encode
 from comity.protocol.envelope import SignedRecord, assemble

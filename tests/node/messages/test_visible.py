@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from comity.node.cli import write_any_character
 from comity.node.cli.terminal.errors import fail
-from comity.node.cli.terminal.output import console, print_json, table, warn
+from comity.node.cli.terminal.output import Console, print_json, table, warn
 from comity.node.client.forms import TermForm
 from comity.node.dev.processes import ProcessEndedError
 from comity.node.messages.escaping import is_visible, json_line, named, visible, visible_word
@@ -104,7 +104,7 @@ def test_a_free_text_ends_where_it_seems_to_end() -> None:
 
 
 def test_a_forged_line_is_never_printed(capsys: pytest.CaptureFixture[str]) -> None:
-    out = console()
+    out = Console()
     out.print(f"partition {EVIL}")
     table(out, ("A", "B"), [(EVIL, f"x{EVIL}")], "none")
     table(out, ("A",), [], f"none {EVIL}")
@@ -126,7 +126,7 @@ def test_sentences_hold_no_parameter_that_cannot_be_seen() -> None:
 
 
 def test_text_is_no_markup(capsys: pytest.CaptureFixture[str]) -> None:
-    console().print("[red]a[/red] :smile:")
+    Console().print("[red]a[/red] :smile:")
     assert capsys.readouterr().out == "[red]a[/red] :smile:\n"
 
 

@@ -1,0 +1,30 @@
+"""Warnings about files and drafts, in the form in which `comity policy lint` gives them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from comity.attestation.policy.guard import LintProblem
+from comity.protocol.toml_document import Key, TomlDocument
+
+FileWarning = dict[str, Any]
+"""A warning in the form of `comity policy lint`: file, line, column, code, message and hint."""
+
+
+def warning(file: str, code: str, message: str, hint: str, line: int = 0, column: int = 0) -> FileWarning:
+    """A warning about a file, or about a place in it."""
+    return {"file": file, "line": line, "column": column, "code": code, "message": message, "hint": hint}
+
+
+def warnings_among(file: str, problems: Iterable[LintProblem]) -> list[FileWarning]:
+    """Those of the problems of some rules that are no errors."""
+    found = (each for each in problems if each.severity == "warning")
+    return [warning(file, each.code, each.message, each.hint, each.line, each.column) for each in found]
+
+
+def warning_at(document: TomlDocument, key: Key, code: str, message: str, hint: str) -> FileWarning:
+    """A warning about one key of a file."""
+    return warning(
+        document.source, code, f"{document.written(key)}: {message}", hint, document.line_of(key) or 1, 1
+    )
