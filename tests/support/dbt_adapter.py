@@ -42,11 +42,16 @@ class Adapted:
         node = SimpleNamespace(
             **dict.fromkeys(("unique_id", "resource_type", "database", "schema", "alias"), "model"),
             language="sql",
+            depends_on=None,
             compiled_code=sql,
             config=Settings(settings),
             contract=SimpleNamespace(enforced=False),
         )
-        return Model(adapter, node, {"pre_hooks": [], "should_full_refresh": lambda: False, "model": {}})
+        return Model(
+            adapter,
+            node,
+            {"pre_hooks": [], "should_full_refresh": lambda: False, "model": {}, "graph": {"nodes": {}}},
+        )
 
 
 def quoted(name: str) -> str:

@@ -18,11 +18,12 @@ import psycopg2
 import pyarrow as pa
 import pyarrow.csv
 import pytest
+from dbt_common.exceptions import DbtRuntimeError
 
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.subject_index import keyed
 from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
-from comity.steps.dbt.held_models import BuiltRelation
+from comity.steps.dbt.held_models import BuiltRelation, HeldModels
 from comity.steps.dbt.narrowing import narrow
 from comity.steps.dbt.plan import Plan, read_plan, write_plan
 from comity.steps.permits.checking import require_within
@@ -231,10 +232,11 @@ def test_an_enum_is_a_text(database: Database) -> None:
     ],
 )
 def test_a_refusal_names_the_column_and_no_value(
-    database: Database, value: str, terms: Any, said: str
+    database: Database, value: str, terms: Any, said: str, tmp_path: Path
 ) -> None:
-    with pytest.raises(UnwritableError, match=f"north/built: .*{said}") as refused:
-        database.build(f"select {value} as a from generate_series(1, 2) as g(n)", terms)
+    plan = Plan({"model": permit_of("north/built", [], terms)}, [], str(tmp_path / "results"), VALUES)
+    with pytest.raises(DbtRuntimeError, match=f"north/built: .*{said}") as refused:
+        HeldModels(plan).before(database.model(f"select {value} as a from generate_series(1, 2) as g(n)"))
     assert "1234" not in str(refused.value)
 
 
