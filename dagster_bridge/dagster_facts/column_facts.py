@@ -9,7 +9,6 @@ from typing import Any, Final
 import dagster as dg
 
 from comity.node.client import ColumnNoteForm
-from comity.node.client.sql.dbt_manifest import dbt_columns, dbt_keeps_rows
 
 COLUMN_SCHEMA: Final = "dagster/column_schema"
 COLUMN_LINEAGE: Final = "dagster/column_lineage"
@@ -30,7 +29,11 @@ def schema_columns(metadata: Mapping[str, Any]) -> Sequence[dg.TableColumn]:
 def keeps_rows(metadata: Mapping[str, Any]) -> bool:
     """Whether an asset is a model of dbt whose table may keep the rows of earlier runs."""
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
-    return manifest is not None and DBT_ID in metadata and dbt_keeps_rows(manifest, str(metadata[DBT_ID]))
+    if manifest is None or DBT_ID not in metadata:
+        return False
+    from comity.node.client.sql.dbt_manifest import dbt_keeps_rows
+
+    return dbt_keeps_rows(manifest, str(metadata[DBT_ID]))
 
 
 def column_notes(metadata: Mapping[str, Any]) -> list[ColumnNoteForm]:
@@ -50,6 +53,8 @@ def column_notes(metadata: Mapping[str, Any]) -> list[ColumnNoteForm]:
             sources[name].update(each.column_name for each in read)
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if manifest is not None and DBT_ID in metadata:
+        from comity.node.client.sql.dbt_manifest import dbt_columns
+
         found = dbt_columns(manifest, str(metadata[DBT_ID]))
         for name, data_class in found.classes.items():
             classes[name].add(data_class)

@@ -11,6 +11,7 @@ import contextlib
 import functools
 import inspect
 import sys
+import traceback
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError
@@ -125,6 +126,12 @@ def current_step() -> StepExecutionContext | None:
     except DagsterInvariantViolationError:
         return None
     return context.get_step_execution_context()
+
+
+def is_step_process() -> bool:
+    """Whether Dagster's default executor has started this process for one step. If in doubt, it has not."""
+    functions = (frame.f_code.co_name for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    return "_execute_command_in_child_process" in functions
 
 
 def variables_in(folder: Path) -> dict[str, str]:

@@ -24,7 +24,7 @@ from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, location_of
 from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY
 from comity.dagster_bridge.dagster_facts.stores import NO_STORES, Stores
-from comity.node.client import InputForm, OutputForm, continues
+from comity.node.client import InputForm, OutputForm
 from comity.node.client.ticket_tags import ticket_in
 from comity.protocol.identifiers import sha256
 
@@ -162,7 +162,11 @@ def continued_run(run: dg.DagsterRun) -> str:
     The tag alone does not prove it. Dagster copies the tags of a run to its re-executions, which are separate runs.
     """
     first = run.tags.get(CONTINUES_TAG, "")
-    return first if first and continues(run.run_id, first) else ""
+    if not first:
+        return ""
+    from comity.node.client.launch_forms import continues
+
+    return first if continues(run.run_id, first) else ""
 
 
 def configuration_of(run: dg.DagsterRun) -> str:

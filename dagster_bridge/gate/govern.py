@@ -13,6 +13,7 @@ from comity.dagster_bridge.dagster_facts.gate_facts import GateFacts, announce
 from comity.dagster_bridge.dagster_facts.internals import (
     assets_defs_of,
     gate_of,
+    is_step_process,
     observed_sources,
     ops_of,
     place_dbt_gate,
@@ -37,8 +38,10 @@ from comity.steps.evidence.caller import measure_caller
 from comity.steps.evidence.measurement import (
     CodeMeasurement,
     measure_context,
+    pass_on_distributions,
+    take_over_distributions,
 )
-from comity.steps.node_access.attesting_client import with_device
+from comity.steps.node_access.attesting_client import own_device, with_device
 from comity.steps.node_access.node_place import NodePlace, chosen_place
 from comity.steps.node_access.requester import Requester, who_asks
 from comity.steps.project_stores.kept_content import DataPlace
@@ -214,5 +217,9 @@ def _measured(code_root: Path | str | None, names: Mapping[str, object]) -> Code
     if code is None:
         raise ConfigError("govern() is called from no file: name the code with code_root=...")
     # Not at the first step: packages may be installed or removed before it, after they were imported.
+    if not is_step_process():
+        pass_on_distributions()
+    elif own_device() is None:
+        take_over_distributions()
     measure_context(code)
     return code

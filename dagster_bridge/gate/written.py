@@ -14,7 +14,6 @@ from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT, GovernedSte
 from comity.node.client import RefusalForm
 from comity.steps.course.left_out import left_out
 from comity.steps.course.versions import NewVersion
-from comity.steps.storage.partner_copies import tell_not_copied
 
 RECORD: Final = "comity/record"
 COLUMNS_WITHHELD: Final = "comity/columns_withheld"
@@ -58,8 +57,10 @@ def copies_metadata(
     step: GovernedStep, context: dg.OutputContext, name: str, written: Sequence[NewVersion]
 ) -> Metadata:
     """Warn if a wildcard has published an asset, or if partners get no copy. Returns the same as metadata."""
+    from comity.steps.storage.partner_copies import tell_not_copied
+
     metadata: Metadata = {}
-    copies = [version.copied for version in written]
+    copies = [version.copied for version in written if version.copied is not None]
     given = next((copied.given for copied in copies if copied.given is not None), None)
     if given is not None:
         context.log.warning("Comity: %s", given.in_words())

@@ -90,8 +90,8 @@ __all__ = [
 _MODULES: Final = (
     "node_errors",
     "connections",
-    "node_client",
     "forms",
+    "node_client",
     "governance_forms",
     "launch_forms",
 )

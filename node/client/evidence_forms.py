@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from comity.node.client.problems import id_in_form
-from comity.protocol.execution import ContextMeasurement
+
+if TYPE_CHECKING:
+    from comity.protocol.execution import ContextMeasurement
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +34,8 @@ class ContextForm:
         Raises:
             Refused: a digest is malformed.
         """
+        from comity.protocol.execution import ContextMeasurement
+
         return ContextMeasurement(
             python=self.python[:255],
             platform=self.platform[:255],

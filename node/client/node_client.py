@@ -2,7 +2,7 @@
 
 It speaks HTTP/1.1 with JSON over the node's Unix socket, with one connection for each request. So threads and forked
 processes share nothing. It needs only the standard library, msgspec and `comity.protocol`, which `comity` without
-extras has.
+extras has. Forms that no step needs are imported by their methods, because each step may be a new process.
 """
 
 from __future__ import annotations
@@ -54,25 +54,6 @@ from comity.node.client.forms import (
     WithdrawalAnswer,
     WithdrawalForm,
 )
-from comity.node.client.governance_forms import (
-    DecisionTrialAnswer,
-    DecisionTrialForm,
-    DeclineForm,
-    DraftForm,
-    GovernedForm,
-    ProposalForm,
-    ReleaseAnswer,
-    ReleaseForm,
-    StepTrialForm,
-)
-from comity.node.client.launch_forms import (
-    EndedRunAnswer,
-    EndedRunForm,
-    LaunchAnswer,
-    LaunchForm,
-    RunStanding,
-    StandingsForm,
-)
 from comity.node.client.lineage_forms import FailureAnswer, FailureForm
 from comity.node.client.local_node import LocalNode, local_node_at
 from comity.node.client.node_errors import (
@@ -84,7 +65,6 @@ from comity.node.client.node_errors import (
     problem_of,
 )
 from comity.node.client.process_lock import how_to_stop
-from comity.node.client.selections import LEFT_OUT, NEXT, Listed, Selection
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import BUNDLE_BYTES_MAX, INT_MAX
 
@@ -112,7 +92,26 @@ if TYPE_CHECKING:
         TakenRecord,
         TransitionEntry,
     )
+    from comity.node.client.governance_forms import (
+        DecisionTrialAnswer,
+        DecisionTrialForm,
+        DeclineForm,
+        DraftForm,
+        GovernedForm,
+        ProposalForm,
+        ReleaseAnswer,
+        ReleaseForm,
+    )
+    from comity.node.client.launch_forms import (
+        EndedRunAnswer,
+        EndedRunForm,
+        LaunchAnswer,
+        LaunchForm,
+        RunStanding,
+        StandingsForm,
+    )
     from comity.node.client.reason_answers import DecisionWorkings, Reasons
+    from comity.node.client.selections import Listed, Selection
     from comity.node.client.version_answers import (
         AssetsMade,
         AssetUses,
@@ -251,10 +250,14 @@ class NodeClient:
 
     def launch(self, form: LaunchForm) -> LaunchAnswer:
         """Ask for the steps of a run before it is launched. This waits up to `form.wait_s` seconds for decisions."""
+        from comity.node.client.launch_forms import LaunchAnswer
+
         return self._post("/v1/launches", form, LaunchAnswer, wait_s=form.wait_s)
 
     def standings(self, form: StandingsForm) -> list[RunStanding]:
         """The state of held runs."""
+        from comity.node.client.launch_forms import RunStanding
+
         return self._post("/v1/launches/standings", form, list[RunStanding])
 
     def held_runs(self) -> list[str]:
@@ -263,6 +266,8 @@ class NodeClient:
 
     def end_run(self, form: EndedRunForm) -> EndedRunAnswer:
         """Tell the node that a held run will not go on. The answer names the intents that were withdrawn with it."""
+        from comity.node.client.launch_forms import EndedRunAnswer
+
         return self._post("/v1/launches/ended", form, EndedRunAnswer)
 
     def start(self, form: StartForm) -> StartAnswer:
@@ -295,6 +300,8 @@ class NodeClient:
 
     def releasable(self, form: ReleaseForm) -> ReleaseAnswer:
         """Whether policy lets a member get a copy of a version of this organization."""
+        from comity.node.client.governance_forms import ReleaseAnswer
+
         return self._post("/v1/releases", form, ReleaseAnswer)
 
     def explain(self, form: StepForm, tier: int | None = None) -> ExplainAnswer:
@@ -308,6 +315,8 @@ class NodeClient:
 
     def governed_assets(self) -> GovernedForm:
         """The assets that signed policy covers, and those under observation."""
+        from comity.node.client.governance_forms import GovernedForm
+
         return self._get("/v1/governed-assets", GovernedForm)
 
     def partner_assets(self) -> list[PartnerAsset]:
@@ -324,6 +333,8 @@ class NodeClient:
 
     def listed(self, name: ListName, chosen: Selection) -> Listed:
         """One page of a list, with the chosen entries. `chosen.before` takes `Listed.next` for the next page."""
+        from comity.node.client.selections import LEFT_OUT, NEXT, Listed
+
         answer, headers = self._answered("GET", f"/v1/{name}{chosen.query()}", None)
         return Listed(_decoded_json(answer), headers.get(NEXT, ""), int(headers.get(LEFT_OUT, "0")))
 
@@ -389,11 +400,15 @@ class NodeClient:
 
     def explain_under(self, draft: DraftForm, form: StepForm, tier: int | None = None) -> ExplainAnswer:
         """Explain a step as if a draft of policies were in force. `tier` is as in `explain`."""
+        from comity.node.client.governance_forms import StepTrialForm
+
         query = "" if tier is None else f"?tier={tier}"
         return self._post(f"/v1/policy-trials/explanations{query}", StepTrialForm(draft, form), ExplainAnswer)
 
     def try_decisions(self, form: DecisionTrialForm) -> DecisionTrialAnswer:
         """Past decisions that would have been others if a draft of policies had been in force, a page at a time."""
+        from comity.node.client.governance_forms import DecisionTrialAnswer
+
         return self._post("/v1/policy-trials/decisions", form, DecisionTrialAnswer)
 
     def owner_policies(self) -> list[OwnerPolicyEntry]:

@@ -1,4 +1,4 @@
-"""A project on a developer's machine, for the benchmark `bridge`: its local node starts by itself at the first step."""
+"""A project on a developer's machine, for `bridge` and `cost`: its local node starts by itself at the first step."""
 
 from __future__ import annotations
 
@@ -29,10 +29,11 @@ def project(place: Path, *, ruled: bool) -> dict[str, str]:
     """Copy the benchmark's programs into a project. Returns the environment in which they run under its local node."""
     code = place / "project" / "benches"
     shutil.copytree(Path(__file__).parent, code)
+    (code.parent / "pyproject.toml").touch()
     if ruled:
-        (code / "comity").mkdir()
-        (code / "comity" / "policy.toml").write_text(POLICY)
-        (code / "comity" / "policy.cedar").write_text(rules())
+        (code.parent / "comity").mkdir()
+        (code.parent / "comity" / "policy.toml").write_text(POLICY)
+        (code.parent / "comity" / "policy.cedar").write_text(rules())
     kept = {name: value for name, value in os.environ.items() if not name.startswith("COMITY_")}
     path = os.pathsep.join((str(code.parent), os.environ.get("PYTHONPATH", "")))
     return kept | {"COMITY_LOCAL": "1", "XDG_STATE_HOME": str(place / "state"), "PYTHONPATH": path}

@@ -24,7 +24,6 @@ from comity.steps.course.starts import BegunOutput
 from comity.steps.storage.declared import NOTHING, Declared
 from comity.steps.storage.files import FileError
 from comity.steps.storage.input_asset import decoded_sidecar
-from comity.steps.storage.partner_copies import NOT_PUBLISHED, Copied
 from comity.steps.storage.port import Measured, Slot, Storage
 from comity.steps.storage.unpromoted import is_kept_apart, kept_in
 from comity.steps.tables.formats import UnwritableError
@@ -32,6 +31,7 @@ from comity.steps.tables.formats import UnwritableError
 if TYPE_CHECKING:
     from comity.node.client.version_answers import OutputState
     from comity.steps.permits.restriction import Restricted
+    from comity.steps.storage.partner_copies import Copied
 
 _FORMS_BYTES: Final = 1_048_576
 """Size of the versions in one request after which no further one joins. The node takes four times as much."""
@@ -63,7 +63,7 @@ class NewVersion:
     became: OutputState = "not_made"
     actuation: str = ""
     sidecar: bytes = b""
-    copied: Copied = NOT_PUBLISHED
+    copied: Copied | None = None
 
     @property
     def permitted(self) -> PermittedOutput:

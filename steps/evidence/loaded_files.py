@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import sys
 import sysconfig
@@ -13,9 +12,12 @@ from typing import Final
 
 from comity.node.client import TermForm
 from comity.protocol.errors import ConfigError
+from comity.steps.evidence.code_files import until_changed
 from comity.steps.evidence.measurement import (
+    COARSE_NS,
     CodeMeasurement,
     file_digest,
+    is_touched,
     measure_distributions,
     module_files,
     own_distributions,
@@ -24,9 +26,8 @@ from comity.steps.tables.formats import UnwritableError
 
 AGAIN_S: Final = 1.0
 """The least time between two looks of one step, which may write thousands of outputs. One takes milliseconds."""
-_COARSE_NS: Final = 20_000_000
-"""The times of files come from a clock that lags by up to some milliseconds."""
 _INSTALLED: Final = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
+_remembered_digest: Final = until_changed(file_digest)
 
 
 class LoadedFiles:
@@ -37,7 +38,8 @@ class LoadedFiles:
     """
 
     def __init__(self) -> None:
-        self._since_ns, self._looked_at, self._found = time.time_ns() - _COARSE_NS, -AGAIN_S, ""
+        self._since_ns = own_distributions().taken_from_ns or time.time_ns() - COARSE_NS
+        self._looked_at, self._found = -AGAIN_S, ""
         library = f"{sysconfig.get_path('stdlib')}{os.sep}"
         others = (path for path in module_files() if not is_installed(path) and not path.startswith(library))
         self._digests = {path: digest for path in others if (digest := digest_of(path))}
@@ -54,19 +56,11 @@ class LoadedFiles:
 
     def _changed(self) -> Iterator[str]:
         yield from (path for path, digest in self._digests.items() if digest_of(path) != digest)
-        touched = [path for path in module_files() if is_installed(path) and self._is_touched(path)]
+        touched = [path for path in module_files() if is_installed(path) and is_touched(path, self._since_ns)]
         suspects = {os.path.realpath(path) for path in touched}
         yield from (path for path in touched if not Path(path).exists())
         if touched and measure_distributions(sys.path, suspects) != own_distributions():
             yield from touched
-
-    def _is_touched(self, path: str) -> bool:
-        try:
-            return os.stat(path).st_ctime_ns >= self._since_ns  # noqa: PTH116  # thousands of files
-        except OSError:
-            # A file that was gone before the work is no change during the work, but only its folder has a time.
-            folder = next(each for each in Path(path).parents if each.is_dir())
-            return folder.stat().st_ctime_ns >= self._since_ns
 
 
 def require_unchanged(code: CodeMeasurement, loaded: LoadedFiles | None) -> None:
@@ -91,13 +85,6 @@ def is_installed(path: str) -> bool:
 def digest_of(path: str) -> bytes:
     """The digest of a file; empty if it cannot be read."""
     try:
-        found = os.stat(path)  # noqa: PTH116  # hundreds of files
-        is_settled = time.time_ns() - found.st_ctime_ns > _COARSE_NS
-        return _remembered(path, found.st_ino, found.st_ctime_ns) if is_settled else file_digest(path)
+        return _remembered_digest(path)
     except OSError:
         return b""
-
-
-@functools.lru_cache(maxsize=8_192)
-def _remembered(path: str, _inode: int, _changed_ns: int) -> bytes:
-    return file_digest(path)

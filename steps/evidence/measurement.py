@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import glob
 import hashlib
 import os
 import platform
 import re
 import sys
 import sysconfig
+import time
 from base64 import urlsafe_b64encode
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -25,6 +27,7 @@ from comity.node.client import ContextForm
 from comity.protocol.encoding import encode
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import sha256
+from comity.steps.evidence.code_files import PYTHON_SUFFIX, code_files, until_changed
 
 CODE_DOMAIN: Final = "comity code v1"
 DISTRIBUTIONS_DOMAIN: Final = "comity distributions v1"
@@ -43,18 +46,15 @@ LOCK_FILES: Final = (
     "requirements.lock", "requirements.txt",
 )  # fmt: skip
 IMAGE_VARIABLE: Final = "COMITY_IMAGE"
+MEASURED_VARIABLE: Final = "COMITY_MEASURED"
+MEASURED_NS_MAX: Final = 300 * 10**9
+"""The age up to which a step takes over the measurement of its run. A process that starts runs may live for days."""
+COARSE_NS: Final = 20_000_000
+"""The times of files come from a clock that lags by up to some milliseconds."""
 
 CELLS: Final = "In"
 """The name of a notebook's cells among the files, and in the names of IPython. No Python file has this name."""
 _INSTALLED_CODE: Final = (".py", ".so", ".pth", ".pyd")
-_SUFFIX: Final = ".py"
-_DBT_PROJECT: Final = "dbt_project.yml"
-_DBT_SUFFIXES: Final = (_SUFFIX, ".sql", ".yml", ".yaml")
-_MARKS: Final = ("pyvenv.cfg",)
-"""Files that mark a directory without code: here a virtual environment."""
-_DBT_MARKS: Final = (*_MARKS, "manifest.json")
-"""The directory in which dbt puts its results has such a file."""
-_NOT_CODE: Final = frozenset({"__pycache__", "node_modules"})
 _COMPUTED: Final = frozenset(
     b"__import__ exec import_module pkgutil runpy spec_from_file_location sh bash".split()
 )
@@ -98,12 +98,11 @@ class CodeMeasurement:
         Raises:
             ConfigError: as `measure_code`.
         """
-        words = set(self._words)
-        now = _mentioned(self.root, _code_files(self.root), self._loaded, words)
+        words, loaded = set(self._words), _loaded(self.root, None)
+        now = _mentioned(self.root, code_files(self.root, loaded.union(self._later)), self._loaded, words)
         changed = {name for name, _ in now.items() ^ self._later.items()}
         if ran and not words & (_COMPUTED | _NEW_PROCESSES):
-            loaded = _loaded(self.root, None)
-            changed = {name for name in changed if name in loaded or not name.endswith(_SUFFIX)}
+            changed = {name for name in changed if name in loaded or not name.endswith(PYTHON_SUFFIX)}
         return min(changed, default="")
 
 
@@ -113,6 +112,12 @@ class DistributionsMeasurement:
 
     digest: str
     count: int
+    taken_from_ns: int | None = field(default=None, compare=False)
+    """When another process measured them; None if this process did."""
+
+
+_taken_over: list[DistributionsMeasurement] = []
+"""The measurement of the run's process, if this process has taken it over."""
 
 
 def code_root(definitions: Path) -> Path:
@@ -136,16 +141,15 @@ def measure_code(root: Path, cells: Sequence[str] | None = None, main: Path | No
         cells: the cells that a notebook has run.
         main: the file that makes the definitions. It need not be a module.
 
-    Hidden directories, virtual environments and caches are left out; links to directories are not followed.
-
     Raises:
         ConfigError: the root is no directory, a file cannot be read, or there are more files or bytes than
             one code location has.
     """
     if not root.is_dir():
         raise ConfigError(f"code_root {root} is not a directory")
-    files = _code_files(root)
-    loaded = _loaded(root, main).intersection(files)
+    loaded = _loaded(root, main)
+    files = code_files(root, loaded)
+    loaded = loaded.intersection(files)
     words = set(_COMPUTED) if not loaded and not cells else _words_of("\n".join(cells or ()).encode())
     found = _hashed(root, [files[name] for name in loaded], words)
     if words & _NEW_PROCESSES:
@@ -156,7 +160,7 @@ def measure_code(root: Path, cells: Sequence[str] | None = None, main: Path | No
     own = measure_cells(cells) if cells is not None else ""
     beside = {CELLS: bytes.fromhex(own)} if own else {}
     used = _listed({**found, **later, **beside})
-    whole = _listed({**_hashed(root, files.values(), set()), **beside})
+    whole = _listed({**_hashed(root, files.values(), None), **beside})
     return CodeMeasurement(root, *used, own, whole, loaded, known, later)
 
 
@@ -191,10 +195,11 @@ def hashed_files(
                 raise ConfigError(f"{what} has more than {limits}, at {path}: {advice}")
             if not name.isprintable():
                 raise ConfigError(f"{what} holds a file whose name is not printable: {name!r}")
-            data = path.read_bytes()
-            listed[name] = sha256(data)
-            if words is not None:
-                words |= _words_of(data)
+            if words is None:
+                listed[name] = file_digest(str(path))
+            else:
+                listed[name], own_words = _digest_and_words(str(path))
+                words |= own_words
     except OSError as exc:
         raise ConfigError(f"{what} cannot be measured: {exc}") from exc
     return [[name, listed[name]] for name in sorted(listed)]
@@ -267,7 +272,51 @@ def file_digest(path: str) -> bytes:
 @functools.cache
 def own_distributions() -> DistributionsMeasurement:
     """The distributions, measured once per process: imported modules do not change with the disk."""
-    return measure_distributions(sys.path)
+    return _taken_over[0] if _taken_over else measure_distributions(sys.path)
+
+
+def pass_on_distributions() -> None:
+    """Measure the distributions, and leave the result in the environment for `take_over_distributions`.
+
+    Raises:
+        ConfigError: as `measure_distributions`.
+    """
+    if not own_distributions.cache_info().currsize:
+        at_ns, records = time.time_ns() - COARSE_NS, _state_of_records()
+        own = own_distributions()
+        os.environ[MEASURED_VARIABLE] = f"{records} {at_ns} {own.digest} {own.count}"
+
+
+def take_over_distributions() -> None:
+    """In the process of one step: use the measurement of the run's process, unless something speaks against it."""
+    with contextlib.suppress(ValueError):
+        records, at_ns, digest, count = os.environ.get(MEASURED_VARIABLE, "").split()
+        since_ns = int(at_ns)
+        if not 0 < time.time_ns() - since_ns < MEASURED_NS_MAX or records != _state_of_records():
+            return
+        if not any(is_touched(path, since_ns) for path in module_files()):
+            _taken_over.append(DistributionsMeasurement(digest, int(count), since_ns))
+
+
+def _state_of_records() -> str:
+    """A digest of the places and times of the RECORD files. Each installation and each removal changes it."""
+    times: dict[str, int] = {}
+    for place in {os.path.realpath(entry or ".") for entry in sys.path}:
+        for name in glob.glob("*.dist-info", root_dir=place):  # noqa: PTH207  # `Path` takes three times as long
+            times[f"{place}/{name}"] = 0
+            with contextlib.suppress(OSError):
+                times[f"{place}/{name}"] = os.stat(f"{place}/{name}/RECORD").st_ctime_ns  # noqa: PTH116
+    return sha256(ascii(sorted(times.items())).encode()).hex()
+
+
+def is_touched(path: str, since_ns: int) -> bool:
+    """Whether anything was done to a file since a time. This time cannot be set back."""
+    try:
+        return os.stat(path).st_ctime_ns >= since_ns  # noqa: PTH116  # thousands of files
+    except OSError:
+        # A file that was gone before is no change, but only its folder has a time.
+        folder = next(each for each in Path(path).parents if each.is_dir())
+        return folder.stat().st_ctime_ns >= since_ns
 
 
 def measure_context(code: CodeMeasurement) -> ContextForm:
@@ -324,31 +373,53 @@ def _digest(domain: str, name: str, listed: list[list[str | bytes]]) -> str:
     return sha256(encode({"domain": domain, name: sorted(listed, key=lambda row: row[0])})).hex()
 
 
-def module_files() -> set[str]:
+def module_files() -> frozenset[str]:
     """The files of the modules that this process has loaded."""
     modules: dict[str, object] = dict(sys.modules)
+    return _files_of(_Modules(tuple(modules), tuple(map(id, modules.values())), modules))
+
+
+@dataclass(frozen=True, slots=True)
+class _Modules:
+    """The loaded modules as the key of a cache. It holds them, so that no other module gets one of their ids."""
+
+    names: tuple[str, ...]
+    ids: tuple[int, ...]
+    by_name: Mapping[str, object] = field(compare=False)
+
+
+@functools.lru_cache(maxsize=1)
+def _files_of(modules: _Modules) -> frozenset[str]:
     # Reading an attribute of a module that is loaded lazily would load it.
     names = (
         object.__getattribute__(module, "__dict__").get("__file__")
-        for name, module in modules.items()
+        for name, module in modules.by_name.items()
         if issubclass(type(module), ModuleType) and name != "__main__"
     )
-    return {name for name in names if isinstance(name, str)}
+    return frozenset(name for name in names if isinstance(name, str))
 
 
 def _loaded(root: Path, main: Path | None) -> frozenset[str]:
     """The files below a directory that this process has loaded as modules, by their path from there."""
-    base, found = f"{_real(str(root.absolute()))}{os.sep}", set[str]()
-    for name in (*module_files(), str(main or "")):
-        folder, _, file = name.rpartition(os.sep)
-        found.add(f"{_real(folder) if folder.startswith(os.sep) else os.path.realpath(folder)}{os.sep}{file}")
-    return frozenset(path.removeprefix(base) for path in found if path.startswith(base))
+    return _below(str(root.absolute()), module_files() | {str(main)} if main else module_files())
+
+
+@functools.lru_cache(maxsize=1)
+def _below(root: str, paths: frozenset[str]) -> frozenset[str]:
+    base, real = f"{_real(root)}{os.sep}", set[str]()
+    for path in paths:
+        folder, _, file = path.rpartition(os.sep)
+        real.add(f"{_real(folder) if folder.startswith(os.sep) else os.path.realpath(folder)}{os.sep}{file}")
+    return frozenset(path.removeprefix(base) for path in real if path.startswith(base))
 
 
 @functools.cache
 def _real(folder: str) -> str:
     """An absolute folder without links, resolved once: a loaded module stays the same if a link changes."""
-    return os.path.realpath(folder)
+    parent, _, name = folder.rpartition(os.sep)
+    if not parent or name in ("", ".", "..") or Path(folder).is_symlink():
+        return os.path.realpath(folder)
+    return f"{_real(parent).rstrip(os.sep)}{os.sep}{name}"
 
 
 def _mentioned(
@@ -367,7 +438,7 @@ def _mentioned(
     return found
 
 
-def _hashed(root: Path, paths: Iterable[Path], words: set[bytes]) -> dict[str, bytes]:
+def _hashed(root: Path, paths: Iterable[Path], words: set[bytes] | None) -> dict[str, bytes]:
     advice = "name the package that holds the definitions: govern(defs, code_root=...)"
     rows: Any = hashed_files(paths, root, f"the code location {root}", advice, words)
     return dict(rows)
@@ -375,35 +446,20 @@ def _hashed(root: Path, paths: Iterable[Path], words: set[bytes]) -> dict[str, b
 
 def _name_words(root: Path, path: Path) -> set[bytes]:
     """The words by which code mentions a file. A package is mentioned by the name of its folder."""
-    if path.suffix != _SUFFIX:
+    if path.suffix != PYTHON_SUFFIX:
         return set()
     named = path.parent if path.stem == "__init__" else path
     return _words_of((named if named != root else root.resolve()).stem.encode("utf-8", "surrogateescape"))
 
 
+@until_changed
+def _digest_and_words(path: str) -> tuple[bytes, set[bytes]]:
+    data = Path(path).read_bytes()
+    return sha256(data), _words_of(data)
+
+
 def _words_of(text: bytes) -> set[bytes]:
     return set(text.translate(_TO_SPACES).split())
-
-
-def _code_files(root: Path) -> dict[str, Path]:
-    """The files of code below a directory, by their path from there."""
-    projects: list[Path] = []
-    found: dict[str, Path] = {}
-    for folder, folders, files in os.walk(root):
-        if _DBT_PROJECT in files:
-            projects.append(Path(folder))
-        in_dbt = any(Path(folder).is_relative_to(each) for each in projects)
-        suffixes, marks = (_DBT_SUFFIXES, _DBT_MARKS) if in_dbt else (_SUFFIX, _MARKS)
-        folders[:] = sorted(
-            name
-            for name in folders
-            if not name.startswith(".")
-            and name not in _NOT_CODE
-            and not any(Path(folder, name, mark).exists() for mark in marks)
-        )
-        paths = (Path(folder, name) for name in files if name.endswith(suffixes))
-        found |= {os.path.relpath(path, root): path for path in paths if path.is_file()}
-    return found
 
 
 def _distribution(info: Path, installed: _Installed) -> tuple[str, str, bytes]:

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import replace
-from typing import Final
-
-from nacl.signing import SigningKey
+from typing import TYPE_CHECKING, Final
 
 from comity.node.client import (
     ActuationAnswer,
@@ -25,7 +23,11 @@ from comity.node.client.evidence_forms import Challenged, ChallengesForm, Eviden
 from comity.protocol.encoding import encode
 from comity.protocol.errors import ConfigError
 from comity.protocol.evidence import binding_of, output_statement
-from comity.steps.evidence.devices import Device, device_of
+
+if TYPE_CHECKING:
+    from nacl.signing import SigningKey
+
+    from comity.steps.evidence.devices import Device
 
 ATTESTER_VARIABLE: Final = "COMITY_ATTESTER"
 CERTIFICATE_VARIABLE: Final = "COMITY_TPM_CERTIFICATE"
@@ -46,9 +48,11 @@ def own_device() -> Device | None:
         ConfigError: the variable names no kind of device.
     """
     named = os.environ.get(ATTESTER_VARIABLE, "").strip()
-    return (
-        device_of(named, os.environ.get(CERTIFICATE_VARIABLE, "")) if named and named != "software" else None
-    )
+    if named in ("", "software"):
+        return None
+    from comity.steps.evidence.devices import device_of
+
+    return device_of(named, os.environ.get(CERTIFICATE_VARIABLE, ""))
 
 
 def with_device(context: ContextForm) -> ContextForm:
@@ -69,6 +73,8 @@ class AttestingClient(NodeClient):
         self._context, self._device = form.context, own_device()
         if form.context is None or self._device is None:
             return super().submit_step(form)
+        from nacl.signing import SigningKey
+
         self._context = replace(form.context, device=self._device.kind)
         self._key = self._key or SigningKey.generate()
         answer = super().submit_step(replace(form, context=self._context, wait_s=0.0))

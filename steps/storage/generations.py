@@ -7,12 +7,13 @@ versions is in place. The node decides at every read whether a version may be re
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from comity.protocol.envelope import Header, decode_record
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Actuation
-from comity.protocol.records import decode_body
-from comity.protocol.sidecar import decode_sidecar
+
+if TYPE_CHECKING:
+    from comity.protocol.envelope import Header
+    from comity.protocol.execution import Actuation
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +54,12 @@ def digest_in(sidecar: bytes) -> str | None:
 
 def made_in(sidecar: bytes) -> tuple[Header, Actuation] | None:
     """The actuation in a sidecar. Nothing in it is verified."""
+    # A step with a store of its project reads no sidecar, and need not load the forms of all records.
+    from comity.protocol.envelope import decode_record
+    from comity.protocol.execution import Actuation
+    from comity.protocol.records import decode_body
+    from comity.protocol.sidecar import decode_sidecar
+
     try:
         said = decode_sidecar(sidecar)
         for record in (decode_record(each) for each in said.records):

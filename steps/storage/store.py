@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.input_asset import Found, InputAsset
-from comity.steps.storage.partner_copies import PartnerCopies
 from comity.steps.storage.port import Slot, Storage, portions
 from comity.steps.storage.unpromoted import IN_PLACE
+
+if TYPE_CHECKING:
+    from comity.steps.storage.partner_copies import PartnerCopies
 
 VERSIONS_KEPT: Final = 2
 VERSIONS_MAX: Final = 1_000

@@ -30,8 +30,17 @@ from comity.steps.tables.python_values import ARROW_ERRORS, whole_table_of
 # pyarrow comes without types. Here it is untyped, and nothing of it leaves this module but whole tables.
 pa: Any = importlib.import_module("pyarrow")
 pc: Any = importlib.import_module("pyarrow.compute")
-pq: Any = importlib.import_module("pyarrow.parquet")
 pd: Any = importlib.import_module("pandas")
+
+
+class _Parquet:
+    """`pyarrow.parquet`, from its first use. It loads clients of cloud stores, and many steps write no Parquet."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(importlib.import_module("pyarrow.parquet"), name)
+
+
+pq: Any = _Parquet()
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")

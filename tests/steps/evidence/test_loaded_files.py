@@ -6,9 +6,12 @@ import base64
 import hashlib
 import importlib
 import os
+import shutil
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import dagster as dg
 import pandas as pd
@@ -20,7 +23,7 @@ from comity.dagster_bridge import govern
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence import measurement
 from comity.steps.evidence.loaded_files import LoadedFiles
-from comity.steps.evidence.measurement import CodeMeasurement, measure_context
+from comity.steps.evidence.measurement import CodeMeasurement, DistributionsMeasurement, measure_context
 from dagster_runs import failure
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
@@ -152,3 +155,57 @@ def test_a_package_that_was_edited_in_place_is_another_measurement(tmp_path: Pat
     both = measured_now()
     write("a = 4\n", 5)
     assert measured_now() == both
+
+
+@pytest.fixture
+def step_of_a_run(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> DistributionsMeasurement:
+    """The measurement of a run's process. This process is then like a new one, which has its environment."""
+    monkeypatch.setenv(measurement.MEASURED_VARIABLE, "")
+    monkeypatch.setattr(measurement, "_taken_over", [])
+    # Only the files of this test: other processes may touch those of the environment, by linking to them.
+    site = files["a_package"].parent
+    monkeypatch.setattr(measurement, "module_files", lambda: frozenset({str(files["a_package"])}))
+    monkeypatch.setattr(measurement, "sys", SimpleNamespace(path=[str(site)], modules=sys.modules))
+    newest_ns = max(path.stat().st_ctime_ns for path in site.rglob("*"))
+    while time.time_ns() - measurement.COARSE_NS <= newest_ns:
+        os.sched_yield()
+    measurement.own_distributions.cache_clear()
+    measurement.pass_on_distributions()
+    of_run = measurement.own_distributions()
+    measurement.own_distributions.cache_clear()
+    return of_run
+
+
+@pytest.mark.parametrize("change", ["none", "edited", "installed", "removed", "old", "damaged"])
+def test_a_step_takes_over_the_measurement_of_its_run_only_if_nothing_has_changed(
+    files: dict[str, Path],
+    step_of_a_run: DistributionsMeasurement,
+    monkeypatch: pytest.MonkeyPatch,
+    change: str,
+) -> None:
+    site = files["a_package"].parent
+    {
+        "none": str,
+        "edited": lambda: files["a_package"].write_text("a = 22\n"),
+        "installed": lambda: install(site, "a_later", "a = 2\n"),
+        "removed": lambda: shutil.rmtree(site / "a_later-1.dist-info"),
+        "old": lambda: monkeypatch.setattr(measurement, "MEASURED_NS_MAX", 0),
+        "damaged": lambda: monkeypatch.setenv(measurement.MEASURED_VARIABLE, "a b c d"),
+    }[change]()
+    measurement.take_over_distributions()
+    of_step = measurement.own_distributions()
+    assert (of_step.taken_from_ns is not None) == (change == "none")
+    assert (of_step == step_of_a_run) == (change in ("none", "old", "damaged"))
+
+
+@pytest.mark.usefixtures("step_of_a_run")
+def test_a_package_that_was_edited_since_the_run_began_is_noticed_if_the_step_loads_it(
+    files: dict[str, Path],
+) -> None:
+    files["a_later"].write_text("a = 22\n")
+    measurement.take_over_distributions()
+    while time.time_ns() - measurement.COARSE_NS <= files["a_later"].stat().st_ctime_ns:
+        os.sched_yield()
+    loaded = LoadedFiles()
+    importlib.import_module("a_later")
+    assert loaded.changed() == str(files["a_later"])

@@ -1,0 +1,171 @@
+"""Measure what governing adds to the time that a user of Dagster waits. Governed and plain runs take turns.
+
+`command` is the headline: the whole command `dagster asset materialize` of six small assets, each made from the one
+before. Dagster's default executor starts a process for each step, so every import counts seven times. The plain project
+does not import Comity.
+
+`crowded` is the governed command again, with 5,000 run folders in a DAGSTER_HOME beside `definitions.py`. Its floor is
+the governed command without them.
+
+The other rows are runs of three small assets in one process, with each of the four IO managers.
+
+All governed runs ask a local node with twenty rules. The first round starts the node, and does not count.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import resource
+import subprocess
+import sys
+import time
+import uuid
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from benches import bridge_local, bridge_shapes
+from benches.bridge import Jobs, figures_of
+from benches.bridge_job import COLUMNS, PURPOSE
+from benches.figures import machine, spread
+from houses import short_folder
+
+ASSETS: Final = 6
+RUN_FOLDERS: Final = 5_000
+IN_ONE_PROCESS: Final = ("own_files", "files", "own_duckdb", "duckdb")
+ROWS: Final = ("command", "crowded", *IN_ONE_PROCESS)
+
+DEFINITIONS: Final = f"""\
+import dagster as dg
+import pandas as pd
+
+
+@dg.asset(key=["plain", "chain_0"])
+def first() -> pd.DataFrame:
+    return pd.DataFrame(dict.fromkeys({COLUMNS}, range({bridge_shapes.ROWS})))
+
+
+def after(number):
+    @dg.asset(key=["plain", f"chain_{{number}}"], ins={{"above": dg.AssetIn(["plain", f"chain_{{number - 1}}"])}})
+    def next_one(above: pd.DataFrame) -> pd.DataFrame:
+        return above
+
+    return next_one
+
+
+defs = dg.Definitions(assets=[first, *map(after, range(1, {ASSETS}))])
+"""
+GOVERNED: Final = f"""\
+{DEFINITIONS}
+from comity.dagster_bridge import govern
+
+defs = govern(defs, purpose="{PURPOSE}")
+"""
+
+
+def code_location(folder: Path, definitions: str, run_folders: int = 0) -> Path:
+    """A folder with `definitions.py` and, beside it, a DAGSTER_HOME with the files of so many past runs."""
+    home = folder / "dagster_home"
+    (home / "history" / "runs").mkdir(parents=True)
+    (home / "dagster.yaml").write_text("telemetry:\n  enabled: false\n")
+    (folder / "definitions.py").write_text(definitions)
+    for _ in range(run_folders):
+        logs = home / "storage" / str(uuid.uuid4()) / "compute_logs"
+        logs.mkdir(parents=True)
+        for ending in ("out", "err", "complete"):
+            (logs / f"step.{ending}").touch()
+    return folder
+
+
+def materialize(folder: Path, environment: Mapping[str, str]) -> tuple[float, float]:
+    """Run the command. Returns its seconds, and the CPU seconds of its processes. The node is not among these."""
+    program = str(Path(sys.executable).with_name("dagster"))
+    before, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.perf_counter()
+    done = subprocess.run(
+        [program, "asset", "materialize", "-f", "definitions.py", "--select", "*"],
+        cwd=folder,
+        env={**environment, "DAGSTER_HOME": str(folder / "dagster_home")},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    took, after = time.perf_counter() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
+    if done.returncode != 0:
+        raise SystemExit(f"the command failed in {folder.name}:\n{done.stderr[-4000:]}")
+    return took, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+
+
+def measure_commands(
+    project: Path,
+    environment: Mapping[str, str],
+    options: argparse.Namespace,
+    progress: Callable[[str], None],
+) -> dict[str, list[float]]:
+    """Seconds and CPU seconds of whole commands, by turns."""
+    folders = {
+        "command_plain": code_location(project / "plain", DEFINITIONS),
+        "command_governed": code_location(project / "governed", GOVERNED),
+    }
+    if "crowded" in options.rows:
+        folders["crowded_governed"] = code_location(project / "crowded", GOVERNED, RUN_FOLDERS)
+    times: dict[str, list[float]] = {}
+    for number in range(options.rounds + 1):
+        progress(f"whole commands: {number} of {options.rounds}")
+        # No kind always follows the same other one.
+        for name in sorted(folders, reverse=number % 2 == 1):
+            took, cpu = materialize(folders[name], environment)
+            if number:
+                times.setdefault(name, []).append(took)
+                times.setdefault(name.replace("_", "_cpu_"), []).append(cpu)
+    if "crowded" in options.rows:
+        times["crowded_plain"] = times["command_governed"]
+        times["crowded_cpu_plain"] = times["command_cpu_governed"]
+    return times
+
+
+def table(figures: Sequence[Mapping[str, Any]], times: Mapping[str, list[float]]) -> str:
+    """The figures for a person: least, median and most seconds, and the ratio of the medians."""
+
+    def seconds(name: str) -> str:
+        return " / ".join(f"{value:6.3f}" for value in spread(times[name]))
+
+    rows = [("", "governed: min / median / max", "floor: min / median / max", "ratio")]
+    for entry in figures:
+        name = entry["name"]
+        rows.append((name, seconds(f"{name}_governed"), seconds(f"{name}_plain"), f"{entry['ratio']:.3f}"))
+    return "\n".join("{:<12}{:>30}{:>30}{:>8}".format(*row) for row in rows)
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(prog="scripts/bench cost", description=__doc__)
+    parser.add_argument("--json", action="store_true", help="only the JSON line")
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS, help="what to measure")
+    parser.add_argument("--rounds", type=int, default=5, help="whole commands of each kind")
+    parser.add_argument("--runs", type=int, default=9, help="runs in one process of each kind")
+    options = parser.parse_args(arguments)
+
+    def progress(text: str) -> None:
+        print(f"  {text}", file=sys.stderr, flush=True)
+
+    load = os.getloadavg()[0]
+    times: dict[str, list[float]] = {}
+    with short_folder() as place:
+        try:
+            environment = bridge_local.project(place, ruled=True)
+            if {"command", "crowded"}.intersection(options.rows):
+                times |= measure_commands(place / "project", environment, options, progress)
+            shapes = {shape: bridge_shapes.SMALL for shape in IN_ONE_PROCESS if shape in options.rows}
+            times |= bridge_shapes.measure(Jobs(place, "", environment).run, shapes, options.runs, progress)
+        finally:
+            bridge_local.end_node(place)
+    figures, measured_on = figures_of(times), machine(load, options.rounds, times)
+    if not options.json:
+        print(table(figures, times))
+        print(f"load: {measured_on['load_before']} before, {measured_on['load_after']} after")
+    print(json.dumps({"bench": "cost", "machine": measured_on, "figures": figures}))
+
+
+if __name__ == "__main__":
+    main()

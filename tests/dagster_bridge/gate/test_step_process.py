@@ -1,0 +1,90 @@
+"""Dagster starts a process for each step. Such a process imports little, and does not measure the packages again."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import pytest
+import trio
+
+from api_calls import solo
+
+MODULES_MAX = 140
+"""Modules of Comity in a step's process. Each costs about a millisecond. Raise this only if steps need more."""
+NOT_NEEDED = (
+    "cedarpy",
+    "cryptography",
+    "duckdb",
+    "nacl",
+    "pyarrow.parquet",
+    "sqlglot",
+    "trio",
+    "comity.attestation",
+    "comity.node.client.governance_forms",
+    "comity.node.client.launch_forms",
+    "comity.node.client.sql",
+    "comity.protocol.envelope",
+    "comity.protocol.execution",
+    "comity.steps.storage.partner_copies",
+)
+DEFINITIONS = """\
+import atexit, json, sys
+
+import dagster as dg
+import pandas as pd
+
+from comity.dagster_bridge import govern
+
+opened = []
+sys.addaudithook(lambda event, given: opened.append(str(given[0])) if event == "open" else None)
+
+
+def report():
+    with open("report.json", "w") as file:
+        records = [path for path in opened if path.endswith("RECORD")]
+        json.dump({"modules": list(sys.modules), "records": records}, file)
+
+
+@dg.asset(key=["plain", "table"])
+def table() -> pd.DataFrame:
+    atexit.register(report)
+    return pd.DataFrame({"time": [1]})
+
+
+defs = govern(dg.Definitions([table]), purpose="survival_study")
+"""
+
+
+@pytest.mark.slow
+async def test_the_process_of_a_step_loads_little(place: Path) -> None:
+    project = place / "project"
+    project.mkdir()
+    (project / "definitions.py").write_text(DEFINITIONS)
+    (project / "dagster.yaml").write_text("telemetry:\n  enabled: false\n")
+    async with solo(place) as house:
+        done = await trio.run_process(
+            [
+                sys.executable,
+                "-m",
+                "dagster",
+                "asset",
+                "materialize",
+                "-f",
+                "definitions.py",
+                "--select",
+                "*",
+            ],
+            cwd=project,
+            env={**os.environ, "DAGSTER_HOME": str(project), "COMITY_HOME": str(house.home.path)},
+            capture_stderr=True,
+            check=False,
+        )
+    assert done.returncode == 0, done.stderr.decode()
+    report = json.loads((project / "report.json").read_text())
+    assert "comity.dagster_bridge.gate.stored_table" in report["modules"], "the step was governed"
+    assert [name for name in NOT_NEEDED if name in report["modules"]] == []
+    assert sum(name.startswith("comity.") for name in report["modules"]) <= MODULES_MAX
+    assert report["records"] == []
