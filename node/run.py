@@ -103,10 +103,14 @@ def libp2p_transport(house: HomeContents, handler: Handler) -> RunningTransport:
     )
 
 
-def sqlite_store(path: Path) -> Store:
+def sqlite_store(readiness: Readiness, path: Path) -> Store:
     from comity.node.store.sqlite import SqliteStore
 
-    return SqliteStore(path)
+    def upgrading(percent: int) -> None:
+        log.info("store_upgrading", store=str(path), percent=percent)
+        readiness.still_starting(f"upgrading {path.name}: {percent} %")
+
+    return SqliteStore(path, upgrading=upgrading)
 
 
 async def run_node(
@@ -114,7 +118,7 @@ async def run_node(
     *,
     ready: Callable[[Ready], None],
     clock: Clock | None = None,
-    make_store: MakeStore = sqlite_store,
+    make_store: MakeStore | None = None,
     make_transport: MakeTransport = libp2p_transport,
     stop: trio.Event | None = None,
     readiness: Readiness | None = None,
@@ -133,6 +137,7 @@ async def run_node(
     """
     try:
         told = readiness or Readiness()
+        make_store = make_store or partial(sqlite_store, told)
         await _run(house, ready, clock or SystemClock(), make_store, make_transport, stop, told, idle_s)
     except BaseExceptionGroup as group:
         ours = _first(group)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 import structlog
@@ -16,24 +16,19 @@ from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
 from comity.node.coalition.node_addresses import joined_addresses, state_addresses, stated_addresses
 from comity.node.core.core import Core
+from comity.node.core.peers import ends_of, former_of, peers_from
 from comity.node.core.service import Service
 from comity.node.home.owner_files import write_file
 from comity.node.intents.runs.holding import withdraw_overtaken
 from comity.node.intents.runs.observing import note_alive
 from comity.node.maintenance.home_coalition import Learned, bring_up_to_date
 from comity.node.maintenance.kept_proposals import files_of, keep_proposals
+from comity.node.opening import HomeContents, note_reach
 from comity.node.telemetry.watched_transport import RunningTransport
-from comity.node.views.asset_records import file_in_turns
 from comity.node.views.node_state import governed
 from comity.node.views.withheld_values import forget_withheld
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import member_of
-
-if TYPE_CHECKING:
-    pass
-
-from comity.node.core.peers import ends_of, former_of, peers_from
-from comity.node.opening import HomeContents, note_reach
 
 log = structlog.get_logger("comity.node")
 
@@ -161,13 +156,12 @@ class Upkeep:
         """Refresh when an epoch, a certificate or a policy arrives, when addresses may be new, and every minute.
 
         Each time, the node also withdraws its undecided intents that are overtaken. Every `FORGET_EVERY_S` seconds it
-        erases withheld values that are too old, and files new records by asset.
+        erases withheld values that are too old.
         """
         forget_at = trio.current_time()
         while True:
             if trio.current_time() >= forget_at:
                 await self.service.call(partial(forget_withheld, self.core, self.house.config.withheld_days))
-                await self.service.unharmed("this node", partial(file_in_turns, self.service))
                 forget_at += FORGET_EVERY_S
             changed, written = self.service.governance_changed(), self._written()
             await self.service.unharmed("this node", self.refresh)

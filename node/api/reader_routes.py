@@ -39,7 +39,7 @@ from comity.node.views.departures import departure
 from comity.node.views.member_problems import undecidable
 from comity.node.views.observations import report as observation_report
 from comity.node.views.version_reports import said_of
-from comity.node.views.why import why_in_turns
+from comity.node.views.why import why
 from comity.protocol.identifiers import DIGEST_BYTES
 from comity.protocol.limits import INT_MAX
 
@@ -225,7 +225,7 @@ async def because(at: In, name: str) -> Response:
     named = _whole_id(name)
     if named is not None:
         await at.held(named)
-    found = await in_turns(at.service, why_in_turns(at.core, name))
+    found = await at.service.call(partial(why, at.core, name))
     if apart := await at.service.call(partial(undecidable, at.core, at.surroundings.seen())):
         found["undecidable"] = apart
     return json_answer(found)

@@ -15,7 +15,6 @@ from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.subject_forms import IndexKeyAnswer, IndexKeyForm, IndexPartAnswer, IndexPartForm
 from comity.node.core.core import Core
 from comity.node.home import data_keys, subject_indexes
-from comity.node.views.asset_records import file_in_turns
 from comity.node.views.indexed_versions import indexed_page
 from comity.protocol.execution import Start
 from comity.protocol.limits import INT_MAX
@@ -60,7 +59,6 @@ async def part(at: At, form: IndexPartForm) -> Response:
 async def versions(
     at: In, asset: str = "", after: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)] = 0
 ) -> Response:
-    await file_in_turns(at.service)
     return await at.answer(partial(indexed_page, at.core, asset, after))
 
 

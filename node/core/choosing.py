@@ -17,7 +17,7 @@ from comity.attestation.machines.succession import Draft, Succession
 from comity.attestation.machines.voter import Voter
 from comity.node.core.coalitions import BaseCore
 from comity.node.core.outgoing import GovernanceChanged, OutgoingOffer, Wake
-from comity.node.store.port import Cursor
+from comity.node.store.notes import BallotsRecalled
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.frames import OfferFrame, encode_frame
@@ -25,8 +25,6 @@ from comity.protocol.limits import ASK_AHEAD_S
 
 log = structlog.get_logger("comity.node")
 
-_REMEMBERED: Final = "ballots"
-"""The name of a cursor that says up to which copy this node has learned again what it had said. No peer has it."""
 SILENCE_S: Final = 24 * 3_600
 """Seconds after which a node with a restored store counts a member as silent for good."""
 
@@ -122,11 +120,11 @@ class Choosing:
         epoch, copied = core.holdings.epoch, core.store.copied
         if not copied or epoch.body.started > copied + ASK_AHEAD_S:
             return True
-        learned = core.store.cursor(_REMEMBERED, core.coalition)
-        if learned is not None and learned.position >= copied:
+        learned = core.store.find(BallotsRecalled, core.coalition)
+        if learned is not None and learned.copied >= copied:
             return True
         unread = sum(not voter.has_read({name}) for name in epoch.members if name != core.identity.member)
         if unread > (epoch.faults if core.clock.now() > copied + SILENCE_S else 0):
             return False
-        core.store.set_cursor(_REMEMBERED, core.coalition, Cursor(b"", copied))
+        core.store.save(BallotsRecalled(core.coalition, copied))
         return True

@@ -60,7 +60,7 @@ from comity.node.core.pending_approvals import AskedOfPeople
 from comity.node.core.restored import Restored
 from comity.node.core.verified_feed import VerifiedFeed, collecting_later
 from comity.node.store.head_names import is_for_all
-from comity.node.store.port import Head, Store, about_of_all, launch_subject, slot_subject, used_subject
+from comity.node.store.port import Head, Store, about_of_all, launch_subject, slot_subject
 from comity.protocol.contradictions import slot_of
 from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord, decode_record
@@ -406,7 +406,7 @@ class Core(BaseCore):
         return [held for record in records if (held := self.holdings.peek(record.id)) is not None]
 
     def _file_under(self, records: Iterable[AnyRecord]) -> None:
-        """File actuations under their slot and inputs, and intents under their launch ticket.
+        """File actuations under their slot and their crossed inputs, and intents under their launch ticket.
 
         A later process finds the records in the store by these keys.
         """
@@ -414,9 +414,8 @@ class Core(BaseCore):
             slot = slot_of(record)
             if slot is not None and is_a(record, Actuation):
                 self.store.file_under(slot_subject(self.coalition, *slot), record.id)
-                crossed = (key_of(each) for _, each in crossed_into(self, record))
-                for used in (*record.body.inputs, *crossed):
-                    self.store.file_under(used_subject(self.coalition, used), record.id)
+                for _, crossed in crossed_into(self, record):
+                    self.store.add_input(key_of(self.coalition, crossed), record.id)
             ticket = self.holdings.launches.add(record)
             if ticket is not None:
                 self.store.file_under(launch_subject(self.coalition, *ticket), record.id)

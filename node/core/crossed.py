@@ -59,9 +59,9 @@ def crossed_into(core: BaseCore, made: VerifiedRecord[Actuation]) -> Iterator[tu
         yield from ((origin, slot) for slot in slots if origin in origins)
 
 
-def key_of(slot: Slot) -> bytes:
-    """Stands for a version of another coalition where the store files what was made from it."""
-    return sha256(encode(list(slot)))
+def key_of(coalition: bytes, slot: Slot) -> bytes:
+    """Stands for a version of another coalition among the inputs in the store of `coalition`."""
+    return sha256(encode([coalition, sha256(encode(list(slot)))]))
 
 
 def wrong_origin(core: BaseCore, made: VerifiedRecord[Actuation]) -> bytes | None:
@@ -83,7 +83,9 @@ def pass_on(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
     if slot is None or not core.coalitions.are_several or not core.holdings.adverse_about({version.id}):
         return
     for other in core.coalitions.beside(core):
-        other.unsettled.add_used(key_of(slot), wrong=is_wrong(core.holdings, version.id, now))
+        other.unsettled.add_used(
+            key_of(other.coalition, slot), wrong=is_wrong(core.holdings, version.id, now)
+        )
     _pass_on_checks(core, version)
     if not _has_failed(core, version):
         return

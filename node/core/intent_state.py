@@ -7,7 +7,7 @@ the records that were held then. A member that abstains signs nothing.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -41,43 +41,24 @@ class IntentState:
 
     def encoded(self) -> bytes:
         """The state in bytes. If only the ticket is set, these are the id of the ticket alone."""
-        more = self.together or self.declined or self.together_with or self.crossed
-        if not self.ways and not more:
+        if self == IntentState(self.ticket):
             return self.ticket
         kept = [
             replace(way, causes=way.causes[:TERMS_KEPT_MAX], needs=way.needs[:TERMS_KEPT_MAX])
             for way in self.ways
         ]
-        beside = (
-            _Beside(kept, self.together, self.declined, self.together_with, self.crossed) if more else kept
-        )
+        fields = msgspec.to_builtins(replace(self, ways=kept))
+        del fields["ticket"]
         # The id is padded, so that the rest always begins at the same position.
-        return self.ticket.ljust(DIGEST_BYTES, b"\0") + msgspec.json.encode(beside)
-
-
-@dataclass(frozen=True, slots=True)
-class _Beside:
-    """The state beside the ticket, if there is more than the ways.
-
-    `together` is true by default, because the first rows in this form did not contain it and were all `together`.
-    """
-
-    ways: list[WayTried]
-    together: bool = True
-    declined: dict[str, str] = field(default_factory=dict[str, str])
-    together_with: list[str] = field(default_factory=list[str])
-    crossed: dict[str, list[Slot]] = field(default_factory=dict[str, list[Slot]])
+        return self.ticket.ljust(DIGEST_BYTES, b"\0") + msgspec.json.encode(fields)
 
 
 def decode_state(state: bytes) -> IntentState:
     """The state in the bytes of a row."""
-    ticket, ways = state[:DIGEST_BYTES], state[DIGEST_BYTES:]
-    if not ways:
+    ticket, rest = state[:DIGEST_BYTES], state[DIGEST_BYTES:]
+    if not rest:
         return IntentState(ticket)
-    beside = msgspec.json.decode(ways, type=list[WayTried] | _Beside)
-    ticket = ticket if any(ticket) else b""
-    if isinstance(beside, _Beside):
-        return IntentState(
-            ticket, beside.ways, beside.together, beside.declined, beside.together_with, beside.crossed
-        )
-    return IntentState(ticket, beside)
+    stored = msgspec.json.decode(rest, type=list[Any] | dict[str, Any])
+    # Earlier releases wrote the ways alone as a list. Their first maps lacked `together`, and all were `together`.
+    fields: dict[str, Any] = {"ways": stored} if isinstance(stored, list) else {"together": True, **stored}
+    return replace(msgspec.convert(fields, IntentState), ticket=ticket if any(ticket) else b"")

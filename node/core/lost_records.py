@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 from comity.node.core.core import Core
-from comity.node.store.port import Cursor
+from comity.node.store.notes import Loss, Regained
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.frames import Lost
 from comity.protocol.identifiers import member_of
@@ -29,8 +29,6 @@ VOTES_MAX: Final = 2 * RELIED_MAX - LOST_RECORDS_MAX
 """Votes of one answer: a frame has room for `2 * RELIED_MAX` records."""
 MARGIN_S: Final = 60
 """A vote states the time of its ask, which may lie some seconds ahead of the clock that wrote it."""
-_OWN: Final = "lost records"
-"""The name under which the store keeps its last incarnation, and the time since which it may lack records."""
 _DECISIONS: Final = ("permit", "refusal")
 _KINDS: Final = tuple(kind.name for kind in KINDS.values() if kind.log == "execution")
 
@@ -38,7 +36,7 @@ _KINDS: Final = tuple(kind.name for kind in KINDS.values() if kind.log == "execu
 def lost_since(core: Core) -> int:
     """The time since which this store may lack records of its node. Call this before the node writes any."""
     store, coalition = core.store, core.coalition
-    known = store.cursor(_OWN, coalition)
+    known = store.find(Loss, coalition)
     if known is None or known.incarnation != store.incarnation:
         # An earlier release did not note the incarnation, and may have written records since the store was copied.
         before = (store.copied, b"") if known is None and store.copied else None
@@ -48,9 +46,9 @@ def lost_since(core: Core) -> int:
         founded = next(iter(core.holdings.epochs.values())).body.started
         begun = founded if store.copied else core.clock.now()
         at = max((record.header.at for record in newest), default=begun)
-        known = Cursor(store.incarnation, max(0, at - MARGIN_S))
-        store.set_cursor(_OWN, coalition, known)
-    return known.position
+        known = Loss(coalition, store.incarnation, max(0, at - MARGIN_S))
+        store.save(known)
+    return known.since
 
 
 def lost_to_ask_for(core: Core, peer: str) -> Lost | None:
@@ -58,13 +56,12 @@ def lost_to_ask_for(core: Core, peer: str) -> Lost | None:
     if not core.node_versions.get(peer):
         return None
     own, since = core.store.incarnation, lost_since(core)
-    # The id of the last record that has arrived stands behind the incarnation.
-    asked = core.store.cursor(f"{peer} {_OWN}", core.coalition)
-    if asked is None or not asked.incarnation.startswith(own):
+    regained = core.store.find(Regained, core.coalition, peer)
+    if regained is None or regained.incarnation != own:
         return Lost(since=since, at=core.clock.now() + MARGIN_S)
-    if not asked.position:
+    if not regained.at:
         return None
-    return Lost(since=since, at=asked.position, before=asked.incarnation[len(own) :] or None)
+    return Lost(since=since, at=regained.at, before=regained.record or None)
 
 
 def note_regained(core: Core, peer: str, lost: Lost, records: Iterable[bytes]) -> None:
@@ -74,7 +71,7 @@ def note_regained(core: Core, peer: str, lost: Lost, records: Iterable[bytes]) -
     # Without own records, the next answer is about an earlier time. So a peer cannot send the same ones without end.
     earlier = (lost.at - WINDOW_S if lost.at - WINDOW_S > lost.since else 0, b"")
     at, last = min((each for each in own if each < (lost.at, lost.before or b"")), default=earlier)
-    core.store.set_cursor(f"{peer} {_OWN}", core.coalition, Cursor(core.store.incarnation + last, at))
+    core.store.save(Regained(core.coalition, peer, core.store.incarnation, at, last))
 
 
 def lost_records(core: Core, peer: str, lost: Lost) -> list[SignedRecord]:

@@ -20,7 +20,7 @@ from comity.attestation.judgement.adverse import takes_back
 from comity.attestation.judgement.reporting_rights import credentials_above
 from comity.attestation.machines.gathering import chain_of
 from comity.node.core.coalitions import BaseCore
-from comity.node.store.port import Cursor
+from comity.node.store.notes import CarriedOver
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.governance import Credential, PublicKey, Revocation, Suspension
 from comity.protocol.verified import VerifiedRecord, is_a
@@ -31,8 +31,6 @@ if TYPE_CHECKING:
 _OF_THE_KEY: Final = ("key_stolen", "key_lost")
 """Reasons of revocations that hold for every credential of a key, in every coalition."""
 _COUNTED: Final = ("credential", "revocation", "suspension")
-_NOTED: Final = "taken back elsewhere"
-"""The name under which a store keeps the states that other coalitions give its credentials."""
 
 _TakingBack: TypeAlias = VerifiedRecord[Revocation | Suspension]
 TakenBack: TypeAlias = dict[PublicKey, list[tuple[_TakingBack, VerifiedRecord[Credential]]]]
@@ -174,9 +172,12 @@ class Restored:
         """Note the states that other coalitions give credentials."""
         core = self._core
         if self.read() and not core.coalitions.out and self._counts_noted != (counts := self._counted()):
-            states = {each.id.hex(): self.state_of(each) for each in core.holdings.every(Credential)}
-            noted = msgspec.json.encode({name: state for name, state in states.items() if state})
-            core.store.set_cursor(_NOTED, core.coalition, Cursor(noted, 0))
+            with core.store.batch():
+                for credential in core.holdings.every(Credential):
+                    if state := self.state_of(credential):
+                        core.store.save(CarriedOver(credential.id, state))
+                    else:
+                        core.store.forget(CarriedOver, credential.id)
             self._counts_noted = counts
 
     def waiting_link(self, credential: bytes) -> VerifiedRecord[Credential] | None:
@@ -189,10 +190,8 @@ class Restored:
         core, restores = self._core, self.read()
         if not restores or credential.member != core.identity.member:
             return ""
-        noted = core.store.cursor(_NOTED, core.coalition) if core.coalitions.out else None
-        states = msgspec.json.decode(noted.incarnation, type=dict[str, str]) if noted is not None else {}
-        if state := states.get(credential.id.hex()):
-            return state
+        if core.coalitions.out and (noted := core.store.find(CarriedOver, credential.id)) is not None:
+            return noted.state
         if (counts := self._counted()) != self._counts:
             every = (each.holdings for each in core.coalitions)
             self._counts, self._taken = counts, taken_back_in(every, core.identity.member)

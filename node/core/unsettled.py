@@ -8,7 +8,7 @@ from typing import Final
 
 from comity.attestation.judgement.reporting_rights import is_report
 from comity.attestation.machines.holdings import Holdings
-from comity.node.store.port import Store, used_subject
+from comity.node.store.port import Store
 from comity.protocol.execution import Actuation
 from comity.protocol.state import TAKING_BACK
 from comity.protocol.verified import AnyRecord, VerifiedRecord
@@ -60,13 +60,13 @@ class Unsettled:
         if len(self._told) > TOLD_MAX:
             self._told.popitem(last=False)
 
-    def _take_used(self, store: Store, coalition: bytes) -> None:
+    def _take_used(self, store: Store) -> None:
         """Note a few descendants of the versions that wait for a look, one version after the other."""
         for _ in range(min(LOOKS_PER_TURN_MAX, len(self._used))):
             if len(self._made) >= LOOKS_PER_TURN_MAX:
                 return
             version, after = self._used.popitem(last=False)
-            found = store.filed(used_subject(coalition, version), after, LOOKS_PER_TURN_MAX)
+            found = store.made_from(version, after, LOOKS_PER_TURN_MAX)
             self._made.update((each.id, None) for each in found)
             if len(found) == LOOKS_PER_TURN_MAX:
                 self._used[version] = found[-1].place
@@ -81,7 +81,7 @@ class Unsettled:
                 for said in holdings.state.of_kind(kind):
                     if said.member == member:
                         self._wrong.update(dict.fromkeys(said.header.subject))
-        self._take_used(store, holdings.epoch.coalition)
+        self._take_used(store)
         return _first(self._wrong, holdings), _first(self._made, holdings)
 
 

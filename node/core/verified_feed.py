@@ -20,15 +20,14 @@ from itertools import takewhile
 from typing import Final
 
 from comity.attestation.authority.authoring import Author
-from comity.node.store.port import Cursor, Store, signature_bytes
+from comity.node.store.notes import VerifiedMark
+from comity.node.store.port import Store, signature_bytes
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX
 
 MARK_EVERY: Final = 500
 """New records after which the mark moves. So a start verifies about as many records again, which takes a moment."""
 _SECRET: Final = b"comity verified feed v2"
-_MARK: Final = "verified"
-"""The mark is kept as a cursor. No peer has this name."""
 
 
 @contextmanager
@@ -59,12 +58,12 @@ class VerifiedFeed:
 
     def known(self) -> list[tuple[bytes, bytes]]:
         """Ids and headers of the records before the mark. Empty if the store has changed, so all are verified again."""
-        mark = self._store.cursor(_MARK, self._coalition)
-        rows = self._store.headers(self._coalition, mark.position) if mark is not None else []
+        mark = self._store.find(VerifiedMark, self._coalition)
+        rows = self._store.headers(self._coalition, mark.records) if mark is not None else []
         digest = self._digest.copy()
         for row in rows:
             digest.update(b"".join(row))
-        if mark is None or not hmac.compare_digest(digest.digest(), mark.incarnation):
+        if mark is None or not hmac.compare_digest(digest.digest(), mark.digest):
             return []
         self._digest, self.count = digest, len(rows)
         return [(record_id, header) for record_id, header, _ in rows]
@@ -89,7 +88,7 @@ class VerifiedFeed:
             self._digest.update(_bytes_of(record))
             self.count += 1
         if self.count > before:
-            self._store.set_cursor(_MARK, self._coalition, Cursor(self._digest.digest(), self.count))
+            self._store.save(VerifiedMark(self._coalition, self.count, self._digest.digest()))
 
     def _page(self, position: int) -> tuple[SignedRecord, ...]:
         """The records after a position. Positions have no gaps, so the position is the number of records before it."""

@@ -5,16 +5,11 @@ Functions of the core. Nothing is stored: the intents themselves show which one 
 
 from __future__ import annotations
 
-from typing import Final
-
 from comity.node.core.core import Core
 from comity.node.core.heads import has_newer_inputs
 from comity.node.facts.standings import WITHDRAWN, is_open, standing_of
 from comity.protocol.execution import Actuation, Intent, Start
 from comity.protocol.verified import VerifiedRecord
-
-LOOKED_AT_MAX: Final = 500
-"""The newest intents of a partner among which a newer request is looked for."""
 
 
 def is_same_work(old: VerifiedRecord[Intent], new: VerifiedRecord[Intent], *, by_generation: bool) -> bool:
@@ -55,16 +50,8 @@ def _of_same_run(core: Core, intent: VerifiedRecord[Intent]) -> list[VerifiedRec
         ids = {each.intent for each in core.store.intents(run=row.run, step=row.step)}
         ids |= {each.intent for each in core.store.of_run(row.run) if each.intent}
     else:
-        newer = core.store.of_kind(
-            "intent",
-            coalition=core.coalition,
-            member=intent.member,
-            since=intent.header.at,
-            limit=LOOKED_AT_MAX,
-        )
-        ids = {each.id for each in newer if run.encode() in (each.body_bytes or b"")}
-    held = core.holdings.get_all(ids - {intent.id}, Intent)
-    return [each for each in held if row is not None or each.body.run.run == run]
+        ids = set(core.store.asking(core.coalition, run=run, member=intent.member, since=intent.header.at))
+    return core.holdings.get_all(ids - {intent.id}, Intent)
 
 
 def is_outdated(core: Core, intent: VerifiedRecord[Intent]) -> bool:

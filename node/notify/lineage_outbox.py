@@ -1,15 +1,15 @@
 """The outbox of OpenLineage events: a position in the node's own log, and the facts that no record has.
 
-Those facts are the places of data and the failures of steps. All are kept in the store's table of cursors, so the
-store's schema stays that of earlier releases. `unsent` only reads; the other functions belong to the core.
+Those facts are the places of data and the failures of steps. `unsent` only reads; the other functions belong to the
+core.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
 from comity.node.client.forms import ActuationAnswer, ActuationForm
 from comity.node.client.lineage_forms import DatasetForm, FailureAnswer, FailureForm
@@ -17,7 +17,8 @@ from comity.node.client.problems import id_in_form
 from comity.node.core.core import Core
 from comity.node.core.crossed import together
 from comity.node.intents.drafting.drafts import RUN_CHARS
-from comity.node.store.port import Cursor
+from comity.node.store.notes import Dataset, Failure, Outbox
+from comity.protocol.encoding import pack
 from comity.protocol.execution import Actuation, Permit, Start
 from comity.protocol.verified import only
 
@@ -30,8 +31,6 @@ NAME_CHARS_MAX: Final = 4_096
 CODES_MAX: Final = 16
 CODE_CHARS_MAX: Final = 64
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
 class Position:
@@ -41,47 +40,38 @@ class Position:
     failures: int
 
 
-@dataclass(frozen=True, slots=True)
-class Failure:
-    """The starts of a step that has failed. `after` is the size of the node's own log at that time."""
-
-    after: int
-    at: int
-    starts: list[bytes]
-    codes: list[str]
-
-
-def _read(core: Core, name: str, form: type[T]) -> T | None:
-    kept = core.store.cursor(f"openlineage {name}", core.coalition)
-    return msgspec.json.decode(kept.incarnation, type=form) if kept is not None else None
-
-
-def _write(core: Core, name: str, value: object) -> None:
-    core.store.set_cursor(f"openlineage {name}", core.coalition, Cursor(msgspec.json.encode(value), 0))
-
-
-def end(core: Core) -> Position:
-    return Position(core.store.own_log_size(core.coalition, "execution"), _read(core, "failures", int) or 0)
+def _outbox(core: Core) -> Outbox:
+    """The outbox of a coalition. A new outbox begins now, and leaves older records out."""
+    outbox = core.store.find(Outbox, core.coalition)
+    if outbox is None:
+        outbox = Outbox(core.coalition, core.store.own_log_size(core.coalition, "execution"), 0, 0)
+        core.store.save(outbox)
+    return outbox
 
 
 def begin(core: Core) -> Position:
-    """Return the position up to which events were sent. A new outbox begins now, and leaves older records out."""
-    if (sent := _read(core, "sent", Position)) is None:
-        mark_sent(core, sent := end(core))
-    return sent
+    """Return the position up to which events were sent."""
+    outbox = _outbox(core)
+    return Position(outbox.records_sent, outbox.failures_sent)
+
+
+def end(core: Core) -> Position:
+    return Position(core.store.own_log_size(core.coalition, "execution"), _outbox(core).failures)
 
 
 def mark_sent(core: Core, sent: Position) -> None:
-    _write(core, "sent", sent)
+    core.store.save(replace(_outbox(core), records_sent=sent.records, failures_sent=sent.failures))
 
 
 def unsent(core: Core, sent: Position, last: Position) -> tuple[list[bytes] | Failure, Position]:
     """The next failure, or the ids of the next records, up to `last`; and the position after them."""
     number = max(sent.failures, last.failures - FAILURES_MAX)
-    failure = _read(core, f"failure {number % FAILURES_MAX}", Failure) if number < last.failures else None
-    if failure is not None and failure.after <= sent.records:
+    failure = core.store.find(Failure, core.coalition, number) if number < last.failures else None
+    if failure is not None and failure.records_before <= sent.records:
         return failure, Position(sent.records, number + 1)
-    stop = min(sent.records + RECORDS_TOGETHER, failure.after if failure is not None else last.records)
+    stop = min(
+        sent.records + RECORDS_TOGETHER, failure.records_before if failure is not None else last.records
+    )
     ids, later = (
         core.store.own_log(core.coalition, "execution", first, RECORDS_TOGETHER)
         for first in (sent.records, stop)
@@ -92,7 +82,8 @@ def unsent(core: Core, sent: Position, last: Position) -> tuple[list[bytes] | Fa
 
 def place_of(core: Core, realm: str, asset: str, partition: str) -> DatasetForm | None:
     """The place in which the newest version of a slot was written, if the bridge has told it."""
-    return _read(core.coalitions.first, f"place {realm} {asset} {partition}", DatasetForm)
+    dataset = core.coalitions.first.store.find(Dataset, realm, asset, partition)
+    return DatasetForm(dataset.namespace, dataset.name) if dataset is not None else None
 
 
 def note_places(core: Core, form: ActuationForm, answer: ActuationAnswer) -> None:
@@ -103,9 +94,9 @@ def note_places(core: Core, form: ActuationForm, answer: ActuationAnswer) -> Non
             place, record = asked.dataset, bytes.fromhex(said.actuation)
             made = core.coalitions.holder(record, core).holdings.get(record, Actuation)
             if made is not None and place and len(place.namespace + place.name) <= NAME_CHARS_MAX:
-                name = f"place {made.header.realm} {made.body.asset} {made.body.partition}"
-                if _read(first, name, DatasetForm) != place:
-                    _write(first, name, place)
+                slot = (made.header.realm, made.body.asset, made.body.partition)
+                if place_of(core, *slot) != place:
+                    first.store.save(Dataset(*slot, place.namespace, place.name))
 
 
 def note_failure(core: Core, form: FailureForm) -> FailureAnswer:
@@ -123,10 +114,14 @@ def note_failure(core: Core, form: FailureForm) -> FailureAnswer:
         begun.sort(key=lambda said: (said.header.at, said.body.attempt))
         newest = {(said.body.asset, said.body.partition): said.id for said in begun}
         if newest:
-            last = end(each)
-            failure = Failure(last.records, each.clock.now(), list(newest.values()), codes)
-            with each.store.batch():
-                _write(each, f"failure {last.failures % FAILURES_MAX}", failure)
-                _write(each, "failures", last.failures + 1)
+            _add_failure(each, list(newest.values()), codes)
         count += len(newest)
     return FailureAnswer(count)
+
+
+def _add_failure(core: Core, starts: list[bytes], codes: list[str]) -> None:
+    store, last, now = core.store, end(core), core.clock.now()
+    with store.batch():
+        store.save(Failure(core.coalition, last.failures, last.records, now, pack(starts), pack(codes)))
+        store.forget(Failure, core.coalition, last.failures - FAILURES_MAX)
+        store.save(replace(_outbox(core), failures=last.failures + 1))

@@ -19,6 +19,7 @@ from comity.node.formats.facts import Json
 from comity.node.formats.openlineage import RunEvents
 from comity.node.notify import lineage_outbox as outbox
 from comity.node.notify.webhook import PAUSE_S_MAX, PAUSE_S_MIN, Endpoint
+from comity.node.store.notes import Failure
 from comity.protocol.contradictions import Slot
 from comity.protocol.errors import StoreError
 from comity.protocol.identifiers import PRODUCTION
@@ -82,10 +83,11 @@ class LineageSender:
             pause = min(2 * pause, PAUSE_S_MAX)
 
 
-def _encoded(maker: RunEvents, due: list[bytes] | outbox.Failure) -> Iterator[bytes]:
+def _encoded(maker: RunEvents, due: list[bytes] | Failure) -> Iterator[bytes]:
     sources: dict[bytes, Iterator[Json]]
-    if isinstance(due, outbox.Failure):
-        sources = {start: maker.of_failure(start, due.at, due.codes) for start in due.starts}
+    if isinstance(due, Failure):
+        starts, codes = msgspec.msgpack.decode(due.starts), msgspec.msgpack.decode(due.codes)
+        sources = {start: maker.of_failure(start, due.at, codes) for start in starts}
     else:
         sources = {record: maker.of_record(record) for record in due}
     for record, events in sources.items():

@@ -3,7 +3,7 @@
 Methods are synchronous. A write survives a crash of the process. With `durable` it also survives a loss of power, at
 the cost of an fsync, so such a call belongs into a worker thread.
 
-The order of the answers depends only on the set of records. Only the feed and `places` show the order of arrival.
+The order of answers depends only on the set of records. Only the feed and `Filed.place` show the order of arrival.
 
 Adapters: `sqlite` (a file), and one in memory for tests and simulations. The same test suite covers both.
 """
@@ -13,10 +13,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
-from comity.protocol.encoding import encode, pack
-from comity.protocol.envelope import SignedRecord
+import msgspec
+
+from comity.node.store.notes import TableRow
+from comity.protocol.encoding import Form, encode, pack
+from comity.protocol.envelope import Header, SignedRecord
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.identifiers import sha256
 from comity.protocol.kinds import Log
@@ -34,6 +37,9 @@ OBSERVATIONS_MAX: Final = 10_000
 """Observations that a store keeps: some ten reasons for each of a thousand assets."""
 WITHHELD_BYTES_MAX: Final = 1_048_576
 """Bytes of the values in one withheld row, in canonical form. The limit is that of a body: a row is read as a whole."""
+
+FormT = TypeVar("FormT", bound=Form)
+RowT = TypeVar("RowT", bound=TableRow)
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +88,24 @@ class Filed:
     at: int
     header: bytes
     body: bytes | None
+
+    def read(self, form: type[FormT]) -> FormT | None:
+        """The body; None if it is missing, sealed, or of another form."""
+        return _read(self.body or b"", form)
+
+    def read_header(self) -> Header | None:
+        return _read(self.header, Header)
+
+    def has_outcome(self, outcome: str) -> bool:
+        header = self.read_header()
+        return header is not None and header.outcome == outcome
+
+
+def _read(data: bytes, form: type[FormT]) -> FormT | None:
+    try:
+        return msgspec.msgpack.decode(data, type=form)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,6 +225,8 @@ class Store(Protocol):
         """
         ...
 
+    # Records
+
     def put(
         self, records: Iterable[SignedRecord], *, durable: bool = False, own: bool = False
     ) -> tuple[bytes, ...]:
@@ -252,16 +278,8 @@ class Store(Protocol):
         """
         ...
 
-    def stored(self, after: int, limit: int = QUERY_ROWS_MAX) -> list[Filed]:
-        """Intents, actuations and observations after a given place (0: all), in the order in which they were stored."""
-        ...
-
     def file_under(self, subject: bytes, record: bytes) -> None:
         """Let `about(subject)` find a held record whose header does not name the subject. This is permanent."""
-        ...
-
-    def file_places(self, filed: Iterable[tuple[bytes, int]]) -> None:
-        """File many records, each by a subject and its place. It takes a tenth of the time of `file_under`."""
         ...
 
     def of_kind(
@@ -315,11 +333,63 @@ class Store(Protocol):
 
     def own_log_size(self, coalition: bytes, log: Log) -> int: ...
 
+    # Records by asset (`by_asset`). The time of an answer does not grow with the records of other assets.
+
+    def asking(
+        self,
+        coalition: bytes,
+        *,
+        asset: str | None = None,
+        partition: str | None = None,
+        run: str | None = None,
+        member: str | None = None,
+        since: int = 0,
+        before: tuple[int, bytes] | None = None,
+        limit: int = QUERY_ROWS_MAX,
+    ) -> list[bytes]:
+        """Ids of all members' intents for an asset or of a run, in the order of `of_kind`. A limit of -1 is none.
+
+        An intent for several partitions counts for each `partition` from its first to its last.
+        """
+        ...
+
+    def runs_asking(self, coalition: bytes, beginning: str) -> list[str]:
+        """The runs that intents name and that begin with a text, in their order. At most `QUERY_ROWS_MAX`."""
+        ...
+
+    def versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[Filed]:
+        """The promoted actuations of an asset in all realms, after a place and in the order of `filed`."""
+        ...
+
+    def versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[Filed]:
+        """As `versions`, those of all assets that name an index of subjects."""
+        ...
+
+    def made_from(self, version: bytes, after: int, limit: int) -> list[Filed]:
+        """As `versions`, those that have a version among their inputs."""
+        ...
+
+    def add_input(self, version: bytes, made: bytes) -> None:
+        """Let `made_from(version)` find a held actuation whose body does not name the version."""
+        ...
+
+    def readers(self, versions: Iterable[bytes]) -> set[int]:
+        """The places of the intents and actuations that read one of some versions."""
+        ...
+
+    def at_places(self, places: Iterable[int]) -> list[Filed]:
+        """The records that are held, in the order asked for."""
+        ...
+
+    # The feeds of peers
+
     def cursor(self, peer: str, coalition: bytes) -> Cursor | None:
         """The position up to which the peer's feed of a coalition was read; None if it was never read."""
         ...
 
     def set_cursor(self, peer: str, coalition: bytes, cursor: Cursor) -> None: ...
+
+    # What is said once
 
     def vote_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
         """Keep this node's vote on (coalition, intent, t), or return the vote that was kept before.
@@ -359,6 +429,18 @@ class Store(Protocol):
             LocalProtocolError: not a start.
         """
         ...
+
+    # What this node knows for itself
+
+    def save(self, row: TableRow) -> None:
+        """Keep one of the `notes`. It replaces the row with the same key."""
+        ...
+
+    def find(self, form: type[RowT], *key: object) -> RowT | None:
+        """The row with a key, which is the values of its first fields."""
+        ...
+
+    def forget(self, form: type[TableRow], *key: object) -> None: ...
 
     def save_intent(self, row: IntentRow) -> None:
         """Keep the newest state of an intent of this node."""
@@ -504,14 +586,6 @@ def launch_subject(coalition: bytes, member: str, ticket: bytes) -> bytes:
     It is longer than any subject in a header.
     """
     return b"launch" + sha256(pack([coalition, member, ticket]))
-
-
-def used_subject(coalition: bytes, made: bytes) -> bytes:
-    """The subject under which the actuations with a certain input are filed.
-
-    It is longer than any subject in a header.
-    """
-    return b"used" + sha256(pack([coalition, made]))
 
 
 def about_of_all(

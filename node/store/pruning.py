@@ -37,6 +37,7 @@ _ORPHANS: Final = tuple(
     f" AND NOT EXISTS (SELECT 1 FROM records WHERE records.{column} = {table}.{named})"
     for table, key, column, named in (
         ("subjects", "subject", "row", "row"),
+        ("inputs", "version", "row", "row"),
         ("once", "slot", "row", "row"),
         ("withheld", "intent", "id", "intent"),
         ("runs", "intent", "id", "intent"),
@@ -44,11 +45,15 @@ _ORPHANS: Final = tuple(
     )
 )
 """Rows about records that are gone, in a range of keys."""
+_ORPHANED_OUTPUTS: Final = "DELETE FROM outputs WHERE row NOT IN (SELECT row FROM records)"
+"""`versions` needs no such statement, because every actuation stays."""
 _BYTES: Final = 256
 
 
 class PrunedStore:
     """A store as a context. If its node is stopped, no node can start meanwhile. Otherwise the store is only read.
+
+    The store of a stopped node is brought up to date first, as at a start.
 
     Attributes:
         is_free: whether records can be removed.
@@ -134,6 +139,8 @@ class PrunedStore:
 
     def remove_orphans(self) -> None:
         """Remove what the store keeps about records that are gone."""
+        with self._translated:
+            self._connection.execute(_ORPHANED_OUTPUTS)
         for first in range(_BYTES):
             last = bytes([first + 1]) if first + 1 < _BYTES else b"\xff" * 64
             for statement in _ORPHANS:

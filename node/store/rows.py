@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.node.store.port import WITHHELD_BYTES_MAX, Withheld, coalition_of, log_of, signature_bytes
+from comity.node.store.port import WITHHELD_BYTES_MAX, Filed, Withheld, coalition_of, log_of, signature_bytes
 from comity.protocol.encoding import decode_plain, decode_value
 from comity.protocol.envelope import Signature, SignedRecord, assemble
 from comity.protocol.errors import DecodeError, StoreError
@@ -41,6 +41,13 @@ def record_values(
         "signatures": signature_bytes(record),
         "body": record.body_bytes,
     }
+
+
+def filed_of(record: SignedRecord, row: int) -> Filed:
+    header = record.header
+    return Filed(
+        row, record.id, header.kind, header.member, header.at, record.header_bytes, record.body_bytes
+    )
 
 
 def record_of(row: Row) -> SignedRecord:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import secrets
 import sqlite3
+import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
@@ -24,8 +25,12 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec.structs import asdict, astuple
+
 from comity.node.store import statements
+from comity.node.store.by_asset import FILED_KINDS, rows_of
 from comity.node.store.lock import StoreLock, boot, make_private
+from comity.node.store.notes import TableRow
 from comity.node.store.port import (
     DAY_S,
     INCARNATION_BYTES,
@@ -37,6 +42,7 @@ from comity.node.store.port import (
     Head,
     IntentRow,
     Observation,
+    RowT,
     RunRow,
     Withheld,
     coalition_of,
@@ -49,11 +55,11 @@ from comity.node.store.port import (
     wanted_statuses,
     withheld_bytes,
 )
-from comity.node.store.rows import Row, record_of, record_values, withheld_of
+from comity.node.store.rows import Row, filed_of, record_of, record_values, withheld_of
 from comity.node.store.statements import narrowed
-from comity.node.store.tables import HEADS_BY_REALM, SCHEMA, definitions
+from comity.node.store.tables import SCHEMA, definitions
 from comity.node.store.translated_errors import TranslatedErrors
-from comity.node.store.upgrade import file_heads_by_realm, require_schema
+from comity.node.store.upgrade import require_schema, upgrade
 from comity.protocol.encoding import pack
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import LocalProtocolError, StoreError
@@ -75,13 +81,19 @@ class SqliteStore:
 
     Args:
         seconds: returns the time in seconds since 1970.
+        upgrading: receives the progress in percent while an older store is brought up to date, as in `upgrade`.
 
     Raises:
         StoreError: another process holds the file, other users can read it, a newer program wrote it, it is not a
             store, or the disk failed.
     """
 
-    def __init__(self, path: Path, seconds: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self,
+        path: Path,
+        seconds: Callable[[], float] = time.time,
+        upgrading: Callable[[int], object] = lambda _: None,
+    ) -> None:
         self._path = path
         self._seconds = seconds
         self._translated = TranslatedErrors(path)
@@ -104,7 +116,7 @@ class SqliteStore:
             make_private(path)
             self._writer = self._connect()
             undo.callback(self._writer.close)
-            self._incarnation = self._claim()
+            self._incarnation = self._claim(upgrading)
             self._copied = int(self._fact(_COPIED) or 0)
             self._reader = self._connect()
             undo.callback(self._reader.close)
@@ -145,12 +157,14 @@ class SqliteStore:
                 "secure_delete=ON",
                 "trusted_schema=OFF",
                 f"wal_autocheckpoint={WAL_PAGES_MAX}",
+                # The WAL shrinks again after a large transaction, such as an upgrade.
+                f"journal_size_limit={2 * WAL_PAGES_MAX * PAGE_BYTES}",
             ):
                 connection.execute(f"PRAGMA {pragma}")
             undo.pop_all()
         return connection
 
-    def _claim(self) -> bytes:
+    def _claim(self, upgrading: Callable[[int], object]) -> bytes:
         """Create missing tables, check the schema, and note that the store is open. Returns the incarnation."""
         with self.batch(durable=True):
             tables = {row[0] for row in self._writer.execute("SELECT name FROM sqlite_master")}
@@ -158,7 +172,11 @@ class SqliteStore:
                 self._create()
             elif "facts" not in tables:
                 raise StoreError(f"{self._path} is a database, but not a store of Comity")
-            self._bring_up_to_date()
+            schema = self._fact("schema")
+            require_schema(self._path, schema)
+            if schema != str(SCHEMA):
+                upgrade(self._writer, self, int(schema), upgrading)
+                self._set_fact("schema", str(SCHEMA))
             state = self._path.stat()
             incarnation, opened = bytes.fromhex(self._fact("incarnation")), self._fact("opened")
             here, running = f"{state.st_ino}", boot()
@@ -176,16 +194,6 @@ class SqliteStore:
         for name, value in (("schema", str(SCHEMA)), ("incarnation", ""), ("opened", "")):
             self._set_fact(name, value)
 
-    def _bring_up_to_date(self) -> None:
-        schema = self._fact("schema")
-        require_schema(self._path, schema)
-        if schema != str(SCHEMA):
-            for definition in definitions(int(schema)):
-                self._writer.execute(definition)
-            if int(schema) < HEADS_BY_REALM:
-                file_heads_by_realm(self._writer, self)
-            self._set_fact("schema", str(SCHEMA))
-
     def _fact(self, name: str) -> str:
         row = self._run(statements.FACT, name=name).fetchone()
         if row is None and name == _COPIED:
@@ -195,7 +203,7 @@ class SqliteStore:
         return str(row[0])
 
     def _set_fact(self, name: str, value: str) -> None:
-        self._run(statements.SAVE_FACT, name=name, value=value)
+        self._write("facts", name=name, value=value)
 
     def close(self) -> None:
         with self._write_lock, self._read_lock, self._translated:
@@ -292,6 +300,9 @@ class SqliteStore:
         """The rows of a query that also meet the optional conditions (`narrowed`)."""
         return self._rows(narrowed(query, given, *conditions), **given, **values)
 
+    def _filed(self, statement: str, /, **values: Any) -> list[Filed]:
+        return [Filed(*row) for row in self._rows(statement, **values)]
+
     def _next(self, counter: str, scope: bytes, statement: str, *, first: int, **values: Any) -> int:
         """The next number of a counter without gaps: `first`, or one more than the highest number in the table."""
         last = self._last.get((counter, scope))
@@ -301,9 +312,12 @@ class SqliteStore:
         self._last[counter, scope] = last + 1
         return last + 1
 
-    def _save(self, statement: str, row: Any, **more: Any) -> None:
+    def _write(self, table: str, **columns: Any) -> None:
+        self._writer.execute(statements.saving(table, *columns), tuple(columns.values()))
+
+    def _save(self, table: str, row: Any, **more: Any) -> None:
         with self.batch():
-            self._run(statement, **{name: getattr(row, name) for name in row.__slots__} | more)
+            self._write(table, **_columns(row) | more)
 
     # Records
 
@@ -324,6 +338,7 @@ class SqliteStore:
             self._run(statements.SET_OWN_INDEX, own_index=index, row=row)
         if bodiless and not erased and record.body_bytes is not None:
             self._run(statements.SET_BODY, body=record.body_bytes, erased=0, row=row)
+            self._file_by_asset(record, row)
         return row, False
 
     def _insert(self, record: SignedRecord, *, own: bool) -> int:
@@ -337,7 +352,13 @@ class SqliteStore:
         self._run(statements.INSERT_RECORD, **record_values(record, row, arrival, own_index))
         for subject in record.header.subject:
             self._run(statements.INSERT_SUBJECT, subject=subject, row=row)
+        self._file_by_asset(record, row)
         return row
+
+    def _file_by_asset(self, record: SignedRecord, row: int) -> None:
+        if record.header.kind in FILED_KINDS:
+            for derived in rows_of(filed_of(record, row)):
+                self._write(derived.table, **asdict(derived))
 
     def _next_own_index(self, record: SignedRecord) -> int:
         coalition, log = coalition_of(record), log_of(record)
@@ -369,21 +390,11 @@ class SqliteStore:
         return [record_of(row) for row in self._matching(statements.ABOUT, given, *conditions, **values)]
 
     def filed(self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX) -> list[Filed]:
-        return [
-            Filed(*row) for row in self._rows(statements.FILED, subject=subject, after=after, limit=limit)
-        ]
-
-    def stored(self, after: int, limit: int = QUERY_ROWS_MAX) -> list[Filed]:
-        return [Filed(*row) for row in self._rows(statements.STORED, after=after, limit=limit)]
+        return self._filed(statements.FILED, subject=subject, after=after, limit=limit)
 
     def file_under(self, subject: bytes, record: bytes) -> None:
         with self.batch():
             self._run(statements.FILE_UNDER, subject=subject, id=record)
-
-    def file_places(self, filed: Iterable[tuple[bytes, int]]) -> None:
-        with self.batch():
-            rows = ({"subject": subject, "row": place} for subject, place in filed)
-            self._writer.executemany(statements.FILE_PLACE, rows)
 
     def of_kind(
         self,
@@ -420,6 +431,8 @@ class SqliteStore:
                 return False
             require_erasable(record_of(held))
             row, _, _, bodiless = self._run(statements.RECORD_ROW, id=record).fetchone()
+            for derived in rows_of(filed_of(record_of(held), row)):
+                self.forget(type(derived), *astuple(derived))
             self._run(statements.SET_BODY, body=None, erased=1, row=row)
             outermost = self._depth == 1
         if outermost:
@@ -452,12 +465,64 @@ class SqliteStore:
         ((last,),) = self._rows(statements.LAST_OWN_INDEX, coalition=coalition, log=log)
         return 0 if last is None else last + 1
 
+    # Records by asset
+
+    def asking(
+        self,
+        coalition: bytes,
+        *,
+        asset: str | None = None,
+        partition: str | None = None,
+        run: str | None = None,
+        member: str | None = None,
+        since: int = 0,
+        before: tuple[int, bytes] | None = None,
+        limit: int = QUERY_ROWS_MAX,
+    ) -> list[bytes]:
+        given, conditions = {"asset": asset, "run": run, "member": member}, list[str]()
+        if partition is not None:
+            conditions.append(":partition BETWEEN first_partition AND last_partition")
+        if before is not None:
+            conditions.append("at <= :at AND (at, id) < (:at, :id)")
+        at, last = before or (None, None)
+        values = {"coalition": coalition, "partition": partition, "since": since, "at": at, "id": last}
+        return [
+            row[0] for row in self._matching(statements.ASKING, given, *conditions, **values, limit=limit)
+        ]
+
+    def runs_asking(self, coalition: bytes, beginning: str) -> list[str]:
+        limits = {"first": beginning, "last": beginning + chr(sys.maxunicode), "limit": QUERY_ROWS_MAX}
+        return [row[0] for row in self._rows(statements.RUNS_ASKING, coalition=coalition, **limits)]
+
+    def versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[Filed]:
+        return self._filed(statements.VERSIONS, coalition=coalition, asset=asset, after=after, limit=limit)
+
+    def versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[Filed]:
+        return self._filed(statements.VERSIONS_WITH_SUBJECTS, coalition=coalition, after=after, limit=limit)
+
+    def made_from(self, version: bytes, after: int, limit: int) -> list[Filed]:
+        return self._filed(statements.MADE_FROM, version=version, after=after, limit=limit)
+
+    def add_input(self, version: bytes, made: bytes) -> None:
+        with self.batch():
+            self._run(statements.ADD_INPUT, version=version, id=made)
+
+    def readers(self, versions: Iterable[bytes]) -> set[int]:
+        return {row[0] for version in versions for row in self._rows(statements.READERS, version=version)}
+
+    def at_places(self, places: Iterable[int]) -> list[Filed]:
+        with self._reading() as connection:
+            found = (connection.execute(statements.AT_PLACE, {"row": place}).fetchone() for place in places)
+            return [Filed(*row) for row in found if row is not None]
+
+    # The feeds of peers
+
     def cursor(self, peer: str, coalition: bytes) -> Cursor | None:
         rows = self._rows(statements.CURSOR, peer=peer, coalition=coalition)
         return Cursor(*rows[0]) if rows else None
 
     def set_cursor(self, peer: str, coalition: bytes, cursor: Cursor) -> None:
-        self._save(statements.SAVE_CURSOR, cursor, peer=peer, coalition=coalition)
+        self._save("cursors", cursor, peer=peer, coalition=coalition)
 
     # What is said once
 
@@ -497,8 +562,21 @@ class SqliteStore:
 
     # What this node knows for itself
 
+    def save(self, row: TableRow) -> None:
+        with self.batch():
+            self._write(row.table, **asdict(row))
+
+    def find(self, form: type[RowT], *key: object) -> RowT | None:
+        with self._reading() as connection:
+            rows = connection.execute(statements.with_key("SELECT *", form, len(key)), key).fetchall()
+        return form(*rows[0]) if rows else None
+
+    def forget(self, form: type[TableRow], *key: object) -> None:
+        with self.batch():
+            self._writer.execute(statements.with_key("DELETE", form, len(key)), key)
+
     def save_intent(self, row: IntentRow) -> None:
-        self._save(statements.SAVE_INTENT, row)
+        self._save("intents", row)
 
     def intent(self, intent: bytes) -> IntentRow | None:
         rows = self._rows(statements.INTENT, intent=intent)
@@ -530,7 +608,7 @@ class SqliteStore:
         return {(day, kind): count for day, kind, count in rows}
 
     def save_run(self, row: RunRow) -> None:
-        self._save(statements.SAVE_RUN, row)
+        self._save("runs", row)
 
     def run(self, run: str) -> RunRow | None:
         return next((row for row in self.of_run(run) if not row.intent), None)
@@ -547,7 +625,7 @@ class SqliteStore:
 
     def raise_head(self, head: Head) -> Head:
         with self.batch():
-            self._save(statements.RAISE_HEAD, head)
+            self._run(statements.RAISE_HEAD, **_columns(head))
             return self.heads(head.asset, head.partition, coalition=head.coalition)[0]
 
     def heads(
@@ -566,7 +644,7 @@ class SqliteStore:
     def save_withheld(self, rows: Iterable[Withheld]) -> None:
         with self.batch():
             for row in rows:
-                self._save(statements.SAVE_WITHHELD, row, values=withheld_bytes(row))
+                self._save("withheld", row, values=withheld_bytes(row))
 
     def withheld(self, asset: str | None = None, *, skip: int, limit: int) -> list[tuple[int, Withheld]]:
         rows = self._matching(statements.WITHHELD, {"asset": asset}, skip=skip, limit=limit)
@@ -577,7 +655,7 @@ class SqliteStore:
             self._run(statements.FORGET_WITHHELD, before=before, none=pack([]))
 
     def save_observation(self, row: Observation) -> None:
-        self._save(statements.SAVE_OBSERVATION, row)
+        self._save("observations", row)
 
     def observations(self, asset: str | None = None) -> list[Observation]:
         rows = self._matching(statements.OBSERVATIONS, {"asset": asset}, limit=OBSERVATIONS_MAX)
@@ -586,3 +664,7 @@ class SqliteStore:
     def forget_observations(self, before: int) -> None:
         with self.batch():
             self._run(statements.FORGET_OBSERVATIONS, before=before, most=OBSERVATIONS_MAX)
+
+
+def _columns(row: Any) -> dict[str, Any]:
+    return {name: getattr(row, name) for name in row.__slots__}

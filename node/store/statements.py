@@ -1,19 +1,17 @@
 """Every statement that a store runs on its `tables`.
 
-A parameter that is written into a column has the name of the column. `{}` is the place of optional conditions, which
-`narrowed` fills in.
+A parameter has the name of its column. `{}` is the place of optional conditions, which `narrowed` fills in.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cache
 from typing import Final
 
+from comity.node.store.notes import TableRow
+
 FACT: Final = "SELECT value FROM facts WHERE name = :name"
-SAVE_FACT: Final = """
-INSERT INTO facts VALUES (:name, :value)
-ON CONFLICT (name) DO UPDATE SET value = :value
-"""
 
 # Records
 
@@ -59,40 +57,44 @@ WHERE coalition = :coalition AND log = :log AND own_index >= :first ORDER BY own
 """
 
 INSERT_SUBJECT: Final = "INSERT INTO subjects VALUES (:subject, :row)"
-FILE_PLACE: Final = "INSERT OR IGNORE INTO subjects VALUES (:subject, :row)"
 FILE_UNDER: Final = "INSERT OR IGNORE INTO subjects SELECT :subject, row FROM records WHERE id = :id"
 ABOUT: Final = """
 SELECT id, header, signatures, body FROM subjects JOIN records USING (row)
 WHERE subject = :subject AND id > :after{} ORDER BY id LIMIT :limit
 """
-FILED: Final = """
-SELECT row, id, kind, member, at, header, body FROM subjects JOIN records USING (row)
-WHERE subject = :subject AND row > :after ORDER BY row LIMIT :limit
+_FILED: Final = "SELECT row, id, kind, member, at, header, body FROM"
+_NEXT: Final = "AND row > :after ORDER BY row LIMIT :limit"
+FILED: Final = f"{_FILED} subjects JOIN records USING (row) WHERE subject = :subject {_NEXT}"
+AT_PLACE: Final = f"{_FILED} records WHERE row = :row"
+
+# Records by asset. With CROSS JOIN, SQLite begins at the first table.
+
+ASKING: Final = """
+SELECT DISTINCT id FROM outputs CROSS JOIN records USING (row, at, member)
+WHERE coalition = :coalition AND at >= :since{} ORDER BY at DESC, id DESC LIMIT :limit
 """
-# The plus keeps SQLite from the index by kind, which would read and sort all records of the kinds.
-STORED: Final = """
-SELECT row, id, kind, member, at, header, body FROM records
-WHERE row > :after AND +kind IN ('actuation', 'intent', 'observation') ORDER BY row LIMIT :limit
+RUNS_ASKING: Final = """
+SELECT DISTINCT run FROM outputs CROSS JOIN records USING (row)
+WHERE run >= :first AND run < :last AND coalition = :coalition ORDER BY run LIMIT :limit
 """
+_VERSIONS: Final = f"{_FILED} versions CROSS JOIN records USING (row) WHERE coalition = :coalition"
+VERSIONS: Final = f"{_VERSIONS} AND asset = :asset {_NEXT}"
+VERSIONS_WITH_SUBJECTS: Final = f"{_VERSIONS} AND has_subjects {_NEXT}"
+MADE_FROM: Final = (
+    f"{_FILED} inputs JOIN records USING (row) WHERE version = :version AND promoted = 1 {_NEXT}"
+)
+READERS: Final = "SELECT row FROM inputs WHERE version = :version"
+ADD_INPUT: Final = "INSERT OR IGNORE INTO inputs SELECT :version, 1, row FROM records WHERE id = :id"
 
 INSERT_ONCE: Final = "INSERT INTO once VALUES (:slot, :row)"
 ONCE: Final = "SELECT id, header, signatures, body FROM once JOIN records USING (row) WHERE slot = :slot"
 
 # Local data of this node
 
-SAVE_INTENT: Final = """
-INSERT INTO intents VALUES (:intent, :run, :step, :dedup, :status, :state, :updated)
-ON CONFLICT (intent) DO UPDATE
-SET run = :run, step = :step, dedup = :dedup, status = :status, state = :state, updated = :updated
-"""
 INTENT: Final = "SELECT * FROM intents WHERE intent = :intent"
 INTENTS: Final = "SELECT * FROM intents WHERE TRUE{} ORDER BY updated DESC, intent LIMIT :limit"
 STANDINGS: Final = "SELECT status, count(*) FROM intents GROUP BY status"
 
-SAVE_RUN: Final = """
-INSERT INTO runs VALUES (:run, :intent, :same, :state, :updated)
-ON CONFLICT (run, intent) DO UPDATE SET same = :same, state = :state, updated = :updated
-"""
 OF_RUN: Final = "SELECT * FROM runs WHERE run = :run ORDER BY intent LIMIT :limit"
 RUNS: Final = "SELECT * FROM runs WHERE intent = x''{} ORDER BY updated DESC, run LIMIT :limit"
 FORGET_RUN: Final = "DELETE FROM runs WHERE run = :run AND intent = x''"
@@ -111,10 +113,6 @@ SELECT coalition, asset, partition, generation, actuation FROM heads
 WHERE asset > :first AND asset < :last AND coalition = :coalition ORDER BY asset, partition LIMIT :limit
 """
 
-SAVE_WITHHELD: Final = """
-INSERT INTO withheld VALUES (:intent, :asset, :partition, :obligation, :column, :rows, :values)
-ON CONFLICT (intent, asset, partition, obligation, column) DO UPDATE SET rows = :rows, "values" = :values
-"""
 WITHHELD: Final = """
 SELECT coalesce(updated, 0) AS since, withheld.* FROM withheld LEFT JOIN intents USING (intent)
 WHERE TRUE{} ORDER BY since DESC, intent, asset, partition, obligation, column LIMIT :limit OFFSET :skip
@@ -125,10 +123,6 @@ UPDATE withheld SET "values" = :none WHERE length("values") > length(:none) AND 
 )
 """
 
-SAVE_OBSERVATION: Final = """
-INSERT INTO observations VALUES (:asset, :reason, :state, :updated)
-ON CONFLICT (asset, reason) DO UPDATE SET state = :state, updated = :updated
-"""
 OBSERVATIONS: Final = """
 SELECT * FROM observations WHERE TRUE{} ORDER BY updated DESC, asset, reason LIMIT :limit
 """
@@ -137,10 +131,6 @@ DELETE FROM observations WHERE updated < :before
 OR updated <= (SELECT updated FROM observations ORDER BY updated DESC LIMIT 1 OFFSET :most)
 """
 
-SAVE_CURSOR: Final = """
-INSERT INTO cursors VALUES (:peer, :coalition, :incarnation, :position)
-ON CONFLICT (peer, coalition) DO UPDATE SET incarnation = :incarnation, position = :position
-"""
 CURSOR: Final = "SELECT incarnation, position FROM cursors WHERE peer = :peer AND coalition = :coalition"
 
 
@@ -148,3 +138,16 @@ def narrowed(query: str, given: Mapping[str, object], *conditions: str) -> str:
     """The query with more conditions. Each column in `given` has to equal its parameter, unless the value is None."""
     equal = [f"{name} = :{name}" for name, value in given.items() if value is not None]
     return query.format("".join(f" AND {each}" for each in (*equal, *conditions)))
+
+
+@cache
+def saving(table: str, *columns: str) -> str:
+    """The statement that writes a row, or replaces the row with the same key. Its parameters are the columns."""
+    names = ", ".join(f'"{name}"' for name in columns)
+    return f"REPLACE INTO {table} ({names}) VALUES ({', '.join('?' * len(columns))})"  # noqa: S608  # our names
+
+
+def with_key(verb: str, form: type[TableRow], columns: int) -> str:
+    """A statement about the rows whose first columns equal the parameters."""
+    equal = " AND ".join(f"{name} = ?" for name in form.__struct_fields__[:columns])
+    return f"{verb} FROM {form.table} WHERE {equal}"

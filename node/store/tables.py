@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-SCHEMA: Final = 4
+SCHEMA: Final = 5
 """Version of the tables. A store with a higher version was written by a newer program, and is not opened."""
 HEADS_BY_REALM: Final = 3
 """The first version whose heads are kept by realm (`upgrade`)."""
+BY_ASSET: Final = 5
+"""The first version with the tables of `by_asset` and of `notes`."""
 
 # A table may have been made by any earlier version, so its columns keep their order.
 _TABLES: Final = {
@@ -90,7 +92,7 @@ CREATE TABLE withheld (
     PRIMARY KEY (intent, asset, partition, obligation, column)
 );
 
-CREATE TABLE cursors (
+CREATE TABLE cursors (  -- how far this node has read the feed of each peer
     peer VARCHAR NOT NULL,
     coalition BLOB NOT NULL,
     incarnation BLOB NOT NULL,
@@ -114,6 +116,55 @@ CREATE TABLE observations (
     state BLOB NOT NULL,
     updated BIGINT NOT NULL,
     PRIMARY KEY (asset, reason)
+) WITHOUT ROWID""",
+    # `by_asset` and `notes` say what the rows of these tables mean.
+    5: """
+CREATE TABLE outputs (
+    asset VARCHAR NOT NULL,
+    at BIGINT NOT NULL,
+    row BIGINT NOT NULL,
+    member VARCHAR NOT NULL,
+    run VARCHAR NOT NULL,
+    first_partition VARCHAR NOT NULL,
+    last_partition VARCHAR NOT NULL,
+    PRIMARY KEY (asset, at, row)
+) WITHOUT ROWID;
+CREATE INDEX outputs_run ON outputs (run, at);
+
+CREATE TABLE versions (
+    asset VARCHAR NOT NULL,
+    row BIGINT NOT NULL,
+    has_subjects SMALLINT NOT NULL,
+    PRIMARY KEY (asset, row)
+) WITHOUT ROWID;
+CREATE INDEX versions_with_subjects ON versions (row) WHERE has_subjects;
+
+CREATE TABLE inputs (
+    version BLOB NOT NULL,
+    promoted SMALLINT NOT NULL,
+    row BIGINT NOT NULL,
+    PRIMARY KEY (version, promoted, row)
+) WITHOUT ROWID;
+
+CREATE TABLE verified_marks (coalition BLOB PRIMARY KEY, records BIGINT, digest BLOB) WITHOUT ROWID;
+CREATE TABLE losses (coalition BLOB PRIMARY KEY, incarnation BLOB, since BIGINT) WITHOUT ROWID;
+CREATE TABLE regained (
+    coalition BLOB, peer VARCHAR, incarnation BLOB, at BIGINT, record BLOB,
+    PRIMARY KEY (coalition, peer)
+) WITHOUT ROWID;
+CREATE TABLE ballots_recalled (coalition BLOB PRIMARY KEY, copied BIGINT) WITHOUT ROWID;
+CREATE TABLE carried_over (credential BLOB PRIMARY KEY, state VARCHAR) WITHOUT ROWID;
+
+CREATE TABLE lineage_outbox (
+    coalition BLOB PRIMARY KEY, records_sent BIGINT, failures_sent BIGINT, failures BIGINT
+) WITHOUT ROWID;
+CREATE TABLE lineage_failures (
+    coalition BLOB, number BIGINT, records_before BIGINT, at BIGINT, starts BLOB, codes BLOB,
+    PRIMARY KEY (coalition, number)
+);
+CREATE TABLE datasets (
+    realm VARCHAR, asset VARCHAR, partition VARCHAR, namespace VARCHAR, name VARCHAR,
+    PRIMARY KEY (realm, asset, partition)
 ) WITHOUT ROWID""",
 }
 """The tables, by the schema version that introduced them. A statement ends with a semicolon at the end of a line."""

@@ -1,25 +1,40 @@
-"""Check the schema of a store, and rewrite the heads of an older store when a newer program opens it.
-
-Stores of schema 1 and 2 kept one head for each slot, in whichever realm the version was made. So a preview replaced the
-head of production.
-"""
+"""Bring the store of an older release up to date. Only this module knows how older releases kept their data."""
 
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
+from comity.node.store import notes
+from comity.node.store.by_asset import InputRow, rows_of
 from comity.node.store.head_names import names_raised
-from comity.node.store.port import Head, Store
-from comity.node.store.tables import SCHEMA
+from comity.node.store.port import INCARNATION_BYTES, Filed, Head, Store
+from comity.node.store.tables import BY_ASSET, HEADS_BY_REALM, SCHEMA, definitions
+from comity.protocol.encoding import pack
 from comity.protocol.errors import DecodeError, StoreError
 from comity.protocol.execution import Actuation
-from comity.protocol.identifiers import PRODUCTION
+from comity.protocol.identifiers import PRODUCTION, sha256
 from comity.protocol.records import decode_body
 
+TELL_EVERY_S: Final = 5.0
+CACHE_KIB: Final = 65_536
+"""Memory for changed pages during an upgrade. Further pages wait in the WAL."""
+_FAILURES_KEPT: Final = 10_000
+"""Schema 4 kept a failed step under its number modulo this."""
+
 _FORGET: Final = 'DELETE FROM heads WHERE asset = ? AND coalition = ? AND "partition" = ?'
+# The plus keeps SQLite from the index by kind, so the file is read from its beginning to its end.
+_TO_FILE: Final = """
+SELECT coalition, row, id, kind, member, at, header, body FROM records
+WHERE +kind IN ('intent', 'actuation') ORDER BY row
+"""
+_HASHED: Final = "FROM subjects WHERE substr(subject, 1, length(subject) - 32) = ?"
+"""Up to schema 4, records were also filed under the words `used` and `asset`, each followed by a digest."""
 
 
 def require_schema(path: Path, schema: str) -> None:
@@ -35,10 +50,35 @@ def require_schema(path: Path, schema: str) -> None:
         )
 
 
-def file_heads_by_realm(connection: sqlite3.Connection, store: Store) -> None:
-    """Give each realm its own heads. The head of production is the version that the first preview replaced.
+def upgrade(connection: sqlite3.Connection, store: Store, schema: int, tell: Callable[[int], object]) -> None:
+    """Add the tables that an older schema lacks, and fill them.
 
-    A head whose record is not held stays as it is.
+    The caller has begun a transaction. If the process ends before the commit, the store stays as it was.
+
+    Args:
+        tell: receives the progress in percent: at the beginning, every `TELL_EVERY_S` seconds, and at the end.
+    """
+    tell(0)
+    (usual_cache,) = connection.execute("PRAGMA cache_size").fetchone()
+    connection.execute(f"PRAGMA cache_size=-{CACHE_KIB}")
+    for definition in definitions(schema):
+        connection.execute(definition)
+    if schema < HEADS_BY_REALM:
+        _file_heads_by_realm(connection, store)
+    if schema < BY_ASSET:
+        _file_by_asset(connection, store, tell)
+        _move_notes(connection, store)
+    connection.execute(f"PRAGMA cache_size={usual_cache}")
+    tell(100)
+
+
+# To schema 3
+
+
+def _file_heads_by_realm(connection: sqlite3.Connection, store: Store) -> None:
+    """Give each realm its own heads. Before, a preview replaced the head of production.
+
+    The head of production is the version that the first preview replaced. A head whose record is not held stays.
     """
     rows = connection.execute('SELECT asset, coalition, "partition", actuation FROM heads').fetchall()
     for name, coalition, partition, newest in rows:
@@ -70,3 +110,88 @@ def _back_to_production(store: Store, newest: bytes | None) -> Iterator[tuple[in
         realm = record.header.realm
         yield body.generation, record.id, realm
         newest = body.previous
+
+
+# To schema 5
+
+
+def _file_by_asset(connection: sqlite3.Connection, store: Store, tell: Callable[[int], object]) -> None:
+    """Fill the tables of `by_asset`, and remove the rows of `subjects` that stood in for them."""
+    (last,) = connection.execute("SELECT max(row) FROM records").fetchone()
+    told = time.monotonic()
+    for coalition, *columns in connection.execute(_TO_FILE):
+        record = Filed(*columns)
+        for row in rows_of(record):
+            store.save(row)
+            if isinstance(row, InputRow) and row.promoted:
+                used = b"used" + sha256(pack([coalition, row.version]))
+                connection.execute("DELETE FROM subjects WHERE subject = ? AND row = ?", (used, row.row))
+        if time.monotonic() - told >= TELL_EVERY_S:
+            told = time.monotonic()
+            tell(99 * record.place // last)
+    # The remaining inputs are versions of other coalitions, which no body names. Their digest stays their key.
+    connection.execute(f"INSERT INTO inputs SELECT substr(subject, 5), 1, row {_HASHED}", (b"used",))
+    connection.executemany(f"DELETE {_HASHED}", [(b"used",), (b"asset",)])
+
+
+class _Failure(msgspec.Struct):
+    after: int
+    at: int
+    starts: list[bytes]
+    codes: list[str]
+
+
+def _move_notes(connection: sqlite3.Connection, store: Store) -> None:
+    """Move all that is no cursor from `cursors` into the tables of `notes`."""
+    for name, coalition, value, position in connection.execute("SELECT * FROM cursors"):
+        try:
+            rows = _notes_in(store, name, coalition, value, position)
+        except msgspec.DecodeError as exc:
+            raise StoreError(
+                f"the row {name!r} of the table of cursors is damaged in the store: {exc}"
+            ) from exc
+        for row in rows:
+            store.save(row)
+    # The name of a peer is a URI, perhaps followed by a number.
+    connection.execute("DELETE FROM cursors WHERE peer NOT LIKE 'spiffe://%' OR peer LIKE '% lost records'")
+
+
+def _notes_in(store: Store, name: str, coalition: bytes, value: bytes, position: int) -> list[notes.TableRow]:
+    """The notes that a row of `cursors` stood for. `value` is its column `incarnation`."""
+    rows: list[notes.TableRow] = []
+    match name.split(" ", 4):
+        case ["verified"]:
+            rows = [notes.VerifiedMark(coalition, position, value)]
+        case ["lost", "records"]:
+            rows = [notes.Loss(coalition, value, position)]
+        case [peer, "lost", "records"]:
+            incarnation, record = value[:INCARNATION_BYTES], value[INCARNATION_BYTES:]
+            rows = [notes.Regained(coalition, peer, incarnation, position, record)]
+        case ["ballots"]:
+            rows = [notes.BallotsRecalled(coalition, position)]
+        case ["taken", "back", "elsewhere"]:
+            states = msgspec.json.decode(value, type=dict[str, str])
+            rows = [
+                notes.CarriedOver(bytes.fromhex(credential), state) for credential, state in states.items()
+            ]
+        case ["openlineage", "place", realm, asset, partition]:
+            place = msgspec.json.decode(value, type=dict[str, str])
+            rows = [notes.Dataset(realm, asset, partition, place["namespace"], place["name"])]
+        case ["openlineage", "sent"]:
+            sent = msgspec.json.decode(value, type=dict[str, int])
+            rows = [notes.Outbox(coalition, sent["records"], sent["failures"], _failures(store, coalition))]
+        case ["openlineage", "failure", remainder]:
+            step, newest = msgspec.json.decode(value, type=_Failure), _failures(store, coalition) - 1
+            number = newest - (newest - int(remainder)) % _FAILURES_KEPT
+            rows = [
+                notes.Failure(coalition, number, step.after, step.at, pack(step.starts), pack(step.codes))
+            ]
+        case _:
+            pass
+    return rows
+
+
+def _failures(store: Store, coalition: bytes) -> int:
+    """The number of failed steps that the outbox has ever had."""
+    counted = store.cursor("openlineage failures", coalition)
+    return msgspec.json.decode(counted.incarnation, type=int) if counted is not None else 0

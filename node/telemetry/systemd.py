@@ -25,6 +25,8 @@ PATH_BYTES_MAX: Final = 107
 WATCHDOG_S_MIN: Final = 0.5
 """With a shorter timeout, the node would be busy with sending signs of life."""
 WATCHDOG_S_MAX: Final = 86_400.0
+MORE_TIME_S: Final = 180
+"""Seconds that a start may take after its last progress. The unit gives a start without progress as many."""
 
 
 class Readiness:
@@ -60,6 +62,10 @@ class Readiness:
         if not WATCHDOG_S_MIN <= seconds <= WATCHDOG_S_MAX:
             raise ConfigError(f"{WATCHDOG} is not between {WATCHDOG_S_MIN} s and a day")
         return cls(address, seconds)
+
+    def still_starting(self, status: str) -> None:
+        """Tell the manager that a long start makes progress, so that it waits beyond its timeout."""
+        self._tell(f"EXTEND_TIMEOUT_USEC={MORE_TIME_S * 1_000_000}\nSTATUS={status}")
 
     def ready(self, status: str) -> None:
         """Tell the manager that the node serves. The manager shows `status`, which is one line."""

@@ -13,7 +13,6 @@ from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_into
 from comity.node.core.heads import own_heads
 from comity.node.facts.assets import asset_id
-from comity.node.views.asset_records import indexed_after
 from comity.protocol.execution import Actuation, Intent
 from comity.protocol.verified import VerifiedRecord
 
@@ -26,10 +25,10 @@ def indexed_page(core: Core, asset: str, after: int) -> IndexedPage:
     """The versions with an index that were filed after a place, of one asset or of all."""
     wanted, inputs = asset_id(core, asset) if asset else "", 0
     versions: list[IndexedVersion] = []
-    rows = indexed_after(core, after, PAGE_RECORDS)
+    rows = core.store.versions_with_subjects(core.coalition, after, PAGE_RECORDS)
     for row in rows:
         made = core.holdings.get(row.id, Actuation) if row.member == core.identity.member else None
-        if made is not None and made.header.outcome == "promoted" and wanted in ("", made.body.asset):
+        if made is not None and wanted in ("", made.body.asset):
             versions.append(_version(core, made))
             inputs += len(versions[-1]["inputs"])
         if inputs > PAGE_INPUTS:

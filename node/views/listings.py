@@ -9,7 +9,8 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from functools import partial
+from itertools import islice, product
 from typing import Final, TypeAlias, TypeVar
 
 from comity.attestation.policy.releases import class_within
@@ -17,6 +18,7 @@ from comity.node.client.problems import Refused
 from comity.node.client.selections import LEFT_OUT_MAX, Listed, Selection
 from comity.node.core.core import Core
 from comity.node.facts.fair_shares import age_of, fair_share, newest_of_each
+from comity.node.store.port import QUERY_ROWS_MAX
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import DIGEST_BYTES, pattern_matches, pattern_within
@@ -180,7 +182,7 @@ def page_of_records(
         return Listed(rows, str(following), _counted(core, kinds, 0, _LATEST, len(shown)))
     rows, start = list[object](), chosen.start or Start(_LATEST)
     following = start
-    for looked_at, record in enumerate(_stored(core, kinds, wanted.member, start.place)):
+    for looked_at, record in enumerate(_candidates(core, kinds, chosen, start.place)):
         if record.header.at < wanted.since:
             break
         is_new = start.has(record.header.member, _place(record))
@@ -220,21 +222,48 @@ def page_of_rows(
     return Listed(shown, str(following), min(LEFT_OUT_MAX + 1, len(newest) - len(shown)))
 
 
+def _candidates(core: Core, kinds: Sequence[str], chosen: Filter, start: Place) -> Iterator[SignedRecord]:
+    """The intents, or the decisions, that may be wanted, from a place on and the newest first.
+
+    The store finds the intents for one asset. Decisions are found through them, unless they are too many to read.
+    """
+    store, member = core.store, chosen.wanted.member
+    if not chosen.pattern or "*" in chosen.pattern:
+        return _stored(core, kinds, member, start)
+    asking = partial(store.asking, core.coalition, asset=chosen.pattern)
+
+    def page(before: tuple[int, bytes], limit: int) -> list[SignedRecord]:
+        return store.get(asking(member=member or None, before=before, limit=limit))
+
+    if "intent" in kinds:
+        return _paged(page, start)
+    intents = asking()
+    if len(intents) == QUERY_ROWS_MAX:
+        return _stored(core, kinds, member, start)
+    decisions = {
+        record.id: record
+        for intent, kind in product(intents, kinds)
+        for record in store.about(intent, kind, member=member or None)
+        if _place(record) < start
+    }
+    return iter(sorted(decisions.values(), key=age_of, reverse=True))
+
+
 def _stored(core: Core, kinds: Sequence[str], member: str, start: Place) -> Iterator[SignedRecord]:
     """The stored records of some kinds from a place on, the newest first."""
+    of_kind = partial(core.store.of_kind, coalition=core.coalition, member=member or None)
+    return heapq.merge(*(_paged(partial(of_kind, kind), start) for kind in kinds), key=age_of, reverse=True)
 
-    def of(kind: str) -> Iterator[SignedRecord]:
-        before = (start[0], bytes.fromhex(start[1]))
-        while True:
-            found = core.store.of_kind(
-                kind, coalition=core.coalition, member=member or None, before=before, limit=LISTED_MAX + 1
-            )
-            yield from found
-            if len(found) <= LISTED_MAX:
-                return
-            before = age_of(found[-1])
 
-    return heapq.merge(*map(of, kinds), key=age_of, reverse=True)
+def _paged(query: Callable[..., list[SignedRecord]], start: Place) -> Iterator[SignedRecord]:
+    """All answers from a place on to a query of the store that takes `before` and `limit`."""
+    before = (start[0], bytes.fromhex(start[1]))
+    while True:
+        page = query(before=before, limit=LISTED_MAX + 1)
+        yield from page
+        if len(page) <= LISTED_MAX:
+            return
+        before = age_of(page[-1])
 
 
 def _place(record: SignedRecord) -> Place:

@@ -1,16 +1,18 @@
 """The uses of an asset, the copies that partners got, and the assets that were made from it. Functions of the core.
 
 Each answer comes from a generator. It yields None between two portions of the records, so that votes do not wait.
+The records are read without another check: each was verified when it was stored.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
+from comity.attestation.machines.releasing import MEMBER, RELEASED_TO
 from comity.node.client.governance_forms import EVERYBODY
 from comity.node.client.problems import first_of, not_found
 from comity.node.core.core import Core
@@ -18,22 +20,9 @@ from comity.node.core.crossed import key_of
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.observations import seen_in
 from comity.node.facts.targets import target_of
-from comity.node.store.port import Filed, used_subject
-from comity.node.views.asset_records import (
-    COPIES,
-    PORTION,
-    Asked,
-    Cast,
-    Heading,
-    Made,
-    copy_of,
-    file_records,
-    in_portions,
-    read,
-    records_about,
-)
+from comity.node.store.port import Filed
 from comity.protocol.contradictions import slot_of
-from comity.protocol.execution import Actuation
+from comity.protocol.execution import Actuation, Intent, ItemClass, Observation, Vote
 from comity.protocol.governance import Credential
 from comity.protocol.limits import INT_MAX
 from comity.protocol.toml_values import date_of
@@ -43,6 +32,8 @@ if TYPE_CHECKING:
 
 LISTED_MAX: Final = 1_000
 """Uses in one answer, and copies: more than people look through, and a few hundred kilobytes."""
+PORTION: Final = 1_000
+"""The number of records to read before other work gets its turn: some hundredths of a second of the worker's thread."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,18 +69,15 @@ def _named(core: Core, name: str) -> Generator[None, None, _Named]:
     Raises:
         Refused: as `target_of`, or the id is not that of a version.
     """
-    yield from file_records(core)
     path, _, partition = name.partition("@")
     asset = asset_id(core, path)
-    known = next(records_about(core, asset), None)
+    known = next(_versions(core, asset), None)
     if known and not partition:
         return _Named(asset)
     if known:
         found: set[bytes] = set()
-        for page in records_about(core, asset):
-            found |= {
-                row.id for row in page if (made := _version(row, asset)) and made.partition == partition
-            }
+        for page in _versions(core, asset):
+            found |= {row.id for row in page if (made := row.read(Actuation)) and made.partition == partition}
             yield
         if found:
             return _Named(asset, partition, frozenset(found))
@@ -104,13 +92,26 @@ def _named(core: Core, name: str) -> Generator[None, None, _Named]:
     return _Named(record.body.asset, record.body.partition, frozenset({target}))
 
 
-def _version(row: Filed, asset: str) -> Made | None:
-    """The version of an asset in a record; None if the record is something else."""
-    made = read(row.body, Made) if row.kind == "actuation" else None
-    if made is None or made.asset != asset:
-        return None
-    heading = read(row.header, Heading)
-    return made if heading is not None and heading.outcome == "promoted" else None
+def _versions(core: Core, asset: str) -> Iterator[list[Filed]]:
+    return _in_portions(partial(core.store.versions, core.coalition, asset))
+
+
+def _in_portions(query: Callable[[int, int], list[Filed]]) -> Iterator[list[Filed]]:
+    """All answers to a query of the store that takes a place and a limit."""
+    after = 0
+    while page := query(after, PORTION):
+        yield page
+        if len(page) < PORTION:
+            return
+        after = page[-1].place
+
+
+def _copies(core: Core, version: bytes) -> Iterator[tuple[int, str]]:
+    """The copies that partners got of a version, each with its time and the partner."""
+    for row in chain.from_iterable(_in_portions(partial(core.store.filed, version))):
+        body = row.read(Observation) if row.kind == "observation" else None
+        if body is not None and body.claim == RELEASED_TO and row.has_outcome("observed"):
+            yield row.at, str(body.parameters.get(MEMBER, ""))
 
 
 # Uses
@@ -127,13 +128,20 @@ def uses(core: Core, name: str, period: Period) -> Iterator[AssetUses | None]:
     """
     named = yield from _named(core, name)
     found = _Found(core, named, period)
-    for page in records_about(core, named.asset):
+    readers: set[int] = set()
+    for page in _versions(core, named.asset):
         for row in page:
-            found.add(row)
+            found.add_version(row)
+        readers |= core.store.readers(row.id for row in page)
+        yield None
+    places = sorted(readers)
+    for first in range(0, len(places), PORTION):
+        for row in core.store.at_places(places[first : first + PORTION]):
+            found.add_reader(row)
         yield None
     yield from found.add_requests()
     rows = sorted(found.rows.values(), key=lambda row: (row["last"], row["asset"]), reverse=True)
-    copies = sorted(found.copies(), key=lambda row: (row["at"], row["to"]), reverse=True)
+    copies = sorted(found.copies, key=lambda row: (row["at"], row["to"]), reverse=True)
     yield {
         "asset": named.asset,
         "partition": named.partition,
@@ -156,30 +164,45 @@ class _Found:
         """By member, person, purpose and the asset that was made."""
         self._people: dict[bytes, tuple[str, str]] = {}
         """By credential: its subject, and whether that is a person, an agent or an automation."""
-        self._versions: dict[bytes, Made] = {}
+        self.copies: list[PartnerCopy] = []
+        self._versions: set[bytes] = set()
+        self._unbound = 0
+        """The number of versions whose records name no content."""
         self._counted: set[tuple[bytes, str]] = set()
         """The intents under which something was made from the asset, each with what was made."""
         self._requests: dict[bytes, Filed | None] = {}
         """The intents that read the asset. None if there is a result, or if the intent is of another time."""
-        self._released: list[tuple[int, bytes, str]] = []
         self._unasked: dict[bytes, int] = {}
         """By intent: the time of an own result without a request before it."""
 
-    def add(self, row: Filed) -> None:
-        """Read one of the records about the asset."""
+    def add_version(self, row: Filed) -> None:
+        """Read a version of the asset, and the records of its copies."""
+        made = row.read(Actuation)
+        if made is None:
+            return
+        self._versions.add(row.id)
+        self._unbound += made.content.bound_by == "nothing"
+        for at, member in _copies(self._core, row.id) if self._named.has([row.id]) else ():
+            if at in self._period:
+                self.copies.append(
+                    {
+                        "to": member,
+                        "at": at,
+                        "partition": made.partition,
+                        "generation": made.generation,
+                        "actuation": row.id.hex(),
+                    }
+                )
+
+    def add_reader(self, row: Filed) -> None:
+        """Read an intent or an actuation that has a version of the asset among its inputs."""
         if row.kind == "intent":
             self._requests[row.id] = row if row.at in self._period else None
-        elif row.kind == "observation":
-            copied = copy_of(row)
-            if copied is not None and row.at in self._period and self._named.has(copied[:1]):
-                self._released.append((row.at, *copied))
-        elif (version := _version(row, self._named.asset)) is not None:
-            self._versions[row.id] = version
         else:
             self._add_result(row)
 
     def _add_result(self, row: Filed) -> None:
-        made, heading = read(row.body, Made), read(row.header, Heading)
+        made, heading = row.read(Actuation), row.read_header()
         if made is None or heading is None or heading.outcome not in ("promoted", "staged"):
             return
         if self._requests.get(made.intent) is not None:
@@ -199,12 +222,12 @@ class _Found:
         """Add the steps that could read the asset and have no result here."""
         made = {intent for intent, _ in self._counted}
         open_requests = [row for row in self._requests.values() if row is not None and row.id not in made]
-        wanted = self._named.wanted or self._versions.keys()
+        wanted = self._named.wanted or self._versions
         for number, row in enumerate(open_requests):
-            asked = read(row.body, Asked)
+            asked = row.read(Intent)
             if asked is not None and _may_have_run(self._core, row):
                 for group in asked.classes:
-                    if not group.reads().isdisjoint(wanted):
+                    if not _inputs(group).isdisjoint(wanted):
                         self._count(
                             row, row.id, asked.credential, asked.purpose, group.asset, without_result=1
                         )
@@ -242,24 +265,12 @@ class _Found:
         if row.at >= use["last"]:
             use["last"], use["intent"] = row.at, intent.hex()
 
-    def copies(self) -> Iterator[PartnerCopy]:
-        for at, version, member in self._released:
-            made = self._versions.get(version)
-            yield {
-                "to": member,
-                "at": at,
-                "partition": made.partition if made is not None else "",
-                "generation": made.generation if made is not None else 0,
-                "actuation": version.hex(),
-            }
-
     def unknown(self, copies: Iterable[PartnerCopy]) -> Iterator[str]:
         """Sentences about uses that no record here tells of."""
-        unbound = sum(made.content.bound_by == "nothing" for made in self._versions.values())
-        if unbound:
+        if self._unbound:
             yield (
-                f"The records of {unbound} of {len(self._versions)} versions name no content. Steps named these as"
-                " inputs, and nobody can check what the steps read."
+                f"The records of {self._unbound} of {len(self._versions)} versions name no content. Steps named these"
+                " as inputs, and nobody can check what the steps read."
             )
         removed = max((at for intent, at in self._unasked.items() if intent not in self._requests), default=0)
         if removed >= max(1, self._period.since):
@@ -270,6 +281,10 @@ class _Found:
         partners = sorted({_partner(row["to"]) for row in copies})
         if partners:
             yield f"Partners can also use their copies outside of governed steps: {first_of(partners)}."
+
+
+def _inputs(group: ItemClass) -> set[bytes]:
+    return {*group.inputs, *(version for item in group.items for version in item.inputs)}
 
 
 def _partner(member: str) -> str:
@@ -292,7 +307,7 @@ def _may_have_run(core: Core, request: Filed) -> bool:
     votes = [
         vote
         for row in about
-        if row.kind == "vote" and row.member == core.identity.member and (vote := read(row.body, Cast))
+        if row.kind == "vote" and row.member == core.identity.member and (vote := row.read(Vote))
     ]
     newest = max(votes, key=lambda vote: vote.t, default=None)
     return newest is not None and any(
@@ -315,19 +330,14 @@ def made_from(core: Core, name: str, period: Period) -> Iterator[AssetsMade | No
     named = yield from _named(core, name)
     versions = set(named.wanted or ())
     if named.wanted is None:
-        for page in records_about(core, named.asset):
-            versions |= {row.id for row in page if _version(row, named.asset) is not None}
+        for page in _versions(core, named.asset):
+            versions |= {row.id for row in page}
             yield None
-    copied: defaultdict[bytes, set[str]] = defaultdict(set)
-    for page in (page for each in core.coalitions for page in _copies(each)):
-        for version, member in filter(None, map(copy_of, page)):
-            copied[version].add(member)
-        yield None
     rows: dict[str, MadeFrom] = {}
     for portion in _descendants(core, dict.fromkeys(versions, named.asset)):
         for each in portion:
             if each.made.asset != named.asset and each.row.at in period:
-                _add_made(rows, each, copied.get(each.row.id, ()))
+                _add_made(rows, each, (member for _, member in _copies(each.holder, each.row.id)))
         yield None
     yield {
         "asset": named.asset,
@@ -337,22 +347,18 @@ def made_from(core: Core, name: str, period: Period) -> Iterator[AssetsMade | No
     }
 
 
-def _copies(core: Core) -> Iterator[list[Filed]]:
-    """The records of copies in one coalition, in portions. Some portions are empty."""
-    yield from (list[Filed]() for _ in file_records(core))
-    yield from records_about(core, COPIES)
-
-
 @dataclass(frozen=True, slots=True)
 class _Descendant:
     """A version, and an asset that it was made from.
 
     Attributes:
+        holder: the coalition that has its record.
         is_new: whether it was not found on another way before.
     """
 
+    holder: Core
     row: Filed
-    made: Made
+    made: Actuation
     source: str
     steps: int
     is_new: bool
@@ -370,15 +376,15 @@ def _descendants(core: Core, known: dict[bytes, str]) -> Iterator[list[_Descenda
         steps += 1
         further: list[tuple[Core, bytes, str]] = []
         for number, (holder, used, source) in enumerate(nearest):
-            for row in chain.from_iterable(in_portions(holder, used_subject(holder.coalition, used))):
-                made = read(row.body, Made)
+            for row in chain.from_iterable(_in_portions(partial(holder.store.made_from, used))):
+                made = row.read(Actuation)
                 if made is None:
                     continue
                 # An own version may have a record in several coalitions.
                 is_own = row.member == core.identity.member
                 key = (made.asset, made.partition, made.generation) if is_own else row.id
                 is_new = seen.isdisjoint((key, row.id))
-                found.append(_Descendant(row, made, source, steps, is_new))
+                found.append(_Descendant(holder, row, made, source, steps, is_new))
                 if is_new:
                     seen.add(key)
                     further += _used_as(holder, row.id, made.asset)
@@ -395,7 +401,7 @@ def _used_as(core: Core, version: bytes, asset: str) -> Iterator[tuple[Core, byt
     made = core.holdings.get(version, Actuation) if core.coalitions.are_several else None
     if made is not None and (slot := slot_of(made)) is not None:
         yield from ((other, twin.id, asset) for other, twin in core.coalitions.twins(core, made))
-        yield from ((other, key_of(slot), asset) for other in core.coalitions.beside(core))
+        yield from ((other, key_of(other.coalition, slot), asset) for other in core.coalitions.beside(core))
 
 
 def _add_made(rows: dict[str, MadeFrom], each: _Descendant, copied: Iterable[str]) -> None:

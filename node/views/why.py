@@ -10,10 +10,11 @@ import contextlib
 import difflib
 import uuid
 from collections import defaultdict
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from graphlib import TopologicalSorter
-from typing import TYPE_CHECKING, Any, Final
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from comity.attestation.judgement.claims import permitted_classes
 from comity.node.client.plain_values import plain_term
@@ -33,6 +34,7 @@ from comity.node.messages.terms import cause_form
 from comity.node.store.head_names import filed_as
 from comity.node.store.port import Head
 from comity.node.views import node_state as views
+from comity.node.views.listings import newest_stored
 from comity.node.views.releases import copies_lacking
 from comity.node.views.waiting_list import unasked
 from comity.node.views.wrong_versions import wrong_version
@@ -55,9 +57,6 @@ if TYPE_CHECKING:
     )
     from comity.node.client.version_answers import AuthorityMark, WrongVersionDetails
 
-LOOKED_THROUGH_MAX: Final = 500
-"""The number of this organization's intents that are searched at a time, in a fraction of a second. At first, all
-other members together get as many, in equal shares. Older intents are searched in turns, if these have no answer."""
 INTENTS_MAX: Final = 50
 """The number of intents in one answer, the newest: the steps of a large run. Older ones are only counted."""
 OF_ASSET_MAX: Final = 3
@@ -66,6 +65,8 @@ WORK_MAX: Final = 32
 """The number of starts and actuations under one permit that an answer names."""
 NEAR_MAX: Final = 3
 """The number of similar names to offer if nothing is found."""
+NEAR_AMONG_MAX: Final = 500
+"""The number of newest intents, and of heads below each trust domain, among which similar names are looked for."""
 NAME_BYTES_MAX: Final = 1_024
 """The size of a name: an asset with its partition."""
 
@@ -101,12 +102,7 @@ class Asked:
 
 
 def why(core: Core, name: str) -> Reasons:
-    """The answer of `why_in_turns`, without a break."""
-    return next(filter(None, why_in_turns(core, name)))
-
-
-def why_in_turns(core: Core, name: str) -> Iterator[Reasons | None]:
-    """Why a run, an asset, an intent or its result is as it is. It yields None between portions of older intents.
+    """Why a run, an asset, an intent or its result is as it is.
 
     Args:
         name: one of these, or for a run or an id its beginning: a run; an asset, perhaps with `.COLUMN` and
@@ -118,23 +114,15 @@ def why_in_turns(core: Core, name: str) -> Iterator[Reasons | None]:
     """
     if not name or len(name.encode(errors="surrogatepass")) > NAME_BYTES_MAX:
         raise Refused("form_invalid", f"a name has to have 1 to {NAME_BYTES_MAX} bytes", 422)
-    newest = _newest_intents(core)
-    asked = _by_id(core, name) or _by_name(core, name, newest)
-    # A request that is older than the newest version does not explain the asset.
-    since = max((each.header.at for each in asked.intents), default=0) if asked is not None else 0
-    is_open = asked is None or (
-        asked.kind == "asset" and not {each.id for each in asked.intents} & {each.id for each in newest}
-    )
-    if is_open and (older := (yield from _older_intents(core, name, since))):
-        asked = _by_name(core, name, list({each.id: each for each in (*newest, *older)}.values()))
+    asked = _by_id(core, name) or _by_name(core, name)
     if asked is None or _is_of_others(core, asked):
-        raise _not_found(core, name, newest)
+        raise _not_found(core, name)
     shown = asked.intents[:INTENTS_MAX]
     intents = [_told(core, asked, record, *code) for record, code in zip(shown, _codes(asked), strict=False)]
     if asked.kind == "run":
         # People read a run from its first step on.
         intents.reverse()
-    yield {
+    return {
         "what": asked.kind,
         "name": asked.name,
         "partition": asked.partition,
@@ -223,70 +211,6 @@ def _marks(core: Core, made: VerifiedRecord[Actuation] | None) -> list[Authority
 # What is meant
 
 
-@dataclass(frozen=True, slots=True)
-class _Read:
-    """An intent that was read from the store and not verified. It only serves to choose which intents to verify."""
-
-    id: bytes
-    body: Intent
-
-
-def _newest_intents(core: Core) -> list[_Read]:
-    """The newest intents of each member."""
-    own, members = core.identity.member, core.holdings.epoch.members
-    share = max(1, LOOKED_THROUGH_MAX // max(1, len(members) - 1))
-    limits = {own: LOOKED_THROUGH_MAX} | {member: share for member in members if member != own}
-    return _read(
-        each
-        for member, limit in limits.items()
-        for each in core.store.of_kind("intent", coalition=core.coalition, member=member, limit=limit)
-    )
-
-
-def _older_intents(core: Core, name: str, since: int) -> Generator[None, None, list[_Read]]:
-    """The intents of all members from a time on that a name may mean: of a run, or the newest ones of an asset."""
-    text, at, key = name.partition("@")
-    asset, *shorter = (
-        (asset_id(core, each) for each in (text, text.rpartition(".")[0]) if each) if text else ("",)
-    )
-    words = [each.encode(errors="replace") for each in (name, asset, *shorter) if each]
-    found: list[_Read] = []
-    for member in core.holdings.epoch.members:
-        before, making = None, 0
-        while making < OF_ASSET_MAX:
-            page = core.store.of_kind(
-                "intent",
-                coalition=core.coalition,
-                member=member,
-                since=since,
-                before=before,
-                limit=LOOKED_THROUGH_MAX,
-            )
-            # Most intents are not decoded.
-            for each in _read(one for one in page if any(word in (one.body_bytes or b"") for word in words)):
-                makes = any(_makes(each.body, one, key if at else None) for one in (asset, *shorter))
-                making += makes
-                found += [each] if makes or each.body.run.run.startswith(name) else []
-            if len(page) < LOOKED_THROUGH_MAX or len(found) > LOOKED_THROUGH_MAX:
-                break
-            before = page[-1].header.at, page[-1].id
-            yield
-    return found
-
-
-def _read(records: Iterable[SignedRecord]) -> list[_Read]:
-    found: list[_Read] = []
-    for record in records:
-        try:
-            body: Any = decode_body(record)
-        except DecodeError:
-            # The body was erased, or has not arrived.
-            continue
-        if isinstance(body, Intent):
-            found.append(_Read(record.id, body))
-    return found
-
-
 def _verified(core: Core, ids: Iterable[bytes]) -> tuple[VerifiedRecord[Intent], ...]:
     """The intents with these ids, the newest first."""
     found = {record.id: record for record in core.holdings.get_all(ids, Intent)}
@@ -304,10 +228,10 @@ def _needed(core: Core, intent: VerifiedRecord[Intent]) -> set[bytes]:
     return {made.body.intent for made in core.holdings.get_all(intent.body.inputs(), Actuation)}
 
 
-def _by_name(core: Core, name: str, newest: list[_Read]) -> Asked | None:
+def _by_name(core: Core, name: str) -> Asked | None:
     """A run, an asset, or a column of an asset."""
-    asked = _by_run(core, name, newest) or _by_asset(core, name, newest)
-    return (_by_column(core, name, newest) if asked is None or asked.is_unmade else None) or asked
+    asked = _by_run(core, name) or _by_asset(core, name)
+    return (_by_column(core, name) if asked is None or asked.is_unmade else None) or asked
 
 
 def _by_id(core: Core, name: str) -> Asked | None:
@@ -340,7 +264,7 @@ def _intent_of(core: Core, record: AnyRecord | None) -> AnyRecord | None:
     return next((core.holdings.get(each) for each in candidates if core.store.holds([each])), None)
 
 
-def _by_run(core: Core, name: str, newest: list[_Read]) -> Asked | None:
+def _by_run(core: Core, name: str) -> Asked | None:
     """The intents of a run. Each intent names its run (`RunReference`).
 
     If the run asked for the same work as another run, the intents are those of the other run.
@@ -348,7 +272,7 @@ def _by_run(core: Core, name: str, newest: list[_Read]) -> Asked | None:
     held = held_run(core, name)
     own = {row.intent for row in core.store.intents(run=name)}
     answered = {row.intent for row in core.store.of_run(name) if row.intent}
-    intents = {*own, *answered, *(each.id for each in newest if each.body.run.run == name)}
+    intents = {*own, *answered, *core.store.asking(core.coalition, run=name)}
     if held is not None:
         # The run may wait for intents of another run.
         intents |= {bytes.fromhex(step.intent) for step in held.steps if step.intent}
@@ -356,25 +280,25 @@ def _by_run(core: Core, name: str, newest: list[_Read]) -> Asked | None:
         return Asked("run", name, _verified(core, intents), held=held)
     if len(name) < ID_DIGITS_MIN:
         return None
-    known = {each.body.run.run for each in newest} | {each.run for each in held_runs(core)}
+    known = {*core.store.runs_asking(core.coalition, name), *(each.run for each in held_runs(core))}
     runs = sorted(each for each in known if each.startswith(name))
     if len(runs) > 1:
         what = f"several runs begin with {name}: {first_of(runs)}"
         raise Refused("not_found", what, 404, "give more of its id")
-    return _by_run(core, runs[0], newest) if runs else None
+    return _by_run(core, runs[0]) if runs else None
 
 
-def _by_column(core: Core, name: str, newest: list[_Read]) -> Asked | None:
+def _by_column(core: Core, name: str) -> Asked | None:
     """The asset and the column of a name such as `released.birth_date`, if something is known of the asset."""
     asset, _, column = name.partition("@")[0].rpartition(".")
     # The domain of a member has dots, too.
     if not asset or not column or "/" in column:
         return None
-    found = _by_asset(core, name, newest, f".{column}")
+    found = _by_asset(core, name, f".{column}")
     return replace(found, column=column) if found is not None and not found.is_unmade else None
 
 
-def _by_asset(core: Core, name: str, newest: list[_Read], column: str = "") -> Asked | None:
+def _by_asset(core: Core, name: str, column: str = "") -> Asked | None:
     """An asset, with the newest intents that would make it, and the intent of its newest version.
 
     Args:
@@ -384,7 +308,7 @@ def _by_asset(core: Core, name: str, newest: list[_Read], column: str = "") -> A
     asset, partition = asset_id(core, text.removesuffix(column)), key if at else None
     realm = usual_realm(core)
     heads = standing_heads(core.store, core.holdings, asset, realm=realm)
-    asking = [each.id for each in newest if _makes(each.body, asset, partition)]
+    asking = _newest_asking(core, asset, partition)
     last = core.store.heads(filed_as(asset, realm), partition, coalition=core.coalition)
     if not last and not asking and (_is_run_id(text) or not _is_governed(core, asset)):
         return None
@@ -398,7 +322,7 @@ def _by_asset(core: Core, name: str, newest: list[_Read], column: str = "") -> A
     made = of_slot[0] if len(of_slot) == 1 and of_slot[0] != head else None
     found = (core.holdings.get(each.actuation, Actuation) for each in (head, made) if each is not None)
     behind = [record.body.intent for record in found if record is not None]
-    intents = {*asking[:OF_ASSET_MAX], *behind}
+    intents = {*asking, *behind}
     return Asked("asset", asset, _verified(core, intents), partition, head, made)
 
 
@@ -409,12 +333,33 @@ def _is_run_id(text: str) -> bool:
     return False
 
 
-def _makes(intent: Intent, asset: str, partition: str | None) -> bool:
-    return any(
-        group.asset == asset
-        and (partition is None or any(item.partition == partition for item in group.items))
-        for group in intent.classes
+def _newest_asking(core: Core, asset: str, partition: str | None) -> set[bytes]:
+    """The newest intents that would make an asset. The own ones come first, so that no partner can hide them."""
+    limit = OF_ASSET_MAX if partition is None else -1
+    candidates = chain.from_iterable(
+        core.store.asking(core.coalition, asset=asset, partition=partition, member=member, limit=limit)
+        for member in (core.identity.member, None)
     )
+    newest: set[bytes] = set()
+    for candidate in candidates:
+        if partition is None or _makes(core.store.get([candidate])[0], asset, partition):
+            newest.add(candidate)
+        if len(newest) == OF_ASSET_MAX:
+            break
+    return newest
+
+
+def _makes(record: SignedRecord, asset: str, partition: str) -> bool:
+    intent = _unverified(record)
+    groups = intent.classes if intent is not None else ()
+    return any(group.asset == asset and group.index_of(partition) is not None for group in groups)
+
+
+def _unverified(record: SignedRecord) -> Intent | None:
+    """The body of a stored intent, to choose what to verify; None if it was erased, or has not arrived."""
+    with contextlib.suppress(DecodeError):
+        return cast("Intent", decode_body(record))
+    return None
 
 
 def _is_governed(core: Core, asset: str) -> bool:
@@ -422,21 +367,22 @@ def _is_governed(core: Core, asset: str) -> bool:
     return governance is not None and governance.governs(asset)
 
 
-def _not_found(core: Core, name: str, newest: list[_Read]) -> Refused:
+def _not_found(core: Core, name: str) -> Refused:
     """The refusal, with known runs and assets that have similar names."""
     if _is_run_id(name):
         hint = "if the run was refused before it could ask, it has no intent. Its log and its tags say why"
         if core.observed().patterns:
             hint = f"a run under observation has none, see `comity observe report`; {hint}"
         return Refused("not_found", f"no intent of run {name} is known here", 404, hint)
-    assets = {group.asset for each in newest for group in each.body.classes}
+    newest = list(filter(None, map(_unverified, newest_stored(core, ("intent",), NEAR_AMONG_MAX))))
+    assets = {group.asset for intent in newest for group in intent.classes}
     for member in core.holdings.epoch.members.values():
         for domain in member.namespaces:
-            found = core.store.heads_below(domain, core.coalition, limit=LOOKED_THROUGH_MAX)
+            found = core.store.heads_below(domain, core.coalition, limit=NEAR_AMONG_MAX)
             assets |= {head.asset for head in found}
     own = f"{core.identity.member}/"
     names = {each.removeprefix(own) for each in assets} | assets | set(published_names(core))
-    names |= {each.body.run.run for each in newest}
+    names |= {intent.run.run for intent in newest}
     near = difflib.get_close_matches(name.partition("@")[0], sorted(names), n=NEAR_MAX)
     hint = f"similar names: {', '.join(near)}" if near else "comity intent list shows what this node knows"
     return Refused(

@@ -23,8 +23,11 @@ import trio
 
 from agents import Holder
 from comity.node.home.home import Home
+from comity.node.store.sqlite import SqliteStore
+from comity.node.store.tables import SCHEMA
 from command_line import comity
 from houses import inhabited, short_folder
+from older_stores import no_cursors, sql
 from released_pipeline import Pipeline, post
 from studies import Member, studies
 
@@ -149,6 +152,26 @@ async def test_the_work_goes_on(study: Study) -> None:
         assert study.comity("node doctor", home)["sound"]
     async with study.running("clinic", "institute"):
         await trio.to_thread.run_sync(people)
+
+
+@pytest.mark.parametrize("study", [FIRST, SECOND, THIRD], indirect=True)
+def test_stores_are_read_as_they_are_and_upgraded_by_opening(study: Study) -> None:
+    stores = list(study.folder.glob("clinic/**/store*.sqlite3"))
+    schema = "SELECT value FROM facts WHERE name = 'schema'"
+    assert study.comity("node doctor")["sound"]
+    study.comity("node backup second.backup")
+    coalition = study.comity("coalition list")[0]["name"]
+    study.comity(f"audit --coalition {coalition} --out second-report")
+    assert [(str(SCHEMA),)] not in [sql(store, schema) for store in stores]
+    for store in stores:
+        records = sql(store, "SELECT * FROM records")
+        SqliteStore(store).close()
+        assert (sql(store, schema), no_cursors(store)) == ([(str(SCHEMA),)], [])
+        assert sql(store, "SELECT * FROM records") == records
+        intents = sql(store, "SELECT row FROM records WHERE kind = 'intent' ORDER BY row")
+        assert sql(store, "SELECT DISTINCT row FROM outputs ORDER BY row") == intents != []
+        versions = "SELECT id FROM versions JOIN records USING (row)"
+        assert sql(store, f"SELECT actuation FROM heads EXCEPT {versions}") == []
 
 
 def look_again(study: Study) -> None:

@@ -13,6 +13,10 @@ from collections.abc import Collection, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, TypeVar
 
+from msgspec.structs import astuple
+
+from comity.node.store.by_asset import InputRow, OutputRow, VersionRow, rows_of
+from comity.node.store.notes import TableRow
 from comity.node.store.port import (
     DAY_S,
     INCARNATION_BYTES,
@@ -37,6 +41,7 @@ from comity.node.store.port import (
     wanted_statuses,
     withheld_bytes,
 )
+from comity.node.store.rows import filed_of
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import LocalProtocolError, StoreError
 from comity.protocol.kinds import Log
@@ -58,6 +63,10 @@ class MemoryStore:
         self._closed = False
         self._undo: list[tuple[dict[Any, Any], Any, Any]] = []
         self._records: dict[bytes, SignedRecord] = {}
+        self._places: dict[bytes, int] = {}
+        self._ids: dict[int, bytes] = {}
+        self._rows: dict[tuple[type, object], dict[TableRow, None]] = {}
+        """By their form and their first field, the last saved at the end."""
         self._erased: dict[bytes, bool] = {}
         self._about: dict[bytes, dict[bytes, None]] = {}
         self._kinds: dict[str, dict[bytes, None]] = {}
@@ -142,6 +151,9 @@ class MemoryStore:
         held = self._records.get(record.id)
         if held is None:
             self._set(self._records, record.id, record)
+            self._set(self._places, record.id, len(self._places) + 1)
+            self._set(self._ids, len(self._places), record.id)
+            self._file_by_asset(record)
             for subject in record.header.subject:
                 self._set(self._about.setdefault(subject, {}), record.id, None)
             self._set(self._kinds.setdefault(record.header.kind, {}), record.id, None)
@@ -149,11 +161,16 @@ class MemoryStore:
                 self._set(self._feeds, (coalition, 1 + self._count("feed", coalition)), record.id)
         elif held.body_bytes is None and record.id not in self._erased and record.body_bytes is not None:
             self._set(self._records, record.id, dataclasses.replace(held, body_bytes=record.body_bytes))
+            self._file_by_asset(record)
         if own and record.id not in self._logged:
             index = self._count(log, coalition)
             self._set(self._logs, (coalition, log, index), record.id)
             self._set(self._logged, record.id, index)
         return held is None
+
+    def _file_by_asset(self, record: SignedRecord) -> None:
+        for row in rows_of(filed_of(record, self._places[record.id])):
+            self.save(row)
 
     def get(self, ids: Iterable[bytes]) -> list[SignedRecord]:
         with self._lock:
@@ -193,26 +210,16 @@ class MemoryStore:
 
     def filed(self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX) -> list[Filed]:
         with self._lock:
-            self._require_open()
-            return _filed(self.get(self._about.get(subject, ())))[after : after + limit]
+            return self._after((self._places[i] for i in self._about.get(subject, ())), after)[:limit]
 
-    def stored(self, after: int, limit: int = QUERY_ROWS_MAX) -> list[Filed]:
-        with self._lock:
-            self._require_open()
-            found = _filed(self._records.values())
-        kinds = {"actuation", "intent", "observation"}
-        return [each for each in found if each.place > after and each.kind in kinds][:limit]
+    def _after(self, places: Iterable[int], after: int, coalition: bytes | None = None) -> list[Filed]:
+        found = self.at_places(sorted(place for place in places if place > after))
+        return [each for each in found if coalition in (None, coalition_of(self._records[each.id]))]
 
     def file_under(self, subject: bytes, record: bytes) -> None:
         with self.batch():
             if record in self._records:
                 self._set(self._about.setdefault(subject, {}), record, None)
-
-    def file_places(self, filed: Iterable[tuple[bytes, int]]) -> None:
-        ids = list(self._records)
-        with self.batch():
-            for subject, place in filed:
-                self.file_under(subject, ids[place - 1])
 
     def of_kind(
         self,
@@ -248,6 +255,8 @@ class MemoryStore:
             if held is None:
                 return False
             require_erasable(held)
+            for row in rows_of(filed_of(held, self._places[record])):
+                self.forget(type(row), *astuple(row))
             self._set(self._erased, record, True)
             self._set(self._records, record, dataclasses.replace(held, body_bytes=None))
             return held.body_bytes is not None
@@ -275,6 +284,68 @@ class MemoryStore:
         with self._lock:
             self._require_open()
             return self._counts.get((log, coalition), 0)
+
+    # Records by asset
+
+    def _of(self, form: type, first: object = None) -> list[Any]:
+        with self._lock:
+            self._require_open()
+            if first is not None:
+                return list(self._rows.get((form, first), ()))
+            return [row for (kind, _), rows in self._rows.items() if kind is form for row in rows]
+
+    def asking(
+        self,
+        coalition: bytes,
+        *,
+        asset: str | None = None,
+        partition: str | None = None,
+        run: str | None = None,
+        member: str | None = None,
+        since: int = 0,
+        before: tuple[int, bytes] | None = None,
+        limit: int = QUERY_ROWS_MAX,
+    ) -> list[bytes]:
+        places = {
+            row.row
+            for row in self._of(OutputRow, asset)
+            if run in (None, row.run) and member in (None, row.member) and row.at >= since
+            if partition is None or row.first_partition <= partition <= row.last_partition
+        }
+        found = sorted(((each.at, each.id) for each in self._after(places, 0, coalition)), reverse=True)
+        return [each[1] for each in found if before is None or each < before][: None if limit < 0 else limit]
+
+    def runs_asking(self, coalition: bytes, beginning: str) -> list[str]:
+        rows = (row for row in self._of(OutputRow) if row.run.startswith(beginning))
+        return sorted({row.run for row in rows if self._after([row.row], 0, coalition)})[:QUERY_ROWS_MAX]
+
+    def versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[Filed]:
+        return self._after((row.row for row in self._of(VersionRow, asset)), after, coalition)[:limit]
+
+    def versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[Filed]:
+        return self._after((row.row for row in self._of(VersionRow) if row.has_subjects), after, coalition)[
+            :limit
+        ]
+
+    def made_from(self, version: bytes, after: int, limit: int) -> list[Filed]:
+        places = sorted(row.row for row in self._of(InputRow, version) if row.promoted and row.row > after)
+        return self.at_places(places[:limit])
+
+    def add_input(self, version: bytes, made: bytes) -> None:
+        if made in self._places:
+            self.save(InputRow(version, promoted=True, row=self._places[made]))
+
+    def readers(self, versions: Iterable[bytes]) -> set[int]:
+        return {row.row for version in versions for row in self._of(InputRow, version)}
+
+    def at_places(self, places: Iterable[int]) -> list[Filed]:
+        with self._lock:
+            self._require_open()
+            return [
+                filed_of(self._records[self._ids[place]], place) for place in places if place in self._ids
+            ]
+
+    # The feeds of peers
 
     def cursor(self, peer: str, coalition: bytes) -> Cursor | None:
         with self._lock:
@@ -321,6 +392,24 @@ class MemoryStore:
             return record
 
     # What this node knows for itself
+
+    def save(self, row: TableRow) -> None:
+        with self.batch():
+            rows = self._rows.setdefault((type(row), astuple(row)[0]), {})
+            if row in rows:
+                self._undo.append((rows, row, rows.pop(row)))
+            self._set(rows, row, None)
+
+    def find(self, form: type, *key: object) -> Any:
+        return next(
+            (row for row in reversed(self._of(form, key[0])) if astuple(row)[: len(key)] == key), None
+        )
+
+    def forget(self, form: type, *key: object) -> None:
+        with self.batch():
+            while (row := self.find(form, *key)) is not None:
+                rows = self._rows[form, key[0]]
+                self._undo.append((rows, row, rows.pop(row)))
 
     def save_intent(self, row: IntentRow) -> None:
         with self.batch():
@@ -473,10 +562,3 @@ class MemoryStore:
             if self._depth:
                 raise LocalProtocolError("a store is not closed inside of a batch")
             self._closed = True
-
-
-def _filed(records: Iterable[SignedRecord]) -> list[Filed]:
-    return [
-        Filed(place, r.id, r.header.kind, r.header.member, r.header.at, r.header_bytes, r.body_bytes)
-        for place, r in enumerate(records, 1)
-    ]

@@ -10,17 +10,21 @@ from pathlib import Path
 import pytest
 
 from agents import Holder, officer
-from comity.node.client import NodeError, OutputForm, ReadForm
+from comity.node.client import NodeError, OutputForm, ReadForm, StartForm
 from comity.node.client.forms import CheckForm
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm
+from comity.node.client.lineage_forms import FailureForm
 from comity.node.core import service
 from comity.node.home.home import Home
 from comity.node.home.restores import undone
 from comity.node.signing.hand import now
 from comity.protocol.identifiers import sha256
 from command_line import comity
+from lineage_events import with_endpoint
+from older_stores import no_cursors, sql
 from organizations import DIGEST
+from receivers import receiver
 from studies import (
     APPROVED,
     DEFERRED,
@@ -236,3 +240,22 @@ def test_a_restored_node_revives_no_automation_and_votes_on_no_approval_that_wai
     eventually(lambda: institute.bridge.step(intent).needs)
     institute.comity("approve", intent, "--key", person.key, "--credential", person.credential, "--yes")
     eventually(lambda: institute.bridge.step(intent).votes[NORTH] == "restore_unconfirmed")
+
+
+def test_the_table_of_cursors_holds_only_cursors(here: Studies) -> None:
+    """After work in two coalitions, events that wait, questions by asset, and a restore."""
+    north, _ = clinic_and_institute(here)
+    with receiver() as gone:
+        with_endpoint(Home(north.home), gone.url)
+    here.restart(north)
+    north.make("patients")
+    north.make("released", "patients")
+    intent = north.step("beds", run="fails").intent
+    north.bridge.start(StartForm(intent, "beds"))
+    assert north.bridge.failed(FailureForm(intent, "fails")).starts == 1
+    assert north.comity("uses", "patients", "--coalition", "home")["uses"]
+    restore(here, north, backup(north))
+    own, study = (each.store for each in Home(north.home).coalitions())
+    eventually(lambda: sql(study, "SELECT * FROM regained") and sql(study, "SELECT * FROM cursors"))
+    assert sql(own, "SELECT failures_sent, failures FROM lineage_outbox") == [(0, 1)]
+    assert no_cursors(own) == no_cursors(study) == []

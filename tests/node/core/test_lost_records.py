@@ -12,7 +12,6 @@ from comity import __version__
 from comity.node.core.answering import answer_peer
 from comity.node.core.core import Core
 from comity.node.core.lost_records import (
-    _OWN,
     MARGIN_S,
     WINDOW_S,
     Lost,
@@ -24,7 +23,7 @@ from comity.node.core.lost_records import (
 from comity.node.core.pulling import feed_request
 from comity.node.core.service import PULL_EVERY_S, Service
 from comity.node.facts.standings import standing_of
-from comity.node.store.port import Cursor
+from comity.node.store.notes import Loss
 from comity.node.views.node_state import status
 from comity.protocol.frames import (
     FeedFrame,
@@ -154,7 +153,7 @@ async def test_pulls_do_not_wait_until_all_lost_records_are_back(
 ) -> None:
     south, peer = still(World(), SOUTH), SlowPeer()
     south.node_versions[PEER] = "1"
-    south.store.set_cursor(_OWN, south.coalition, Cursor(south.store.incarnation, 0))
+    south.store.save(Loss(south.coalition, south.store.incarnation, 0))
     service = Service(south, Inline())
     service._transport = peer
     with trio.move_on_after(5 * PULL_EVERY_S):
@@ -170,7 +169,7 @@ def test_records_come_page_by_page_and_only_those_that_were_lost() -> None:
     own = [world[NORTH].intent(f"plain/{number}", at=at) for number, at in enumerate(times)]
     old = world[NORTH].intent("plain/old", at=START - 300_001)
     south.admit([*own, old, world[INSTITUTE].intent("plain/of-others")])
-    north.store.set_cursor(_OWN, north.coalition, Cursor(north.store.incarnation, START - 300_000))
+    north.store.save(Loss(north.coalition, north.store.incarnation, START - 300_000))
     assert sorted(regained(north, south)) == sorted(record.encoded() for record in own)
     assert regained(north, south) == []
 
@@ -188,8 +187,8 @@ def test_a_peer_that_repeats_itself_is_asked_about_earlier_times() -> None:
     world = World()
     north = still(world, NORTH)
     north.node_versions["peer"] = "1"
-    since = Cursor(north.store.incarnation, START - 3 * WINDOW_S)
-    north.store.set_cursor(_OWN, north.coalition, since)
+    since = Loss(north.coalition, north.store.incarnation, START - 3 * WINDOW_S)
+    north.store.save(since)
     same = [world[NORTH].intent("plain/a").encoded()]
     times = list[int]()
     while (lost := lost_to_ask_for(north, "peer")) is not None:

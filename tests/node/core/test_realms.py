@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +18,7 @@ from comity.node.store.port import Head
 from comity.node.store.sqlite import SqliteStore
 from comity.protocol.identifiers import sha256
 from nodes import RunningNode, running, still, until
+from older_stores import make_older
 from versions_made import asked, make
 from world import FOUR, INSTITUTE, NORTH, SOUTH, World
 from wrong_versions import A, say, state
@@ -187,10 +187,7 @@ async def test_a_store_of_before_gives_production_its_version_back(autojump: obj
     store.raise_head(Head(coalition, A, "", 2, bent.id))
     store.raise_head(Head(coalition, other, "", 1, only))
     store.close()
-    with sqlite3.connect(path) as connection:
-        connection.execute("UPDATE facts SET value = '2' WHERE name = 'schema'")
-        connection.execute("DROP TABLE observations")
-    connection.close()
+    make_older(path, 2)
     store = SqliteStore(path)
     assert store.heads(A) == [Head(coalition, A, "", 1, first)]
     assert store.heads(other) == []

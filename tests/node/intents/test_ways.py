@@ -333,6 +333,13 @@ async def test_every_answer_says_which_ways_were_looked_at(autojump: object) -> 
         assert ticket.id in {record.id for record in past.offered}
 
 
+def test_rows_of_earlier_releases_are_read() -> None:
+    ways = [WayTried("staged", "confirm", chosen=True)]
+    listed = msgspec.json.encode(ways)
+    assert decode_state(bytes(32) + listed) == IntentState(ways=ways)
+    assert decode_state(b"t" * 32 + b'{"ways":%b}' % listed) == IntentState(b"t" * 32, ways, together=True)
+
+
 @pytest.mark.parametrize("together", [False, True])
 @pytest.mark.parametrize("ticket", [b"", bytes(31) + b"x", b"x" + bytes(31)])
 def test_what_a_row_keeps_is_read_as_it_was_written(ticket: bytes, *, together: bool) -> None:

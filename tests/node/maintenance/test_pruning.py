@@ -22,6 +22,7 @@ from comity.protocol.execution import Item, ItemClass
 from command_line import comity
 from houses import found, short_folder
 from nodes import still
+from older_stores import sql
 from stories import permit_of
 from world import ENGINES, NORTH, SOUTH, START, World
 
@@ -95,6 +96,8 @@ def test_who_used_a_version_stays_known_and_so_do_copies(past: Past) -> None:
         core.admit([release(north.node, old, SOUTH, START)], own=True)
         core.admit([record.record for record in north.holdings._execution.values()], own=True)
     assert past.prune().decisions
+    for table in ("outputs", "versions", "inputs"):
+        assert sql(past.file, f"SELECT * FROM {table} WHERE row NOT IN (SELECT row FROM records)") == []
     with closing(SqliteStore(past.file)) as store:
         answer = next(filter(None, uses(still(past.world, NORTH, store), "plain/fresh", Period())))
     (use,), (copy,), (removed, _) = answer["uses"], answer["copies"], answer["unknown"]

@@ -28,9 +28,11 @@ from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import StoreError
 from comity.protocol.identifiers import sha256
 from memory_store import MemoryStore
+from older_stores import make_older
 from said import COALITION, say
 
 X, Y = sha256(b"x"), sha256(b"y")
+PEER = "spiffe://north.example/node/n1"
 
 
 @pytest.fixture
@@ -64,7 +66,7 @@ def fill(store: SqliteStore) -> None:
     store.put([say("credential", "1"), say("vote", "2", subject=[X])], own=True)
     store.vote_once(X, 5, say("vote", "3"))
     store.start_once(X, "a.example/b", "", 1, say("start", "4"))
-    store.set_cursor("north", COALITION, Cursor(b"n" * 16, 7))
+    store.set_cursor(PEER, COALITION, Cursor(b"n" * 16, 7))
     store.save_intent(IntentRow(X, "run", "step", b"d", "asking", b"s", 1_000))
     store.save_run(RunRow("run", same=b"s", state=b"held", updated=1_000))
     store.raise_head(Head(COALITION, "a.example/b", "", 1, X))
@@ -78,7 +80,7 @@ def everything(store: SqliteStore | MemoryStore) -> list[object]:
         store.about(X),
         store.feed(COALITION, 0, records_max=1_000, bytes_max=1_000_000),
         [store.own_log(COALITION, "governance"), store.own_log(COALITION, "execution")],
-        store.cursor("north", COALITION),
+        store.cursor(PEER, COALITION),
         store.intents(),
         store.runs(),
         store.heads("a.example/b"),
@@ -130,21 +132,15 @@ def test_a_store_of_another_schema_is_left_alone(path: Path, damage: str) -> Non
     assert path.read_bytes() == before
 
 
-@pytest.mark.parametrize(("schema", "lacks"), [(1, ("runs", "observations")), (3, ("observations",))])
-def test_a_store_of_an_older_schema_is_brought_up_to_date(
-    path: Path, schema: int, lacks: tuple[str, ...]
-) -> None:
+@pytest.mark.parametrize("schema", [1, 3, 4])
+def test_a_store_of_an_older_schema_is_brought_up_to_date(path: Path, schema: int) -> None:
     store = SqliteStore(path)
     fill(store)
     store.forget_run("run")
     store.forget_observations(2_000)
     before = everything(store)
     store.close()
-    with sqlite3.connect(path) as connection:
-        for table in lacks:
-            connection.execute(f"DROP TABLE {table}")
-        connection.execute("UPDATE facts SET value = ? WHERE name = 'schema'", (str(schema),))
-    connection.close()
+    make_older(path, schema)
     for _ in range(2):
         store = SqliteStore(path)
         assert everything(store) == before

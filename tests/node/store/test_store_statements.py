@@ -23,7 +23,7 @@ def path(tmp_path: Path) -> Path:
 
 def all_statements(store: SqliteStore) -> list[str]:
     """Every statement. Those with optional conditions are as the store's methods complete them."""
-    written = [text for name, text in vars(statements).items() if name.isupper()]
+    written = [text for name, text in vars(statements).items() if name.isupper() and name[0] != "_"]
     asked: list[str] = []
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(store, "_rows", lambda query, **_: asked.append(query) or [])
@@ -35,6 +35,9 @@ def all_statements(store: SqliteStore) -> list[str]:
         store.of_kind("policy", before=(1, X))
         store.of_kind("policy", name="main")
         store.of_kind("policy", name="main", member="north")
+        store.asking(X, asset="a.example/b")
+        store.asking(X, asset="a.example/b", partition="p", member="north", before=(1, X))
+        store.asking(X, run="run", member="north", since=1)
         store.intents()
         store.intents(dedup=X)
         store.intents(run="run")
@@ -95,6 +98,10 @@ def test_no_query_reads_a_whole_table(path: Path) -> None:
         "SEARCH intents USING INDEX intents_dedup (dedup=?)",
         "SEARCH intents USING INDEX intents_run (run=? AND step=?)",
         "SEARCH intents USING INDEX intents_status (status=?)",
+        "SEARCH outputs USING PRIMARY KEY (asset=? AND at>? AND at<?)",
+        "SEARCH outputs USING INDEX outputs_run (run=? AND at>?)",
+        "SEARCH inputs USING PRIMARY KEY (version=? AND promoted=? AND row>?)",
+        "SEARCH versions USING PRIMARY KEY (asset=? AND row>?)",
     }
 
 

@@ -18,7 +18,6 @@ from comity.node.facts.observations import Seen
 from comity.node.intents.work import starts
 from comity.node.intents.work.copies import releasable_to
 from comity.node.store.port import Observation
-from comity.node.views import asset_records
 from comity.node.views.uses import Period, made_from, uses
 from comity.protocol.execution import Content, Item, ItemClass
 from comity.protocol.records import decode_body
@@ -136,21 +135,11 @@ async def test_every_copy_is_on_record_without_releases_in_the_policy(autojump: 
         assert said(made_from(north, "plain/z", EVER))["made"] == []
 
 
-async def test_records_are_filed_before_anybody_asks(autojump: object) -> None:
-    world = World(FOUR)
-    async with running(world) as nodes:
-        north = nodes[NORTH]
-        await make(north, world, "plain/a")
-        await asset_records.file_in_turns(north.service)
-        (filed,) = asset_records.records_about(north.core, f"{NORTH}/plain/a")
-        assert [each.kind for each in filed] == ["actuation"]
-
-
 async def test_the_answer_names_what_no_record_tells(
     autojump: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Records are filed and read in portions.
-    monkeypatch.setattr(asset_records, "PORTION", 2)
+    # Records are read in portions.
+    monkeypatch.setattr("comity.node.views.uses.PORTION", 2)
     world = World(FOUR)
     async with running(world) as nodes:
         north = nodes[NORTH]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
 import trio
 
 from api_calls import make, solo, step, submit
@@ -52,10 +51,7 @@ async def test_an_undeclared_column_is_withheld_or_permitted(place: Path) -> Non
         assert "Column days is permitted. The newest version has it." in await why(house, "patients.Days")
 
 
-async def test_a_request_is_found_behind_many_newer_ones(
-    place: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("comity.node.views.why.LOOKED_THROUGH_MAX", 2)
+async def test_a_request_is_found_behind_many_newer_ones(place: Path) -> None:
     async with solo(place, policy=POLICY) as house:
         # Intents of one second are ordered by their ids, so any of them can be the oldest.
         asked = [await submit(house, step(f"a{n}", purpose="care", run=f"the-{n}-th-run")) for n in range(5)]

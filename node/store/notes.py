@@ -1,0 +1,105 @@
+"""Small facts that a node keeps for itself, and that no record has. Each kind has a table of its own.
+
+A new kind needs a class here, and a table with the same columns in a new schema (`tables`). `Store.save`, `Store.find`
+and `Store.forget` serve all kinds.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import msgspec
+
+
+class TableRow(msgspec.Struct, frozen=True, gc=False):
+    """A row of `table`. Its fields are the columns in their order, and the first ones are the key."""
+
+    table: ClassVar[str]
+
+
+class VerifiedMark(TableRow, frozen=True):
+    """The number of governance records that this node has verified, and a digest of them (`core/verified_feed.py`)."""
+
+    table = "verified_marks"
+    coalition: bytes
+    records: int
+    digest: bytes
+
+
+class Loss(TableRow, frozen=True):
+    """The time since which this incarnation of the store may lack records of its node (`core/lost_records.py`)."""
+
+    table = "losses"
+    coalition: bytes
+    incarnation: bytes
+    since: int
+
+
+class Regained(TableRow, frozen=True):
+    """The oldest lost record that a peer has sent back to this incarnation. `at` is 0 once it has sent all."""
+
+    table = "regained"
+    coalition: bytes
+    peer: str
+    incarnation: bytes
+    at: int
+    record: bytes
+
+
+class BallotsRecalled(TableRow, frozen=True):
+    """The `Store.copied` after which this node has learned again what it had said in ballots (`core/choosing.py`)."""
+
+    table = "ballots_recalled"
+    coalition: bytes
+    copied: int
+
+
+class CarriedOver(TableRow, frozen=True):
+    """The state that other coalitions give a credential after a restore (`core/restored.py`)."""
+
+    table = "carried_over"
+    credential: bytes
+    state: str
+
+
+class Outbox(TableRow, frozen=True):
+    """The OpenLineage outbox (`notify/lineage_outbox.py`).
+
+    Attributes:
+        records_sent, failures_sent: how many records of the node's own log, and how many failures, were sent.
+        failures: how many failures were noted.
+    """
+
+    table = "lineage_outbox"
+    coalition: bytes
+    records_sent: int
+    failures_sent: int
+    failures: int
+
+
+class Failure(TableRow, frozen=True):
+    """A step that has failed, in the outbox.
+
+    Attributes:
+        records_before: the size of the node's own log at that time.
+        starts, codes: the ids of the step's starts and the codes of the causes, each as a list in MessagePack.
+    """
+
+    table = "lineage_failures"
+    coalition: bytes
+    number: int
+    records_before: int
+    at: int
+    starts: bytes
+    codes: bytes
+
+
+class Dataset(TableRow, frozen=True):
+    """The place in which the newest version of a slot was written, by the naming rules of OpenLineage."""
+
+    table = "datasets"
+    realm: str
+    asset: str
+    partition: str
+    namespace: str
+    name: str

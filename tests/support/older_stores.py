@@ -1,0 +1,33 @@
+"""Stores as older releases left them."""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from comity.node.store.tables import definitions
+
+
+def make_older(store: Path, schema: int) -> None:
+    """Remove the tables that an older schema lacks from a closed store."""
+    with closing(sqlite3.connect(store)) as connection, connection:
+        for table in re.findall(r"CREATE TABLE (\w+)", "".join(definitions(schema))):
+            connection.execute(f"DROP TABLE {table}")
+        connection.execute("UPDATE facts SET value = ? WHERE name = 'schema'", (str(schema),))
+
+
+def sql(store: Path, statement: str, *values: object) -> list[Any]:
+    with closing(sqlite3.connect(store)) as connection, connection:
+        return connection.execute(statement, values).fetchall()
+
+
+def no_cursors(store: Path) -> list[Any]:
+    """The rows of `cursors` that are not a position in the feed of a node."""
+    return [
+        (peer, incarnation)
+        for peer, incarnation in sql(store, "SELECT peer, incarnation FROM cursors")
+        if not re.fullmatch(r"spiffe://\S+/node/\S+( \d+)?", peer) or len(incarnation) != 16
+    ]
