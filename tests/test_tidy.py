@@ -7,6 +7,7 @@ module to problems, and is shown a planted breach.
 from __future__ import annotations
 
 import ast
+import graphlib
 import importlib
 import pkgutil
 import re
@@ -148,6 +149,45 @@ def test_waiting_without_a_time_is_allowed(allowed: str) -> None:
 def test_module_names_say_what_is_inside() -> None:
     paths = [path.relative_to(ROOT) for path in all_python_files()]
     assert [str(path) for path in paths if NAMES_BANNED & {*path.parent.parts, path.stem}] == []
+
+
+# Imports
+
+
+def circle_in(sources: dict[str, str]) -> list[str]:
+    """Return modules that import each other in a circle, if any do. Imports for types and in functions count."""
+    graph = {
+        module: {
+            name if name in sources else name.rpartition(".")[0]
+            for _, name in imported_names(nodes_of(source))
+        }
+        - {module}
+        for module, source in sources.items()
+    }
+    try:
+        graphlib.TopologicalSorter(graph).prepare()
+    except graphlib.CycleError as exc:
+        return exc.args[1]
+    return []
+
+
+def test_no_files_import_each_other_in_a_circle() -> None:
+    sources = {
+        ".".join(("comity", *path.relative_to(ROOT).with_suffix("").parts)).removesuffix(".__init__"): text
+        for path in python_files(*ROOMS)
+        if (text := path.read_text(encoding="utf-8"))
+    }
+    assert "comity.steps.course.course" in sources
+    assert circle_in(sources) == []
+
+
+def test_a_circle_is_found() -> None:
+    sources = {
+        "p.a": "from p.b import B",
+        "p.b": "def f():\n    from p import c",
+        "p.c": "if T:\n    import p.a",
+    }
+    assert set(circle_in(sources)) == {"p.a", "p.b", "p.c"}
 
 
 # Links
