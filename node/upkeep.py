@@ -24,9 +24,9 @@ from comity.node.intents.runs.observing import note_alive
 from comity.node.maintenance.home_coalition import Learned, bring_up_to_date
 from comity.node.maintenance.kept_proposals import files_of, keep_proposals
 from comity.node.opening import HomeContents, note_reach
+from comity.node.store.port import DAY_S
 from comity.node.telemetry.watched_transport import RunningTransport
 from comity.node.views.node_state import governed
-from comity.node.views.withheld_values import forget_withheld
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import member_of
 
@@ -161,7 +161,8 @@ class Upkeep:
         forget_at = trio.current_time()
         while True:
             if trio.current_time() >= forget_at:
-                await self.service.call(partial(forget_withheld, self.core, self.house.config.withheld_days))
+                kept_since = self.core.clock.now() - self.house.config.withheld_days * DAY_S
+                await self.service.call(partial(self.core.store.forget_withheld, kept_since))
                 forget_at += FORGET_EVERY_S
             changed, written = self.service.governance_changed(), self._written()
             await self.service.unharmed("this node", self.refresh)

@@ -23,8 +23,12 @@ Standing: TypeAlias = Literal["asking", "permitted", "refused", "deferred", "hel
 """The standing of an intent. `held` means that fewer members than a quorum answered.
 
 It is a local state, and the node goes on by itself under the same intent."""
-UNDECIDED: Final[frozenset[Standing]] = frozenset({"asking", "deferred", "held"})
+WAITING: Final[frozenset[Standing]] = frozenset({"deferred", "held"})
+"""The standings of intents that wait for news, or for the time of their next ask."""
+UNDECIDED: Final[frozenset[Standing]] = WAITING | {"asking"}
 """The standings of intents that may still be decided."""
+ENDED: Final[frozenset[Standing]] = frozenset({"refused", "expired", "withdrawn"})
+"""The standings that never change again. A permitted intent is not among them: it may be asked for again."""
 
 TOGETHER_MIN: Final = 3
 EVENTS_MAX: Final = 200
@@ -76,7 +80,12 @@ class Pursuit:
         return self.standing in UNDECIDED or self.ask_next is not None
 
     def is_waiting(self) -> bool:
-        return self.standing in ("deferred", "held")
+        return self.standing in WAITING
+
+    @property
+    def standing_permit(self) -> VerifiedRecord[Permit] | None:
+        """The permit, unless the intent is asked for again or has ended. It may have expired."""
+        return self.permit if self.standing == "permitted" else None
 
     def evidence(self) -> VerifiedRecord[Attestation] | None:
         """The evidence that the next ask names."""

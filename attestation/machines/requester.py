@@ -33,7 +33,15 @@ from comity.attestation.judgement.tally import (
 )
 from comity.attestation.machines.gathering import Gathered, attached_to, gather, votes_wait_s, within
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.machines.pursuit import UNDECIDED, Pursuit, Standing, decisive, pause_after, some_of
+from comity.attestation.machines.pursuit import (
+    ENDED,
+    UNDECIDED,
+    Pursuit,
+    Standing,
+    decisive,
+    pause_after,
+    some_of,
+)
 from comity.attestation.machines.requester_events import (
     AskAgain,
     Attested,
@@ -208,7 +216,7 @@ class Requester:
     def _attested(self, now: float, event: Attested) -> tuple[Effect, ...]:
         """Take new evidence. A deferred intent is asked for again if that changes the own judgement."""
         pursuit = self.pursuit(event.intent)
-        if pursuit is None or pursuit.standing in ("refused", "expired", "withdrawn"):
+        if pursuit is None or pursuit.standing in ENDED:
             return ()
         self._holdings.admit((event.attestation,))
         evidence = self._holdings.get(event.attestation.id)
@@ -530,7 +538,7 @@ class Requester:
 
     def _again(self, now: float, intent: bytes) -> tuple[Effect, ...]:
         pursuit = self.pursuit(intent)
-        if pursuit is None or pursuit.standing in ("asking", "refused", "expired", "withdrawn"):
+        if pursuit is None or pursuit.standing in ("asking", *ENDED):
             return ()
         return self._soon(now, pursuit)
 

@@ -30,6 +30,7 @@ from comity.node.facts.agents import requests_of
 from comity.node.facts.answers import PERMITTED, UNSETTLED
 from comity.node.facts.assets import asset_id
 from comity.node.intents.deciding import decisions, filing
+from comity.node.intents.drafting import shares
 from comity.node.intents.drafting.authorities import Defaults
 from comity.node.intents.drafting.deciders import newest_version
 from comity.node.intents.drafting.drafts import Draft, case_of
@@ -181,7 +182,7 @@ class PermittedCall:
 def _is_current(core: Core, step: StepForm, defaults: Defaults, intent: bytes) -> bool:
     """Whether a step would be drafted as an intent was: with the same inputs and lists, way and coalitions."""
     try:
-        parts = decisions.drafted(core, with_lists(core, step), defaults)
+        parts = shares.drafted(core, with_lists(core, step), defaults)
     except Refused:
         return False
     rows = {each: each.store.intent(own) for each, own in together(core, intent)}

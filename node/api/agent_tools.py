@@ -27,7 +27,7 @@ from comity.node.client.runner_forms import Describe, Described, Done, Job, Pars
 from comity.node.facts.agents import parted, requests_of
 from comity.node.facts.answers import PERMITTED
 from comity.node.facts.assets import asset_id, named_here
-from comity.node.intents.deciding.forecasts import explain_step
+from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.deciding.meet import distinct
 from comity.node.messages.misfits import misfit
 from comity.node.store.agent_requests import AgentRequest

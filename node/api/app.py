@@ -27,7 +27,6 @@ from comity.node.api import launch_routes as api_launches
 from comity.node.api import operator_routes as api_operator
 from comity.node.api import reader_routes as api_reader
 from comity.node.api import subject_routes as api_subjects
-from comity.node.api import value_routes as api_values
 from comity.node.api.access import ApiAccess
 from comity.node.api.context import RequestContext, json_answer
 from comity.node.api.openapi import document
@@ -50,7 +49,6 @@ def create_app(desk: RequestContext) -> ApiAccess:
         *api_agents.reader_routes.listed,
         *api_audit.routes.listed,
         *api_subjects.routes.listed,
-        *api_values.routes.listed,
         *api_evidence.routes.listed,
         *api_subjects.reader_routes.listed,
         *api_reader.routes.listed,
@@ -78,7 +76,6 @@ def create_worker_app(desk: RequestContext) -> WorkersAccess:
         api_launches.routes,
         api_agents.routes,
         api_subjects.routes,
-        api_values.routes,
         api_evidence.routes,
     )
     app = application(operation for group in groups for operation in group.listed)

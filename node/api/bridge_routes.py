@@ -29,13 +29,15 @@ from comity.node.client.forms import (
 )
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.lineage_forms import FailureAnswer, FailureForm
+from comity.node.client.problems import id_in_form
 from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX
+from comity.node.client.value_forms import ValuesForm
 from comity.node.facts import published_assets
 from comity.node.home.subject_indexes import require_kept, salt_of
-from comity.node.intents.deciding import decisions
-from comity.node.intents.deciding.explanations import perhaps_read
-from comity.node.intents.deciding.forecasts import explain_step, observed_shares
+from comity.node.intents.deciding.explanations import explain_step, perhaps_read
+from comity.node.intents.drafting.shares import is_under_observation, observed_shares
 from comity.node.intents.work import actuations, copies, refusals, reports, starts
+from comity.node.intents.work.permit_values import values_of
 from comity.node.notify import lineage_outbox
 from comity.node.views import node_state
 from comity.protocol.errors import StoreError
@@ -52,7 +54,7 @@ routes = routes_for("bridge")
 )
 async def submit(at: At, form: StepForm) -> Response:
     await at.admit(form)
-    if await at.service.call(partial(decisions.is_under_observation, at.core, form)):
+    if await at.service.call(partial(is_under_observation, at.core, form)):
         return json_answer(await _observe(at, form))
     return json_answer(await api_steps.submit(at.service, at.surroundings.config, form))
 
@@ -205,3 +207,14 @@ async def partner_assets(at: At) -> Response:
 async def check(at: At, form: CheckForm) -> Response:
     await at.admit(form)
     return await at.answer(lambda: reports.checked_everywhere(at.core, form, at.sent_since()))
+
+
+@routes.post(
+    "/values",
+    responses=answer_named("PermitValues"),
+    summary="The keys and lists that the obligations of a permit name",
+)
+async def values(at: At, form: ValuesForm) -> Response:
+    intent = id_in_form(form.intent, "intent")
+    await at.admit(intent)
+    return await at.answer(partial(values_of, at.core, at.surroundings.home, intent))

@@ -8,12 +8,12 @@ from starlette.responses import Response
 
 from comity.node.api.context import At, json_answer, routes_for
 from comity.node.api.openapi import answer_named, list_named
-from comity.node.api.step_challenges import challenges_of, recent_challenges
+from comity.node.api.step_requests import challenges_of, recent_challenges
 from comity.node.client.evidence_forms import Challenged, ChallengesForm, EvidenceAnswer, EvidenceForm
-from comity.node.client.problems import Refused, id_in_form
-from comity.node.core.core import Core
+from comity.node.client.problems import id_in_form
 from comity.node.core.crossed import together
 from comity.node.facts import evidence
+from comity.node.facts.answers import pursuit_of
 from comity.node.intents.deciding import filing
 from comity.node.intents.drafting import attestations
 from comity.protocol.frames import AskChallengeFrame
@@ -27,7 +27,7 @@ routes = routes_for("bridge")
 async def challenges(at: At, form: ChallengesForm) -> Response:
     intent = id_in_form(form.intent, "intent")
     await at.admit(intent)
-    await at.service.call(partial(_require_own, at.core.coalitions.first, intent))
+    await at.service.call(lambda: pursuit_of(at.core.coalitions.holder(intent, at.core), intent))
     answers: list[Challenged] = []
     for core, own in await at.service.call(partial(together, at.core, intent)):
         if not await at.service.call(partial(evidence.appraises_devices, core)):
@@ -48,7 +48,8 @@ async def give(at: At, form: EvidenceForm) -> Response:
     await at.admit(intent)
 
     def given() -> EvidenceAnswer:
-        core = _require_own(at.core, intent)
+        core = at.core.coalitions.holder(intent, at.core)
+        pursuit_of(core, intent)
         answered = [id_in_form(each, "challenges") for each in form.challenges]
         written = attestations.attestation(
             core, intent, form.context, answered, form.context_key, form.quoted
@@ -57,15 +58,3 @@ async def give(at: At, form: EvidenceForm) -> Response:
         return EvidenceAnswer(written.id.hex())
 
     return await at.answer(given)
-
-
-def _require_own(core: Core, intent: bytes) -> Core:
-    """The coalition in which this node pursues an intent.
-
-    Raises:
-        Refused: `not_found`.
-    """
-    holder = core.coalitions.holder(intent, core)
-    if holder.requester.pursuit(intent) is None:
-        raise Refused("not_found", f"this node has no intent {intent.hex()[:16]}", 404)
-    return holder

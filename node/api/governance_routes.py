@@ -17,8 +17,7 @@ from comity.node.api.step_requests import defaults_of, prepare
 from comity.node.client.forms import ExplainAnswer
 from comity.node.client.governance_forms import DecisionTrialForm, DeclineForm, ProposalForm, StepTrialForm
 from comity.node.coalition import proposing
-from comity.node.intents.deciding.explanations import perhaps_read
-from comity.node.intents.deciding.forecasts import explain_step
+from comity.node.intents.deciding.explanations import explain_step, perhaps_read
 from comity.node.views.policy_trials import core_under, try_decisions
 
 trials = routes_for("reader")

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
 import msgspec
 from prometheus_client import CONTENT_TYPE_LATEST
 from starlette.requests import Request
 from starlette.responses import Response
 
-from comity.node.api.chosen_lists import Chosen, listed, page_named
 from comity.node.api.context import (
     CODE_S,
     FETCH_S,
@@ -26,7 +26,10 @@ from comity.node.api.context import (
 )
 from comity.node.api.metrics_routes import PATH
 from comity.node.api.openapi import answer_named, content_of, list_named
+from comity.node.api.operations import Made
+from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX, LIMIT_MAX, NEXT, Listed, Selection
 from comity.node.coalition import proposing
+from comity.node.core.core import Core
 from comity.node.core.statements import statement_shown
 from comity.node.facts import targets
 from comity.node.views import lineage as ancestry
@@ -52,6 +55,65 @@ metrics_routes = routes_for("reader", prefix="")
 
 Time: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)]
 BUNDLE_TYPE: Final = "application/vnd.comity.bundle.v1+msgpack"
+_HEADERS: Final = {
+    NEXT: {
+        "description": "Set if the answer leaves entries out: the value of `before` for the next page.",
+        "schema": {"type": "string"},
+    },
+    LEFT_OUT: {
+        "description": "How many entries are left out, if the node has counted them. "
+        f"{LEFT_OUT_MAX + 1} means that there are more than {LEFT_OUT_MAX}.",
+        "schema": {"type": "integer"},
+    },
+}
+
+
+def _page_named(name: str) -> dict[int, dict[str, Any]]:
+    """The response of a route that answers with one page of a list."""
+    found = list_named(name)
+    found[200]["headers"] = _HEADERS
+    return found
+
+
+def _said(text: str) -> msgspec.Meta:
+    return msgspec.Meta(description=text)
+
+
+async def _selection(
+    since: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX, description="Only entries from this time on.")] = 0,
+    before: Annotated[
+        str, _said(f"Only entries before this time, or the value of `{NEXT}` for the next page.")
+    ] = "",
+    asset: Annotated[str, _said("Only entries about assets that match. Own assets need no member.")] = "",
+    class_: Annotated[
+        str,
+        _said("Only entries about this data class; of credentials and revocations, this authority class."),
+    ] = "",
+    outcome: Annotated[str, _said("Only entries with this outcome, standing or state.")] = "",
+    person: Annotated[str, _said("Only entries of this person or agent: the SPIFFE id, or its end.")] = "",
+    member: Annotated[str, _said("Only entries of this member.")] = "",
+    limit: Annotated[
+        int, msgspec.Meta(ge=0, le=LIMIT_MAX, description="The most entries; 0 for the usual number.")
+    ] = 0,
+) -> Selection:
+    return Selection(since, before, asset, class_, outcome, person, member, limit)
+
+
+Chosen: TypeAlias = Annotated[Selection, Made(_selection)]
+"""The parameter by which a route gets the selection."""
+
+
+async def _listed(
+    at: RequestContext, entries: Callable[[Core, Selection], Listed], chosen: Selection
+) -> Response:
+    """Answer with one page of a list."""
+    page = await at.service.call(partial(entries, at.core, chosen))
+    answer = json_answer(page.rows)
+    if page.next:
+        answer.headers[NEXT] = page.next
+    if page.left_out:
+        answer.headers[LEFT_OUT] = str(page.left_out)
+    return answer
 
 
 @routes.get(
@@ -70,24 +132,24 @@ async def coalition(at: In) -> Response:
 
 
 @routes.get(
-    "/credentials", responses=page_named("CredentialEntry"), summary="The credentials that this node holds"
+    "/credentials", responses=_page_named("CredentialEntry"), summary="The credentials that this node holds"
 )
 async def credentials(at: In, chosen: Chosen) -> Response:
-    return await listed(at, lists.credentials, chosen)
+    return await _listed(at, lists.credentials, chosen)
 
 
 @routes.get(
     "/revocations",
-    responses=page_named("RevocationEntry"),
+    responses=_page_named("RevocationEntry"),
     summary="The newest revocations, and which members have acknowledged them",
 )
 async def taken_back(at: In, chosen: Chosen) -> Response:
-    return await listed(at, lists.revocations, chosen)
+    return await _listed(at, lists.revocations, chosen)
 
 
-@routes.get("/intents", responses=page_named("IntentSummary"), summary="The newest intents")
+@routes.get("/intents", responses=_page_named("IntentSummary"), summary="The newest intents")
 async def intents(at: In, chosen: Chosen) -> Response:
-    return await listed(at, lists.intents, chosen)
+    return await _listed(at, lists.intents, chosen)
 
 
 @routes.get(
@@ -100,9 +162,9 @@ async def intent(at: In, intent: RecordId) -> Response:
     return json_answer(shown | await statement_shown(at.service, id_of(intent)))
 
 
-@routes.get("/decisions", responses=page_named("DecisionSummary"), summary="The newest permits and refusals")
+@routes.get("/decisions", responses=_page_named("DecisionSummary"), summary="The newest permits and refusals")
 async def decisions(at: In, chosen: Chosen) -> Response:
-    return await listed(at, lists.decisions, chosen)
+    return await _listed(at, lists.decisions, chosen)
 
 
 @routes.get(
@@ -124,10 +186,10 @@ async def workings_of(at: In, named: RecordId) -> Response:
 
 
 @routes.get(
-    "/waiting", responses=page_named("WaitingIntent"), summary="Everything that waits, and what would help"
+    "/waiting", responses=_page_named("WaitingIntent"), summary="Everything that waits, and what would help"
 )
 async def waiting(at: In, chosen: Chosen) -> Response:
-    return await listed(at, lists.waiting, chosen)
+    return await _listed(at, lists.waiting, chosen)
 
 
 @routes.get("/records/{record}", responses=answer_named("RecordDetails"), summary="One record, decoded")
@@ -155,20 +217,20 @@ async def departures(at: In, member: str) -> Response:
 
 @routes.get(
     "/transitions",
-    responses=page_named("TransitionEntry"),
+    responses=_page_named("TransitionEntry"),
     summary="Statements by which owners release data or allow a lower trust tier",
 )
 async def transitions(at: In, chosen: Chosen) -> Response:
-    return await listed(at, lists.transitions, chosen)
+    return await _listed(at, lists.transitions, chosen)
 
 
 @routes.get(
     "/releases",
-    responses=page_named("ReleaseEntry"),
+    responses=_page_named("ReleaseEntry"),
     summary="The agreements to copies for partners, and the copies that wait for one",
 )
 async def copies_agreed(at: In, chosen: Chosen) -> Response:
-    return await listed(at, lists.releases, chosen)
+    return await _listed(at, lists.releases, chosen)
 
 
 @routes.get(

@@ -10,16 +10,17 @@ from typing import Final
 
 import trio
 
-from comity.node.api.step_challenges import recent_challenges
+from comity.attestation.judgement.evidence import challengers_needed
 from comity.node.client.forms import ReadAnswer, ReadForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
+from comity.node.core.challenges import RENEW_S, taken_challenge
 from comity.node.core.core import Core
 from comity.node.core.crossed import together
 from comity.node.core.heads import standing_heads
 from comity.node.core.service import Service
 from comity.node.facts.answers import UNSETTLED
 from comity.node.facts.assets import asset_id, governs
-from comity.node.facts.evidence import is_challenged
+from comity.node.facts.evidence import is_challenged, rules_read_freshness
 from comity.node.facts.published_assets import published_names
 from comity.node.facts.unnamed_runs import automation_of, usual_realm
 from comity.node.home.config import Config
@@ -30,8 +31,11 @@ from comity.node.intents.runs.holding import withdraw_replaced
 from comity.node.intents.work import reads
 from comity.node.intents.work.sidecars import admit_sidecar
 from comity.protocol.errors import DecodeError
+from comity.protocol.execution import Challenge
+from comity.protocol.frames import AskChallengeFrame, encode_frame
 from comity.protocol.identifiers import member_of
 from comity.protocol.limits import ITEMS_MAX
+from comity.protocol.verified import VerifiedRecord
 
 HEAD_KNOWN_S: Final = 3.0
 """How long to look for a newer version of an input if this node knows one. A writer that is offline never answers."""
@@ -42,6 +46,10 @@ NAMES_LOOKED_AT_MAX: Final = 256
 """Assets of partners that are asked for when somebody looks around."""
 WAIT_S_MAX: Final = 600.0
 LOOK_EVERY_S: Final = 1.0
+NEEDED_S: Final = 3.0
+"""The longest wait for challenges on which a decision may depend."""
+WANTED_S: Final = 0.5
+"""The longest wait for challenges that no rule reads."""
 
 
 async def submit(service: Service, config: Config, form: StepForm) -> StepAnswer:
@@ -218,3 +226,45 @@ def _is_final(answered: StepAnswer) -> bool:
 def defaults_of(core: Core, config: Config) -> Defaults:
     """The values for fields that a step leaves empty."""
     return Defaults(purpose=config.purpose, credential=automation_of(core))
+
+
+async def challenges_of(
+    service: Service, frame: AskChallengeFrame, within_s: float = NEEDED_S
+) -> list[VerifiedRecord[Challenge]]:
+    """The challenges of f+1 other members, or of fewer if the time is over.
+
+    For a TPM all connected members are waited for, because a liar's secret does not unwrap.
+    """
+    core, found = service.core, list[VerifiedRecord[Challenge]]()
+    epoch = await service.call(lambda: core.holdings.epoch)
+    with trio.move_on_after(within_s):
+        async with trio.open_nursery() as nursery:
+
+            async def ask(member: str) -> None:
+                answer = await service.answer_of(member, encode_frame(frame))
+                if (taken := await service.call(partial(taken_challenge, core, member, answer))) is not None:
+                    found.append(taken)
+                if len(found) >= challengers_needed(epoch) and not frame.certificate:
+                    nursery.cancel_scope.cancel()
+
+            for member in sorted(service.connected() & epoch.members.keys() - {core.identity.member}):
+                nursery.start_soon(service.unharmed, member, partial(ask, member))
+    return sorted(found, key=lambda each: each.id)
+
+
+async def recent_challenges(service: Service) -> list[bytes]:
+    """The ids of the challenges that steps share, after they were replaced if they are old or too few."""
+    core, recent = service.core, service.core.challenges
+
+    def wait_s() -> float:
+        if not is_challenged(core):
+            return 0.0
+        is_old = not 0 <= core.clock.now() - recent.asked_at < RENEW_S
+        if not is_old and len(recent.ids) >= challengers_needed(core.holdings.epoch):
+            return 0.0
+        return NEEDED_S if rules_read_freshness(core) else WANTED_S * is_old
+
+    if service.connected() and (within_s := await service.call(wait_s)):
+        given = await challenges_of(service, AskChallengeFrame(), within_s)
+        recent.ids, recent.asked_at = tuple(each.id for each in given), core.clock.now()
+    return list(recent.ids)

@@ -1,20 +1,32 @@
-"""Write this node's records about versions that were found wrong: take them back, mark others, and log it."""
+"""Writes this node's records about versions that were found wrong: takes them back, marks others, and logs it.
+
+The node's other coalitions are told, too. Spec: docs/spec/crossing.md section 5.
+"""
 
 from __future__ import annotations
 
+from typing import Final
+
+import msgspec
 import structlog
 
-from comity.attestation.machines.aftermath import is_wrong, mark, take_back
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.judgement.passed_checks import ASSET_CHECK
+from comity.attestation.machines.aftermath import FAILED, against, is_wrong, mark, take_back
 from comity.attestation.machines.holdings import Holdings
 from comity.node.core.coalitions import BaseCore
-from comity.node.core.crossed import pass_on, wrong_origin
+from comity.node.core.crossed import crossed_into, key_of
 from comity.node.core.heads import standing_heads
 from comity.node.store.port import Store
+from comity.protocol.contradictions import slot_of
 from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.execution import Actuation, Observation, Verification
+from comity.protocol.outcome import Cause
+from comity.protocol.verified import VerifiedRecord, is_a
 
 log = structlog.get_logger("comity.node")
+ELSEWHERE: Final = Cause(code="found_wrong_elsewhere")
+"""The only reason that one coalition is told for what was found in another."""
 
 
 def aftermath_to_publish(core: BaseCore) -> list[SignedRecord]:
@@ -44,7 +56,7 @@ def aftermath_to_publish(core: BaseCore) -> list[SignedRecord]:
         unsettled.add_used(version.id, wrong=is_wrong(holdings, version.id, now))
         pass_on(core, version)
     for version in made:
-        for each in mark(holdings, author, version, now, wrong_origin(core, version)):
+        for each in mark(holdings, author, version, now, _wrong_origin(core, version)):
             if each.header.kind == "observation":
                 log.warning("version_marked", asset=version.body.asset, actuation=version.id.hex())
             else:
@@ -58,3 +70,77 @@ def newest_of(store: Store, holdings: Holdings, version: VerifiedRecord[Actuatio
     body = version.body
     heads = standing_heads(store, holdings, body.asset, body.partition, version.header.realm)
     return heads[0].actuation if heads else None
+
+
+def _wrong_origin(core: BaseCore, made: VerifiedRecord[Actuation]) -> bytes | None:
+    """The origin of a version that was found wrong in another coalition, and that a version is made from."""
+    now, others = core.clock.now(), core.coalitions.beside(core)
+    return next(
+        (
+            origin
+            for origin, slot in crossed_into(core, made)
+            if any(is_wrong(c.holdings, i, now) for c in others for i in c.holdings.promoted_in(slot))
+        ),
+        None,
+    )
+
+
+def pass_on(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
+    """Have the other coalitions look at what was made from a version. If it failed here, say so of its twins."""
+    slot, now = slot_of(version), core.clock.now()
+    if slot is None or not core.coalitions.are_several or not core.holdings.adverse_about({version.id}):
+        return
+    for other in core.coalitions.beside(core):
+        other.unsettled.add_used(
+            key_of(other.coalition, slot), wrong=is_wrong(core.holdings, version.id, now)
+        )
+    _pass_on_checks(core, version)
+    if not _has_failed(core, version):
+        return
+    for other, twin in core.coalitions.twins(core, version):
+        if not _has_failed(other, twin):
+            body, realm = Verification(salt=NO_SALT, checks=(ELSEWHERE,)), twin.header.realm
+            said = other.identity.author.write(
+                "verification", body, now, subject=(twin.id,), outcome="failed", realm=realm
+            )
+            other.publish([said])
+
+
+def checks_of(
+    core: BaseCore, version: VerifiedRecord[Actuation]
+) -> dict[str, list[VerifiedRecord[Observation]]]:
+    """The results that this organization's node has recorded for a version, by check, also the withdrawn ones."""
+    found: dict[str, list[VerifiedRecord[Observation]]] = {}
+    for each in (*core.holdings.about(version.id), *core.holdings.adverse_about({version.id})):
+        is_own = each.member == core.identity.member and each.role == "node"
+        if is_own and is_a(each, Observation) and each.body.claim == ASSET_CHECK:
+            found.setdefault(str(each.body.parameters.get("check", "")), []).append(each)
+    return found
+
+
+def _pass_on_checks(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
+    """Record a failed check for the twins that lack it. After a restore, only a partner may have sent it back."""
+    for other, twin in core.coalitions.twins(core, version):
+        there = checks_of(other, twin)
+        for check, results in checks_of(core, version).items():
+            failed, known = ([r for r in some if r.is_adverse()] for some in (results, there.get(check, [])))
+            standing = _standing(core, failed)
+            if standing and len(known) < len(failed) and not _standing(other, known):
+                body, now = msgspec.structs.replace(standing[0].body, salt=NO_SALT), core.clock.now()
+                said = other.identity.author.write(
+                    "observation", body, now, subject=(twin.id,), outcome="failed", realm=twin.header.realm
+                )
+                other.publish([said])
+
+
+def _standing(
+    core: BaseCore, reports: list[VerifiedRecord[Observation]]
+) -> list[VerifiedRecord[Observation]]:
+    """The reports that were not withdrawn."""
+    against = core.holdings.adverse_about
+    return [r for r in reports if all(each.header.kind != "revocation" for each in against({r.id}))]
+
+
+def _has_failed(core: BaseCore, version: VerifiedRecord[Actuation]) -> bool:
+    found = against(core.holdings, version, core.clock.now())
+    return found is not None and FAILED in found.codes

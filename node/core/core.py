@@ -14,9 +14,11 @@ from typing import Any, Final
 
 import structlog
 
+from comity.attestation.authority.authoring import Author
+from comity.attestation.machines.accuser import accuse
 from comity.attestation.machines.acknowledger import acknowledge
-from comity.attestation.machines.holdings import EPOCHS_COMING_MAX, Admission
-from comity.attestation.machines.pursuit import UNDECIDED
+from comity.attestation.machines.holdings import EPOCHS_COMING_MAX, Admission, Holdings
+from comity.attestation.machines.pursuit import UNDECIDED, WAITING
 from comity.attestation.machines.requester import Requester
 from comity.attestation.machines.requester_events import (
     AskAgain,
@@ -45,7 +47,6 @@ from comity.node.core.crossed import crossed_into, key_of
 from comity.node.core.heads import heads_among
 from comity.node.core.identity import Identity
 from comity.node.core.intent_state import decode_state
-from comity.node.core.misbehaviour import proofs_to_publish
 from comity.node.core.outgoing import (
     Changed,
     GovernanceChanged,
@@ -55,7 +56,7 @@ from comity.node.core.outgoing import (
     Wake,
     news_of,
 )
-from comity.node.core.past_intents import UNDER_WAY_MAX, WAITED, past_intents, past_pursuit
+from comity.node.core.past_intents import UNDER_WAY_MAX, past_intents, past_pursuit
 from comity.node.core.pending_approvals import AskedOfPeople
 from comity.node.core.restored import Restored
 from comity.node.core.verified_feed import VerifiedFeed, collecting_later
@@ -208,7 +209,7 @@ class Core(BaseCore):
         """
         author, now = self.identity.author, self.clock.now()
         said = (
-            *proofs_to_publish(self.holdings, author, now),
+            *_proofs_to_publish(self.holdings, author, now),
             *(() if self._untold else acknowledge(self.holdings, author, now)),
             *aftermath_to_publish(self),
         )
@@ -519,7 +520,7 @@ class Core(BaseCore):
 
         `waited` contains the intents that waited for something at that time, whatever happens to them later.
         """
-        waited = self.store.intents(status=WAITED, limit=UNDER_WAY_MAX)
+        waited = self.store.intents(status=WAITING, limit=UNDER_WAY_MAX)
         self.waited = frozenset(row.intent for row in waited)
         count = 0
         for past in past_intents(self.store, self.holdings, self.identity.author):
@@ -568,3 +569,19 @@ class Core(BaseCore):
                     self.outbox.append(Changed(intent))
                 case WakeAt(at):
                     self.outbox.append(Wake(at))
+
+
+def _proofs_to_publish(holdings: Holdings, author: Author, now: int) -> list[SignedRecord]:
+    """Write proofs of the contradictions that were found since the last call, and log them.
+
+    Contradictions of this node's own organization are logged without a proof.
+    """
+    proofs: list[SignedRecord] = []
+    for found in accuse(holdings, author, now):
+        one, other = found.one.id.hex(), found.other.id.hex()
+        if found.proof is None:
+            log.error("contradicts_itself", accused=found.one.member, one=one, other=other)
+        else:
+            log.warning("contradiction_proved", accused=found.one.member, one=one, other=other)
+            proofs.append(found.proof)
+    return proofs

@@ -1,29 +1,19 @@
-"""Remembers the steps that cross between a node's coalitions, and tells each coalition when a version is wrong.
+"""Finds the intents of a step in all of a node's coalitions, and the versions that have crossed into them.
 
-Spec: docs/spec/crossing.md section 5.
+Spec: docs/spec/crossing.md sections 2 and 3.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
 
-import msgspec
-
-from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.judgement.passed_checks import ASSET_CHECK
-from comity.attestation.machines.aftermath import FAILED, against, is_wrong
 from comity.node.core.coalitions import BaseCore, C
 from comity.node.core.intent_state import IntentState, decode_state
-from comity.protocol.contradictions import Slot, slot_of
+from comity.protocol.contradictions import Slot
 from comity.protocol.encoding import encode
-from comity.protocol.execution import Actuation, Intent, Observation, Verification
+from comity.protocol.execution import Actuation, Intent
 from comity.protocol.identifiers import sha256
-from comity.protocol.outcome import Cause
-from comity.protocol.verified import VerifiedRecord, is_a
-
-ELSEWHERE: Final = Cause(code="found_wrong_elsewhere")
-"""The only reason that one coalition is told for what was found in another."""
+from comity.protocol.verified import VerifiedRecord
 
 
 def state_of(core: BaseCore, intent: bytes) -> IntentState:
@@ -62,77 +52,3 @@ def crossed_into(core: BaseCore, made: VerifiedRecord[Actuation]) -> Iterator[tu
 def key_of(coalition: bytes, slot: Slot) -> bytes:
     """Stands for a version of another coalition among the inputs in the store of `coalition`."""
     return sha256(encode([coalition, sha256(encode(list(slot)))]))
-
-
-def wrong_origin(core: BaseCore, made: VerifiedRecord[Actuation]) -> bytes | None:
-    """The origin of a version that was found wrong in another coalition, and that a version is made from."""
-    now, others = core.clock.now(), core.coalitions.beside(core)
-    return next(
-        (
-            origin
-            for origin, slot in crossed_into(core, made)
-            if any(is_wrong(c.holdings, i, now) for c in others for i in c.holdings.promoted_in(slot))
-        ),
-        None,
-    )
-
-
-def pass_on(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
-    """Have the other coalitions look at what was made from a version. If it failed here, say so of its twins."""
-    slot, now = slot_of(version), core.clock.now()
-    if slot is None or not core.coalitions.are_several or not core.holdings.adverse_about({version.id}):
-        return
-    for other in core.coalitions.beside(core):
-        other.unsettled.add_used(
-            key_of(other.coalition, slot), wrong=is_wrong(core.holdings, version.id, now)
-        )
-    _pass_on_checks(core, version)
-    if not _has_failed(core, version):
-        return
-    for other, twin in core.coalitions.twins(core, version):
-        if not _has_failed(other, twin):
-            body, realm = Verification(salt=NO_SALT, checks=(ELSEWHERE,)), twin.header.realm
-            said = other.identity.author.write(
-                "verification", body, now, subject=(twin.id,), outcome="failed", realm=realm
-            )
-            other.publish([said])
-
-
-def checks_of(
-    core: BaseCore, version: VerifiedRecord[Actuation]
-) -> dict[str, list[VerifiedRecord[Observation]]]:
-    """The results that this organization's node has recorded for a version, by check, also the withdrawn ones."""
-    found: dict[str, list[VerifiedRecord[Observation]]] = {}
-    for each in (*core.holdings.about(version.id), *core.holdings.adverse_about({version.id})):
-        is_own = each.member == core.identity.member and each.role == "node"
-        if is_own and is_a(each, Observation) and each.body.claim == ASSET_CHECK:
-            found.setdefault(str(each.body.parameters.get("check", "")), []).append(each)
-    return found
-
-
-def _pass_on_checks(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
-    """Record a failed check for the twins that lack it. After a restore, only a partner may have sent it back."""
-    for other, twin in core.coalitions.twins(core, version):
-        there = checks_of(other, twin)
-        for check, results in checks_of(core, version).items():
-            failed, known = ([r for r in some if r.is_adverse()] for some in (results, there.get(check, [])))
-            standing = _standing(core, failed)
-            if standing and len(known) < len(failed) and not _standing(other, known):
-                body, now = msgspec.structs.replace(standing[0].body, salt=NO_SALT), core.clock.now()
-                said = other.identity.author.write(
-                    "observation", body, now, subject=(twin.id,), outcome="failed", realm=twin.header.realm
-                )
-                other.publish([said])
-
-
-def _standing(
-    core: BaseCore, reports: list[VerifiedRecord[Observation]]
-) -> list[VerifiedRecord[Observation]]:
-    """The reports that were not withdrawn."""
-    against = core.holdings.adverse_about
-    return [r for r in reports if all(each.header.kind != "revocation" for each in against({r.id}))]
-
-
-def _has_failed(core: BaseCore, version: VerifiedRecord[Actuation]) -> bool:
-    found = against(core.holdings, version, core.clock.now())
-    return found is not None and FAILED in found.codes

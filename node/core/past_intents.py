@@ -23,8 +23,6 @@ from comity.protocol.governance import NodeCertificate
 from comity.protocol.outcome import Cause, Need, union
 from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, is_decision, only
 
-WAITED: Final = ("deferred", "held")
-"""The standings of intents that wait for something. People may know of these intents."""
 UNDER_WAY_MAX: Final = 1_000_000
 """Undecided intents that a process resumes. The earlier process had all of them in memory, too."""
 

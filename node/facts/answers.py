@@ -39,6 +39,14 @@ WITHDRAWN: Final = cause_form(Cause(code="intent_revoked", parameters={"kind": "
 UNGOVERNED: Final = StepAnswer(intent="", outcome="ungoverned", governed_inputs=[])
 
 
+def pursuit_of(core: Core, intent: bytes) -> Pursuit:
+    """Raises: Refused: `not_found`: this node has no such intent."""
+    pursuit = core.requester.pursuit(intent)
+    if pursuit is None:
+        raise Refused("not_found", f"this node has no intent {intent.hex()[:16]}", 404)
+    return pursuit
+
+
 def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: bool = False) -> StepAnswer:
     """The answer to a step, from the standing of its intent.
 
@@ -48,11 +56,9 @@ def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: b
         by_asset: whether the answer gives the reasons of each asset of an undecided intent, too.
 
     Raises:
-        Refused: this node has no such intent.
+        Refused: as `pursuit_of`.
     """
-    pursuit = core.requester.pursuit(intent)
-    if pursuit is None:
-        raise Refused("not_found", f"this node has no intent {intent.hex()[:16]}", 404)
+    pursuit = pursuit_of(core, intent)
     votes, realm = _votes(core, pursuit), pursuit.intent.header.realm
     row = core.store.intent(intent)
     ways = decode_state(row.state).ways if row is not None else []

@@ -21,8 +21,9 @@ from comity.attestation.judgement.passed_checks import ASSET_CHECK
 from comity.attestation.machines.pursuit import UNDECIDED
 from comity.node.client.forms import ActuationForm, CheckForm, DiscardForm, StartForm, WithheldForm
 from comity.node.client.problems import Refused
+from comity.node.core.aftermath import checks_of, pass_on
 from comity.node.core.core import Core
-from comity.node.core.crossed import checks_of, pass_on, together
+from comity.node.core.crossed import together
 from comity.node.intents.deciding import decisions, filing
 from comity.node.intents.work import actuations, starts
 from comity.node.intents.work.reports import checked

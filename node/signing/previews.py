@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from comity.attestation.machines.pursuit import UNDECIDED
 from comity.node.client import NodeError
 from comity.node.client.forms import WithdrawalForm
 from comity.node.home.workers import list_tokens, revoke
@@ -26,7 +27,6 @@ APART_FOLDER: Final = ".apart"
 """The folder in which Comity's IO managers and `comity exec` keep previews (steps/storage/files.py)."""
 SEEN_MAX: Final = 64
 """Versions that the statement on a preview names."""
-_UNDECIDED: Final = frozenset({"asking", "deferred", "held"})
 
 
 def realm_named(name: str) -> str:
@@ -166,7 +166,7 @@ def remains(hand: Hand, realm: str, folders: Sequence[Path]) -> Remains:
                 for row in (*reader.waiting(), *reader.intents())
                 if row["intent"]
                 and (row["member"], row["realm"]) == (member, realm)
-                and row["standing"] in _UNDECIDED
+                and row["standing"] in UNDECIDED
             )
         ),
         folders=tuple(folder for folder in found if folder.exists()),

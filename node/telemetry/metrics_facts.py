@@ -14,7 +14,7 @@ from typing import Final
 import trio
 from prometheus_client import generate_latest
 
-from comity.attestation.machines.pursuit import Pursuit
+from comity.attestation.machines.pursuit import UNDECIDED, Pursuit
 from comity.node.core.core import Core
 from comity.node.core.presence import Seen
 from comity.node.core.service import Service
@@ -23,7 +23,6 @@ from comity.node.telemetry.log_bound import lines_dropped
 from comity.node.telemetry.metrics import OTHER, Metrics
 from comity.node.views.credential_ends import credential_ends
 from comity.node.views.member_problems import undecidable, voting_members
-from comity.node.views.node_state import WAITING
 from comity.node.views.wrong_versions import STATES, own_wrong
 from comity.protocol.governance import NodeCertificate
 
@@ -128,7 +127,7 @@ class Facts:
         metrics.quorum_reachable.set(standing.has_quorum)
         metrics.voting.set(standing.voting)
         metrics.governance.set(standing.complete)
-        metrics.waiting.set({word: float(standing.waiting.get(word, 0)) for word in WAITING})
+        metrics.waiting.set({word: float(standing.waiting.get(word, 0)) for word in UNDECIDED})
         metrics.waiting_for.set({word: float(count) for word, count in standing.needs.items()})
         metrics.oldest_waiting.set(standing.oldest_s)
         metrics.accused.set(standing.accused)
@@ -191,7 +190,7 @@ def _standing(service: Service) -> _Standing:
     epoch, now, own = core.holdings.epoch, core.clock.now(), core.identity.member
     reachable = service.connected() | {own}
     met = dict.fromkeys(service.connected_nodes(), Seen(connected=True, since=now))
-    open_ones = [pursuit for pursuit in core.requester.under_way() if pursuit.standing in WAITING]
+    open_ones = [pursuit for pursuit in core.requester.under_way() if pursuit.standing in UNDECIDED]
     return _Standing(
         members={name: name in reachable for name in epoch.members},
         read_at={name: service.read_to_end.get(name, 0) for name in epoch.members if name != own},

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from comity.attestation.judgement.case import Governance
+from comity.attestation.machines.pursuit import UNDECIDED
 from comity.node.client.answers import IntentStanding
 from comity.node.client.selections import Listed, Selection
 from comity.node.core.core import Core
@@ -125,7 +126,7 @@ def _people(core: Core, intent: VerifiedRecord[Intent]) -> Iterator[str]:
 
 def waiting(core: Core, wanted: Selection) -> Listed:
     """Everything that waits, the oldest first."""
-    chosen = Filter.of(core, wanted, ("defer", *sorted(views.WAITING), SEEN, "unasked"))
+    chosen = Filter.of(core, wanted, ("defer", *sorted(UNDECIDED), SEEN, "unasked"))
 
     def is_wanted(row: Any) -> bool:
         record = core.holdings.get(bytes.fromhex(row["intent"]), Intent) if row["intent"] else None

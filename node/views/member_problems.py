@@ -10,17 +10,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.nodes_in_force import certificates_in_force, ended_certificates, is_rooted
 from comity.gossip.transport import Fault, PeerFault
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import Core
 from comity.node.core.presence import Seen
+from comity.protocol import accountability
 from comity.protocol.governance import Address, NodeCertificate
 from comity.protocol.identifiers import member_of
 from comity.protocol.toml_values import date_of
 
 if TYPE_CHECKING:
-    from comity.node.client.answers import CoalitionOut
+    from comity.node.client.answers import CoalitionOut, Misbehaviour
 
 JOIN: Final = "comity coalition join FILE"
 SIGN_AGAIN: Final = "comity coalition sign"
@@ -28,6 +30,8 @@ RENEW: Final = "comity key renew --organization-key FILE"
 
 LAST_DATE: Final = 253_402_300_799
 """The last second of the year 9999. A holder of the node's key can claim a ballot that no date can name."""
+PROOFS_SHOWN_MAX: Final = 3
+"""Proofs against one member that its status names."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,3 +224,17 @@ def _of_connection(member: str, faults: Mapping[str, PeerFault]) -> MemberProble
                 JOIN,
             )
     return MemberProblem()
+
+
+def proofs_held(holdings: Holdings) -> dict[str, Misbehaviour]:
+    """The proofs held against each member: their number, and the first `PROOFS_SHOWN_MAX` by id."""
+    held: dict[str, Misbehaviour] = {}
+    for member, ids in holdings.accused.proofs().items():
+        first = holdings.get_all(sorted(ids)[:PROOFS_SHOWN_MAX], accountability.Misbehaviour)
+        held[member] = {
+            "count": len(ids),
+            "proofs": [
+                {"id": r.id.hex(), "rule": r.body.rule, "by": r.member, "at": r.header.at} for r in first
+            ],
+        }
+    return held

@@ -17,7 +17,6 @@ from comity.node.client.plain_values import plain, plain_output, plain_term, pla
 from comity.node.client.problems import Refused, not_found
 from comity.node.coalition.tolerance import tolerance
 from comity.node.core.core import Core
-from comity.node.core.misbehaviour import proofs_held
 from comity.node.core.presence import Seen
 from comity.node.core.reach import EVERY_ASSET
 from comity.node.facts.answers import answer, claimed_outputs
@@ -40,7 +39,13 @@ from comity.node.facts.standings import (
 from comity.node.messages.terms import need_form, obligation_form
 from comity.node.views.intent_evidence import evidence_shown
 from comity.node.views.listings import LISTED_MAX, newest_stored
-from comity.node.views.member_problems import coalitions_out, problem_of, undecidable, voting_members
+from comity.node.views.member_problems import (
+    coalitions_out,
+    problem_of,
+    proofs_held,
+    undecidable,
+    voting_members,
+)
 from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Intent, Permit, Refusal, Vote
 from comity.protocol.governance import AssetRule, Credential, NodeCertificate, Policy
@@ -77,8 +82,6 @@ STATUS_WAITING_MAX: Final = 5
 """The number of waiting intents in the status, so that it fits on one screen. `waiting_list` has all of them."""
 PARTITIONS_LISTED_MAX: Final = 8
 """The number of partitions of one asset that a list names."""
-WAITING: Final = UNDECIDED
-"""The standings of intents that may still be decided."""
 
 
 # The node and its coalition
@@ -164,7 +167,7 @@ def _versions(core: Core, member: str) -> list[str]:
 
 def _waiting_first(core: Core) -> list[WaitingBrief]:
     """The newest intents that wait, in short. `comity.node.views.waiting_list` has all details."""
-    pursuits = [pursuit for pursuit in core.requester.under_way() if pursuit.standing in WAITING]
+    pursuits = [pursuit for pursuit in core.requester.under_way() if pursuit.standing in UNDECIDED]
     pursuits.sort(key=lambda pursuit: (pursuit.intent.header.at, pursuit.intent.id), reverse=True)
     return [
         {

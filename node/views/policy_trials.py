@@ -33,7 +33,7 @@ from comity.node.client.governance_forms import (
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.heads import standing
-from comity.node.facts.assets import columns_listed
+from comity.node.facts.assets import columns_listed, governance_in
 from comity.node.facts.causes_shown import causes_shown
 from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.messages.terms import obligation_form
@@ -67,9 +67,7 @@ def drafted(core: Core, draft: DraftForm) -> Governance:
     Raises:
         Refused: the draft is malformed, or the governance in force has not arrived.
     """
-    current = core.holdings.governance()
-    if current is None:
-        raise Refused("governance_missing", "the taxonomy or policies of the epoch have not arrived yet", 503)
+    current = governance_in(core)
     bundles: list[CompiledPolicy] = []
     for text in draft.policies:
         data, policy = _body(text, Policy)

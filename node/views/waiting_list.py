@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
+from comity.attestation.machines.pursuit import UNDECIDED
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
@@ -19,7 +20,7 @@ from comity.node.facts.standings import SEEN, departed_owners, mode_of, own_vote
 from comity.node.messages.sentences import TO_RECOGNISE, deed_for
 from comity.node.messages.terms import need_form
 from comity.node.views.listings import LISTED_MAX
-from comity.node.views.node_state import WAITING, intent_row
+from comity.node.views.node_state import intent_row
 from comity.node.views.releases import copies_waiting
 from comity.protocol.execution import Actuation, Attestation, Intent
 from comity.protocol.outcome import Mode, union
@@ -54,7 +55,7 @@ def everything(core: Core) -> list[WaitingSummary]:
     """Every entry of `waiting`, in no order."""
     rows: list[WaitingSummary] = [*unasked(core, held_runs(core)), *copies_waiting(core)]
     for pursuit in core.requester.under_way():
-        if pursuit.standing not in WAITING:
+        if pursuit.standing not in UNDECIDED:
             continue
         standing = answer(core, pursuit.intent.id, restrictions=True)
         rows.append(

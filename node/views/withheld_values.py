@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Final
 
 from comity.node.core.core import Core
 from comity.node.facts.assets import asset_id
-from comity.node.store.port import DAY_S
 from comity.protocol.spelling import column_as_written
 
 if TYPE_CHECKING:
@@ -46,8 +45,3 @@ def withheld_page(core: Core, days: int, asset: str = "", skip: int = 0) -> With
         )
     is_last = len(rows) == len(found) < PAGE_ROWS
     return {"days": days, "withheld": rows, "next": 0 if is_last else skip + len(rows)}
-
-
-def forget_withheld(core: Core, days: int) -> None:
-    """Erase the values that are older than some days. The numbers of rows stay."""
-    core.store.forget_withheld(core.clock.now() - days * DAY_S)

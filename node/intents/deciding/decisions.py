@@ -35,13 +35,13 @@ Spec: docs/spec/crossing.md sections 3 and 4.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import TypeAlias
 
 from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.judge import judge
-from comity.attestation.machines.pursuit import UNDECIDED, Pursuit
+from comity.attestation.machines.pursuit import UNDECIDED
 from comity.attestation.machines.requester_events import Narrowed
 from comity.node.client.forms import StepAnswer, StepForm
 from comity.node.client.problems import Refused
@@ -54,104 +54,25 @@ from comity.node.intents.deciding import filing, meet
 from comity.node.intents.deciding.meet import (
     Place,
 )
-from comity.node.intents.drafting.authorities import Defaults, defaults_in, realm_foreseen
-from comity.node.intents.drafting.border import shares_of
-from comity.node.intents.drafting.deciders import divided, newest_version
+from comity.node.intents.drafting.authorities import Defaults, realm_foreseen
 from comity.node.intents.drafting.drafts import (
     case_of,
-    is_governed,
-    is_observed,
-    missing_inputs,
-    require_open,
 )
 from comity.node.intents.drafting.lists import with_lists
-from comity.node.intents.drafting.shares import Share
+from comity.node.intents.drafting.shares import (
+    Part,
+    drafted,
+    drafts_of,
+    is_under_observation,
+    shares_in_one_way,
+)
 from comity.node.intents.drafting.unconfirmed_lists import require_lists_of_step
-from comity.node.intents.drafting.ways import Chosen, draft_least_harmful, way_for_all
 from comity.protocol.execution import Intent
-from comity.protocol.identifiers import sha256
 from comity.protocol.outcome import Obligation
-from comity.protocol.ways import realm_of, way_in
+from comity.protocol.ways import way_in
 
 Linked: TypeAlias = Sequence[tuple[Core, bytes]]
 """The intents of one step, each with the core of its coalition, as `together` finds them."""
-
-
-@dataclass(frozen=True, slots=True)
-class Part:
-    """The draft of a step for one coalition."""
-
-    core: Core
-    form: StepForm
-    chosen: Chosen
-
-
-def is_under_observation(core: Core, form: StepForm) -> bool:
-    """Whether a step runs as before: no coalition that governs it enforces its policy on it."""
-    if not core.observed().patterns:
-        return False
-    require_open(core, form)
-    present = core.coalitions.present()
-    enforcing = [each for each in present if not is_observed(each, form)]
-    return enforcing != present and not any(is_governed(each, form) for each in enforcing)
-
-
-def shares(
-    cores: Sequence[Core], form: StepForm, defaults: Defaults, realm: str = ""
-) -> Mapping[Core, StepForm]:
-    """The share of a step for each coalition that decides on it. Empty if there is nothing to decide.
-
-    Raises:
-        Refused: as `divided` and `shares_of`.
-    """
-    first, *others = cores
-    if not others:
-        # There is no border, so the share is the step as it was given.
-        return {first: form} if is_governed(first, form) and form.outputs else {}
-    step = divided(cores, form, realm or realm_foreseen(first, form.credential, form.ticket))
-    return shares_of(step, defaults) if step.deciders else {}
-
-
-def drafted(core: Core, form: StepForm, defaults: Defaults) -> list[Part]:
-    """The drafts of a step, in the same way for all of its coalitions. Empty if there is nothing to decide.
-
-    Raises:
-        Refused: as `shares` and `draft`; `way_not_possible`, `realm_mixed`.
-    """
-    return _drafts_of(_shares_in_one_way(core, form, defaults), defaults)
-
-
-def _shares_in_one_way(core: Core, form: StepForm, defaults: Defaults) -> Mapping[Core, StepForm]:
-    if is_under_observation(core, form):
-        return {}
-    cores = list(core.coalitions)
-    forms = shares(cores, form, defaults)
-    way = way_for_all(forms, defaults) if len(forms) > 1 else None
-    if way is None:
-        return forms
-    if realm := realm_of(way):
-        forms = shares(cores, form, defaults, realm)
-    return {
-        each: replace(share, way=way) if isinstance(share, Share) else share for each, share in forms.items()
-    }
-
-
-def _drafts_of(forms: Mapping[Core, StepForm], defaults: Defaults) -> list[Part]:
-    parts = [
-        Part(core, form, draft_least_harmful(core, form, defaults_in(core, defaults)))
-        for core, form in forms.items()
-    ]
-    if len(parts) <= 1:
-        return parts
-    realms = [(part.chosen.draft.intent.header.realm, part.core.name) for part in parts]
-    if len({realm for realm, _ in realms}) > 1:
-        listed = ", ".join(sorted(f"{realm} in {name}" for realm, name in realms))
-        message = f"the credentials of the step are for different realms: {listed}"
-        raise Refused("realm_mixed", message, 409, "`comity credential list` shows them")
-    # An intent is found again only by a step that is equal in all of its coalitions.
-    equal = sha256(b"".join(part.chosen.draft.dedup for part in parts))
-    drafts = (replace(part.chosen.draft, dedup=equal, dedup_before=equal) for part in parts)
-    return [replace(p, chosen=replace(p.chosen, draft=each)) for p, each in zip(parts, drafts, strict=True)]
 
 
 def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
@@ -163,14 +84,14 @@ def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
     form = with_lists(core, form)
     if core.restored.unconfirmed() is not None and not is_under_observation(core, form):
         require_lists_of_step(core, form, _obligations_foreseen(core, form, defaults))
-    forms = _shares_in_one_way(core, form, defaults)
+    forms = shares_in_one_way(core, form, defaults)
     if not forms:
         return _nothing_to_decide(core, form)
     for each in forms:
         _require_member(each)
-    filed = _filed(_drafts_of(forms, defaults))
+    filed = _filed(drafts_of(forms, defaults))
     # Asks are limited. So a permit that has lapsed is not asked for again while another coalition defers.
-    if not any(pursuit.is_waiting() for _, pursuit in _pursuits(filed)):
+    if not any(answers.pursuit_of(*each).is_waiting() for each in filed):
         for each, intent in filed:
             filing.ask_if_lapsed(each, intent, form.context)
     return answer(*filed[0])
@@ -216,16 +137,6 @@ def _filed(parts: Sequence[Part]) -> Linked:
     return [(part.core, intent) for part, intent in zip(parts, ids, strict=True)]
 
 
-def _pursuits(linked: Linked) -> list[tuple[Core, Pursuit]]:
-    pursuits: list[tuple[Core, Pursuit]] = []
-    for core, intent in linked:
-        pursuit = core.requester.pursuit(intent)
-        if pursuit is None:
-            raise Refused("not_found", f"this node has no intent {intent.hex()[:16]}", 404)
-        pursuits.append((core, pursuit))
-    return pursuits
-
-
 def withdraw_undecided(linked: Linked) -> None:
     """Withdraw the intents of a step that are undecided, so that nobody is asked to approve them."""
     for each, i in linked:
@@ -234,28 +145,13 @@ def withdraw_undecided(linked: Linked) -> None:
             filing.withdraw(each, i)
 
 
-def lacking_inputs(
-    core: Core, slots: Iterable[Place], realm: str, kept: frozenset[str] | None = None
-) -> list[Place]:
-    """The slots that a step waits for, as in `versions_read`: a coalition lacks them, and they cannot cross into it."""
-    slots = list(slots)
-    lacking: dict[Place, None] = {}
-    for each in core.coalitions.present():
-        for asset, partition in missing_inputs(each, slots, realm, kept):
-            version = newest_version(core.coalitions, asset, partition, realm)
-            is_others = each.holdings.epoch.writer_of(asset) not in (None, each.identity.member)
-            if version is None or each in version.records or is_others:
-                lacking[asset, partition] = None
-    return list(lacking)
-
-
 def answer(core: Core, intent: bytes, *, by_asset: bool = False) -> StepAnswer:
     """The answer to a step, from the standing of all of its intents. It may write, as the module describes.
 
     Raises:
         Refused: this node has no such intent.
     """
-    pursuits = _pursuits(together(core, intent))
+    pursuits = [(each, answers.pursuit_of(each, own)) for each, own in together(core, intent)]
     with_assets = by_asset or len(pursuits) > 1
     decided = [
         meet.Decided(each, pursuit, answers.answer(each, pursuit.intent.id, by_asset=with_assets))

@@ -1,6 +1,7 @@
 """Explains what would be decided on a step now, as this node sees it, and what would lift a deferral.
 
-Nothing is filed, stored or sent. The intent is marked as an explanation, so it is never the same record as a filed one.
+The explanation is the meet of what each coalition of the step would decide. Nothing is filed, stored or sent. The
+intent is marked as an explanation, so it is never the same record as a filed one.
 """
 
 from __future__ import annotations
@@ -41,9 +42,13 @@ from comity.node.facts.answers import PERMITTED, claimed_outputs, reason_of
 from comity.node.facts.assets import asset_id
 from comity.node.facts.causes_shown import causes_shown
 from comity.node.facts.evidence import foreseen
-from comity.node.intents.drafting.authorities import Defaults, realm_foreseen
+from comity.node.intents.deciding.meet import distinct, met_outputs
+from comity.node.intents.drafting.authorities import Defaults, defaults_in, realm_foreseen
 from comity.node.intents.drafting.column_notes import with_notes
 from comity.node.intents.drafting.drafts import case_of, columns_made, missing_inputs
+from comity.node.intents.drafting.lists import with_lists
+from comity.node.intents.drafting.shares import shares
+from comity.node.intents.drafting.unconfirmed_lists import require_lists_of_step
 from comity.node.intents.drafting.ways import Chosen, draft_least_harmful, outcome_of
 from comity.node.messages.sentences import cause_sentence, need_sentence
 from comity.node.messages.terms import need_form
@@ -60,6 +65,7 @@ ORCHESTRATOR: Final = "explain"
 GOVERNED_STEP_TIER: Final = 1
 """The tier of a governed step, whose process is measured: software evidence (docs/spec/evidence.md section 3)."""
 _NOBODY: Final = sha256(b"")
+_WAITING: Final = frozenset({"input_without_lineage", "crossing_not_agreed"})
 
 
 def perhaps_read(form: StepForm) -> StepForm:
@@ -73,7 +79,7 @@ def perhaps_read(form: StepForm) -> StepForm:
     return replace(form, inputs=[*form.inputs, *more])
 
 
-def as_read(core: Core, form: StepForm) -> StepForm:
+def _as_read(core: Core, form: StepForm) -> StepForm:
     """The step with its inputs as an orchestrator would name them.
 
     If an input names no partition and its asset has some, the step reads the partitions of its outputs that are known
@@ -93,7 +99,7 @@ def as_read(core: Core, form: StepForm) -> StepForm:
     return replace(form, inputs=inputs)
 
 
-def explain_share(
+def _explain_share(
     core: Core,
     form: StepForm,
     defaults: Defaults,
@@ -145,7 +151,7 @@ def supposed_case(
 
     Args:
         supposed: inputs that count as made, by their whole asset ids. None: in the state that policy gives them.
-        tier: as for `explain_share`.
+        tier: as for `_explain_share`.
 
     Raises:
         Refused: the step cannot become an intent.
@@ -324,3 +330,100 @@ def reach_of(core: Core, judgement: Judgement, reachable: frozenset[str]) -> Rea
             causes.append(TermForm("owner_departed", named, message=cause_sentence("owner_departed", named)))
             needs.append(TermForm("membership", named, message=need_sentence("membership", named)))
     return Reach(causes=tuple(causes), needs=tuple(needs), outcome="defer")
+
+
+def explain_step(
+    core: Core,
+    form: StepForm,
+    defaults: Defaults,
+    reachable: frozenset[str],
+    tier: int | None = None,
+    *,
+    supposes_inputs: bool = False,
+) -> ExplainAnswer:
+    """Explain a step. The arguments are those of `_explain_share`. `core` may be a copy under a draft of policies.
+
+    Raises:
+        Refused: the step cannot become an intent.
+    """
+    form = with_lists(core, form)
+    said = _explained(core, form, defaults, reachable, tier, supposes_inputs=supposes_inputs)
+    # A trial of a draft says what its rules would decide.
+    if said.outcome in PERMITTED and core in core.coalitions:
+        try:
+            require_lists_of_step(core, form, (term for each in said.outputs for term in each.obligations))
+        except Refused as exc:
+            return _waiting(exc)
+    return said
+
+
+def _explained(
+    core: Core,
+    form: StepForm,
+    defaults: Defaults,
+    reachable: frozenset[str],
+    tier: int | None,
+    *,
+    supposes_inputs: bool,
+) -> ExplainAnswer:
+    cores = [core if each.coalition == core.coalition else each for each in core.coalitions]
+    for each in cores:
+        form = _as_read(each, form)
+    try:
+        forms = shares(cores, form, defaults)
+    except Refused as exc:
+        if exc.code not in _WAITING:
+            raise
+        return _waiting(exc)
+    said = [
+        _explain_share(
+            each, share, defaults_in(each, defaults), reachable, tier, supposes_inputs=supposes_inputs
+        )
+        for each, share in forms.items()
+    ]
+    if len(said) <= 1:
+        return said[0] if said else ExplainAnswer(outcome="ungoverned")
+    asked = [
+        frozenset((asset_id(core, o.asset), o.partition) for o in share.outputs) for share in forms.values()
+    ]
+    outputs = list(met_outputs(asked, [each.outputs for each in said]).values())
+    # Each coalition that defers needs one of its lifts.
+    lifts = [each.lifts[0] for each in said if each.lifts]
+    can_lift = bool(lifts) and all(each.lifts or each.outcome in PERMITTED for each in said)
+    lifted = met_outputs(asked, [each.lifted[0] if each.lifted else each.outputs for each in said])
+    return replace(
+        said[0],
+        outcome=_outcome(
+            said, outputs, is_whole=len(outputs) == len(frozenset[tuple[str, str]]().union(*asked))
+        ),
+        outputs=outputs,
+        causes=distinct(cause for each in said for cause in each.causes),
+        needs=distinct(need for each in said for need in each.needs),
+        lifts=[distinct(need for lift in lifts for need in lift)] if can_lift else [],
+        lifted=[list(lifted.values())] if can_lift else [],
+        weights=list(
+            {weighed.asset: weighed for each in reversed(said) for weighed in each.weights}.values()
+        ),
+        inputs_supposed=sorted({name for each in said for name in each.inputs_supposed}),
+        warnings=distinct(warning for each in said for warning in each.warnings),
+    )
+
+
+def _waiting(refusal: Refused) -> ExplainAnswer:
+    cause = TermForm(refusal.code, message=refusal.message)
+    return ExplainAnswer("defer", causes=[cause], needs=[TermForm("input", message=refusal.hint)])
+
+
+def _outcome(
+    said: Sequence[ExplainAnswer], outputs: Sequence[PermittedOutput], *, is_whole: bool
+) -> StepOutcome:
+    outcomes = {each.outcome for each in said}
+    if "held" in outcomes and "refuse" not in outcomes:
+        return "held"
+    if outputs:
+        return (
+            "execute"
+            if is_whole and outcomes == {"execute"} and all(o.mode == "execute" for o in outputs)
+            else "restrict"
+        )
+    return "defer" if "defer" in outcomes and "refuse" not in outcomes else "refuse"

@@ -10,7 +10,7 @@ from typing import Any, Final
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.credentials import Chain, read_chain, ticket_for
 from comity.attestation.authority.findings import Finding
-from comity.attestation.machines.pursuit import UNDECIDED
+from comity.attestation.machines.pursuit import ENDED, UNDECIDED
 from comity.attestation.machines.requester_events import Withdrawn
 from comity.node.client.forms import (
     ContextForm,
@@ -23,8 +23,7 @@ from comity.node.core.intent_state import IntentState, decode_state
 from comity.node.facts.evidence import has_device, is_aging, is_of_another
 from comity.node.facts.permit_use import doubtful, is_spoken_against
 from comity.node.intents.drafting.attestations import attestation, replace_evidence
-from comity.node.intents.drafting.drafts import RUN_CHARS, Draft, case_of, run_of
-from comity.node.intents.drafting.shares import Share
+from comity.node.intents.drafting.drafts import RUN_CHARS, Draft, Share, case_of, run_of
 from comity.node.intents.drafting.ways import Chosen
 from comity.node.store.port import IntentRow, RunRow
 from comity.protocol.execution import Intent, Permit, Start
@@ -113,7 +112,7 @@ def resumable(core: Core, drafted: Draft, form: StepForm) -> bytes | None:
     equal = dict.fromkeys((drafted.dedup, drafted.dedup_before))
     for row in (row for dedup in equal for row in core.store.intents(dedup=dedup)):
         own = row.run == run_of(form) and row.step == form.step
-        if not own and row.status not in (*UNDECIDED, "permitted"):
+        if not own and row.status in ENDED:
             # A schedule may have been refused the same very often.
             continue
         pursuit = core.requester.pursuit(row.intent)
@@ -125,7 +124,7 @@ def resumable(core: Core, drafted: Draft, form: StepForm) -> bytes | None:
             continue
         if pursuit.standing == "permitted" and any(may_begin(core, row.intent, run) for run in form.going):
             continue
-        if pursuit.standing in ("asking", "deferred", "held", "permitted") and not started_by_others(
+        if pursuit.standing not in ENDED and not started_by_others(
             core, pursuit.permit, {form.run, *form.resumes}
         ):
             open_one = open_one or row.intent
@@ -162,11 +161,9 @@ def _begun_before(core: Core, drafted: Draft, form: StepForm) -> bytes | None:
     begun: dict[bytes, int] = {}
     for intent in intents:
         pursuit = core.requester.pursuit(intent)
-        if pursuit is None or pursuit.standing != "permitted" or pursuit.permit is None:
+        if pursuit is None or pursuit.standing_permit is None or _asked_by(pursuit.intent.body) != wanted:
             continue
-        if _asked_by(pursuit.intent.body) != wanted:
-            continue
-        about = core.holdings.under(pursuit.permit.id)
+        about = core.holdings.under(pursuit.standing_permit.id)
         starts = [r.header.at for r in about if isinstance(r.body, Start) and r.body.run.run in runs]
         if starts and not any(r.header.outcome == "promoted" for r in about):
             begun[intent] = max(starts)
@@ -214,9 +211,8 @@ def begun_by_others(about: Iterable[AnyRecord], permit: bytes, runs: Collection[
 def wants_asking(core: Core, intent: bytes) -> bool:
     """Whether a permit has to be asked for again, because it ran out or can no longer be used."""
     pursuit = core.requester.pursuit(intent)
-    if pursuit is None or pursuit.standing != "permitted" or pursuit.permit is None:
+    if pursuit is None or (permit := pursuit.standing_permit) is None:
         return False
-    permit = pursuit.permit
     return (
         core.clock.now() >= permit.body.expires
         or bool(doubtful(core.holdings, permit))

@@ -230,9 +230,9 @@ def narrower_claims(
     """The permits that allow more than the meet, each with the claims that it has to have instead."""
     permitted = {(output.asset, output.partition): output for output in outputs}
     claimed = [
-        (each, each.pursuit.intent.body.classes, each.pursuit.permit.body.claims)
+        (each, each.pursuit.intent.body.classes, permit.body.claims)
         for each in decided
-        if each.pursuit.standing == "permitted" and each.pursuit.permit is not None
+        if (permit := each.pursuit.standing_permit) is not None
     ]
     obligations: dict[str, tuple[Obligation, ...]] = {}
     for _, classes, claims in claimed:

@@ -31,9 +31,8 @@ from comity.node.facts.outdated_versions import require_up_to_date
 from comity.node.facts.versions import lineage_problem
 from comity.node.intents.drafting.authorities import Defaults, defaults_in
 from comity.node.intents.drafting.deciders import Division, Version
-from comity.node.intents.drafting.drafts import case_of, columns_made, draft
+from comity.node.intents.drafting.drafts import Share, case_of, columns_made, draft
 from comity.node.intents.drafting.purposes import common_purpose
-from comity.node.intents.drafting.shares import Share
 from comity.node.messages.escaping import word
 from comity.node.messages.terms import cause_form
 from comity.protocol.column_classes import column_key

@@ -7,7 +7,7 @@ credential, and its signature. Signed policy says which assets are governed.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 from typing import Final, TypeAlias
 
@@ -31,9 +31,9 @@ from comity.node.intents.drafting.attestations import attestation
 from comity.node.intents.drafting.authorities import Defaults, credential_of, ticket_of
 from comity.node.intents.drafting.column_notes import with_notes
 from comity.node.intents.drafting.purposes import purpose_of, require_purpose
-from comity.node.intents.drafting.shares import Share
 from comity.node.messages.escaping import word
 from comity.node.messages.misfits import misfit
+from comity.protocol.contradictions import Slot
 from comity.protocol.editions import Edition
 from comity.protocol.encoding import encode
 from comity.protocol.envelope import SignedRecord
@@ -64,6 +64,25 @@ RUN_CHARS: Final = 255
 
 _Slot: TypeAlias = tuple[str, tuple[str, ...], str, bool, bool]
 """The common facts of the items of a class: asset, columns, media type, reversibility, and outside effect."""
+
+
+@dataclass(frozen=True, slots=True)
+class Share(StepForm):
+    """The outputs of a step that concern one coalition, and the inputs that it has records of. `border` makes it.
+
+    Attributes:
+        crossings: by output, the data that it is made from and that only other coalitions have records of.
+        crossed: the versions behind each origin of the crossings. Only this node knows them.
+        is_whole: whether the share has all outputs of the step.
+        way: the way that another coalition has chosen for the step; None if this one chooses.
+        purpose_known: whether a policy of another coalition names the purpose.
+    """
+
+    crossings: Mapping[str, tuple[Crossing, ...]] = field(default_factory=dict[str, tuple[Crossing, ...]])
+    crossed: Mapping[bytes, tuple[Slot, ...]] = field(default_factory=dict[bytes, tuple[Slot, ...]])
+    is_whole: bool = True
+    way: Way | None = None
+    purpose_known: bool = False
 
 
 @dataclass(frozen=True, slots=True)

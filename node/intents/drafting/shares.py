@@ -1,30 +1,114 @@
-"""The share of a step that one of several coalitions decides. `border` makes it, and `drafts` writes its intent."""
+"""Drafts a step for all of its coalitions: the share that each decides on, in one way and one realm."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from comity.node.client.forms import StepForm
-from comity.protocol.contradictions import Slot
-from comity.protocol.execution import Crossing
-from comity.protocol.ways import Way
+from comity.node.client.problems import Refused
+from comity.node.core.core import Core
+from comity.node.intents.drafting.authorities import Defaults, defaults_in, realm_foreseen
+from comity.node.intents.drafting.border import shares_of
+from comity.node.intents.drafting.deciders import divided, newest_version
+from comity.node.intents.drafting.drafts import Share, is_governed, is_observed, missing_inputs, require_open
+from comity.node.intents.drafting.ways import Chosen, draft_least_harmful, way_for_all
+from comity.protocol.identifiers import sha256
+from comity.protocol.ways import realm_of
 
 
 @dataclass(frozen=True, slots=True)
-class Share(StepForm):
-    """A step with the outputs that concern one coalition, and with the inputs that it has records of.
+class Part:
+    """The draft of a step for one coalition."""
 
-    Attributes:
-        crossings: by output, the data that it is made from and that only other coalitions have records of.
-        crossed: the versions behind each origin of the crossings. Only this node knows them.
-        is_whole: whether the share has all outputs of the step.
-        way: the way that another coalition has chosen for the step; None if this one chooses.
-        purpose_known: whether a policy of another coalition names the purpose.
+    core: Core
+    form: StepForm
+    chosen: Chosen
+
+
+def is_under_observation(core: Core, form: StepForm) -> bool:
+    """Whether a step runs as before: no coalition that governs it enforces its policy on it."""
+    if not core.observed().patterns:
+        return False
+    require_open(core, form)
+    present = core.coalitions.present()
+    enforcing = [each for each in present if not is_observed(each, form)]
+    return enforcing != present and not any(is_governed(each, form) for each in enforcing)
+
+
+def shares(
+    cores: Sequence[Core], form: StepForm, defaults: Defaults, realm: str = ""
+) -> Mapping[Core, StepForm]:
+    """The share of a step for each coalition that decides on it. Empty if there is nothing to decide.
+
+    Raises:
+        Refused: as `divided` and `shares_of`.
     """
+    first, *others = cores
+    if not others:
+        # There is no border, so the share is the step as it was given.
+        return {first: form} if is_governed(first, form) and form.outputs else {}
+    step = divided(cores, form, realm or realm_foreseen(first, form.credential, form.ticket))
+    return shares_of(step, defaults) if step.deciders else {}
 
-    crossings: Mapping[str, tuple[Crossing, ...]] = field(default_factory=dict[str, tuple[Crossing, ...]])
-    crossed: Mapping[bytes, tuple[Slot, ...]] = field(default_factory=dict[bytes, tuple[Slot, ...]])
-    is_whole: bool = True
-    way: Way | None = None
-    purpose_known: bool = False
+
+def drafted(core: Core, form: StepForm, defaults: Defaults) -> list[Part]:
+    """The drafts of a step, in the same way for all of its coalitions. Empty if there is nothing to decide.
+
+    Raises:
+        Refused: as `shares` and `draft`; `way_not_possible`, `realm_mixed`.
+    """
+    return drafts_of(shares_in_one_way(core, form, defaults), defaults)
+
+
+def shares_in_one_way(core: Core, form: StepForm, defaults: Defaults) -> Mapping[Core, StepForm]:
+    if is_under_observation(core, form):
+        return {}
+    cores = list(core.coalitions)
+    forms = shares(cores, form, defaults)
+    way = way_for_all(forms, defaults) if len(forms) > 1 else None
+    if way is None:
+        return forms
+    if realm := realm_of(way):
+        forms = shares(cores, form, defaults, realm)
+    return {
+        each: replace(share, way=way) if isinstance(share, Share) else share for each, share in forms.items()
+    }
+
+
+def drafts_of(forms: Mapping[Core, StepForm], defaults: Defaults) -> list[Part]:
+    parts = [
+        Part(core, form, draft_least_harmful(core, form, defaults_in(core, defaults)))
+        for core, form in forms.items()
+    ]
+    if len(parts) <= 1:
+        return parts
+    realms = [(part.chosen.draft.intent.header.realm, part.core.name) for part in parts]
+    if len({realm for realm, _ in realms}) > 1:
+        listed = ", ".join(sorted(f"{realm} in {name}" for realm, name in realms))
+        message = f"the credentials of the step are for different realms: {listed}"
+        raise Refused("realm_mixed", message, 409, "`comity credential list` shows them")
+    # An intent is found again only by a step that is equal in all of its coalitions.
+    equal = sha256(b"".join(part.chosen.draft.dedup for part in parts))
+    drafts = (replace(part.chosen.draft, dedup=equal, dedup_before=equal) for part in parts)
+    return [replace(p, chosen=replace(p.chosen, draft=each)) for p, each in zip(parts, drafts, strict=True)]
+
+
+def lacking_inputs(
+    core: Core, slots: Iterable[tuple[str, str]], realm: str, kept: frozenset[str] | None = None
+) -> list[tuple[str, str]]:
+    """The slots that a step waits for, as in `versions_read`: a coalition lacks them, and they cannot cross into it."""
+    slots = list(slots)
+    lacking: dict[tuple[str, str], None] = {}
+    for each in core.coalitions.present():
+        for asset, partition in missing_inputs(each, slots, realm, kept):
+            version = newest_version(core.coalitions, asset, partition, realm)
+            is_others = each.holdings.epoch.writer_of(asset) not in (None, each.identity.member)
+            if version is None or each in version.records or is_others:
+                lacking[asset, partition] = None
+    return list(lacking)
+
+
+def observed_shares(core: Core, form: StepForm, defaults: Defaults) -> Mapping[Core, StepForm]:
+    """The step under observation as each coalition would judge it. If none would, the first one notes that."""
+    return shares(list(core.coalitions), form, defaults) or {core: form}

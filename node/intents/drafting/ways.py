@@ -22,9 +22,8 @@ from comity.node.facts.answers import PERMITTED
 from comity.node.facts.causes_shown import causes_shown
 from comity.node.facts.evidence import foreseen
 from comity.node.intents.drafting.authorities import Defaults, defaults_in
-from comity.node.intents.drafting.drafts import Draft, case_of, draft, run_of
+from comity.node.intents.drafting.drafts import Draft, Share, case_of, draft, run_of
 from comity.node.intents.drafting.purposes import purpose_of
-from comity.node.intents.drafting.shares import Share
 from comity.node.messages.terms import need_form
 from comity.node.store.port import IntentRow
 from comity.protocol.execution import Intent

@@ -33,10 +33,11 @@ from comity.node.facts.held_runs import (
     store_of_runs,
 )
 from comity.node.facts.replaced import is_same_work
-from comity.node.intents.deciding.decisions import answer, lacking_inputs
+from comity.node.intents.deciding.decisions import answer
 from comity.node.intents.deciding.filing import withdraw
 from comity.node.intents.drafting.authorities import realm_foreseen
 from comity.node.intents.drafting.drafts import columns_made, run_of
+from comity.node.intents.drafting.shares import lacking_inputs
 from comity.node.store.port import RunRow
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Intent

@@ -24,10 +24,11 @@ from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.facts.answers import PERMITTED, UNGOVERNED, UNSETTLED
 from comity.node.facts.evidence import has_device
-from comity.node.intents.deciding.decisions import Part, answer, drafted, is_under_observation, submit
-from comity.node.intents.deciding.forecasts import explain_step
+from comity.node.intents.deciding.decisions import answer, submit
+from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.drafting.authorities import Defaults
 from comity.node.intents.drafting.drafts import Draft, case_of
+from comity.node.intents.drafting.shares import Part, drafted, is_under_observation
 from comity.node.intents.runs import holding
 from comity.protocol.encoding import pack
 from comity.protocol.identifiers import sha256

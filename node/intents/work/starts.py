@@ -142,8 +142,8 @@ def _beginning(core: Core, form: StartForm, since: int | None) -> _Beginning:
     pursuit = core.requester.pursuit(intent_id)
     if pursuit is None:
         raise Refused("not_found", f"no intent {intent_id.hex()[:16]} of this node", 404)
-    permit, intent, now = pursuit.permit, pursuit.intent, core.clock.now()
-    if pursuit.standing != "permitted" or permit is None:
+    permit, intent, now = pursuit.standing_permit, pursuit.intent, core.clock.now()
+    if permit is None:
         raise Refused("not_permitted", f"the intent stands at {pursuit.standing}")
     _require_listed(intent.body, permit.body, asset, form.partition)
     if since is None:

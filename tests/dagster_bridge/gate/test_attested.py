@@ -18,7 +18,7 @@ import pytest
 import made_evidence
 from comity.attestation.judgement import evidence as appraisal
 from comity.dagster_bridge import govern
-from comity.node.api import step_challenges
+from comity.node.api import step_requests
 from comity.node.client import ActuationForm, NodeError, OutputForm, StartForm
 from comity.node.client.evidence_forms import Challenged, ChallengesForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm, StandingsForm
@@ -235,7 +235,7 @@ def test_a_step_that_waits_keeps_its_evidence_fresh(here: Studies, monkeypatch: 
     north, institute = study(here)
     monkeypatch.setattr(appraisal, "CHALLENGE_AGE_S_MAX", 2)
     monkeypatch.setattr(asking, "WAIT_SLICE_S", 0.3)
-    for module in (evidence, step_challenges):
+    for module in (evidence, step_requests):
         monkeypatch.setattr(module, "RENEW_S", 1)
     approve, results = officer(institute, "study"), []
     waiting = threading.Thread(target=lambda: results.append(run(north, "fresh_approved")))

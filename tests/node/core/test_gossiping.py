@@ -11,7 +11,7 @@ import trio
 
 from comity.gossip.gossip import interval_s
 from comity.node.core import service as service_module
-from comity.node.core.notices import PENDING_MAX, Pending, lacking
+from comity.node.core.gossiping import PENDING_MAX, Pending, lacking
 from comity.node.core.outgoing import News
 from comity.protocol.errors import DecodeError
 from comity.protocol.identifiers import sha256

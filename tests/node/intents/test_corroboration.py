@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from comity.node.client.forms import CheckForm, InputForm, OutputForm, StepForm, TermForm, VerificationForm
-from comity.node.intents.deciding import forecasts
+from comity.node.intents.deciding import explanations
 from comity.node.intents.drafting.authorities import Defaults
 from comity.node.intents.work import reports
 from comity.protocol.identifiers import sha256
@@ -54,7 +54,7 @@ async def weighed(node: RunningNode, world: World, run: str) -> Any:
     credential = world[node.name].credentials["automation/main"][1].id
     defaults = Defaults(purpose="care", credential=credential)
     answer = await node.service.call(
-        lambda: forecasts.explain_step(node.core, form, defaults, frozenset(FOUR), tier=0)
+        lambda: explanations.explain_step(node.core, form, defaults, frozenset(FOUR), tier=0)
     )
     return answer.weights[0]
 

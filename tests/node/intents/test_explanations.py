@@ -14,8 +14,7 @@ from comity.node.cli.decisions.intent_words import say_explained
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
 from comity.node.intents.deciding import explanations
-from comity.node.intents.deciding.explanations import ORCHESTRATOR
-from comity.node.intents.deciding.forecasts import explain_step
+from comity.node.intents.deciding.explanations import ORCHESTRATOR, explain_step
 from comity.node.intents.drafting.authorities import Defaults
 from comity.node.intents.drafting.drafts import draft, is_governed
 from comity.protocol.identifiers import sha256

@@ -11,7 +11,7 @@ import pytest
 from comity.attestation.authority.authoring import Author
 from comity.node.client.forms import InputForm, OutputForm, StepForm
 from comity.node.client.problems import Refused
-from comity.node.intents.deciding.forecasts import explain_step
+from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.drafting.authorities import Defaults
 from comity.node.intents.drafting.drafts import columns_made, draft, missing_inputs
 from comity.node.views.why import why

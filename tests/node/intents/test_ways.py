@@ -31,7 +31,7 @@ from comity.node.core.heads import standing_heads
 from comity.node.core.intent_state import TERMS_KEPT_MAX, IntentState, decode_state
 from comity.node.facts.answers import reason_of
 from comity.node.intents.deciding import decisions
-from comity.node.intents.deciding.forecasts import explain_step
+from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.drafting import authorities
 from comity.node.intents.drafting.purposes import purpose_of
 from comity.node.intents.drafting.ways import _choice, ways_that_serve

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from comity.node.store.port import IntentRow, Withheld
-from comity.node.views.withheld_values import DAY_S, PAGE_ROWS, forget_withheld, withheld_page
+from comity.node.store.port import DAY_S, IntentRow, Withheld
+from comity.node.views.withheld_values import PAGE_ROWS, withheld_page
 from comity.protocol.identifiers import sha256
 from nodes import still
 from world import NORTH, START, World
@@ -26,6 +26,6 @@ def test_no_entry_is_left_out_between_pages_and_old_values_are_erased() -> None:
     assert [row["at"] for row in rows] == [START - number * DAY_S for number in range(PAGE_ROWS + 5)]
     assert len(pages[0]["withheld"]) < 20
     assert withheld_page(core, 30, "other")["withheld"] == []
-    forget_withheld(core, 30)
+    core.store.forget_withheld(core.clock.now() - 30 * DAY_S)
     kept = [row["values"] != [] for row in withheld_page(core, 30, skip=20)["withheld"]]
     assert kept == [True] * 11 + [False] * (PAGE_ROWS + 5 - 31)

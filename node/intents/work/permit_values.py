@@ -1,4 +1,4 @@
-"""The route on which work gets the keys and lists of its permit, and learns what was replaced in its inputs."""
+"""Gives work the keys and lists of its permit, and says what was replaced in its inputs."""
 
 from __future__ import annotations
 
@@ -6,18 +6,15 @@ import contextlib
 import re
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache
 from typing import Final
 
-from starlette.responses import Response
-
-from comity.node.api.context import At, routes_for
-from comity.node.api.openapi import answer_named
 from comity.node.client.forms import StepAnswer
-from comity.node.client.problems import Refused, id_in_form
-from comity.node.client.value_forms import ListedValues, PermitValues, ValuesForm, key_id
+from comity.node.client.problems import Refused
+from comity.node.client.value_forms import ListedValues, PermitValues, key_id
 from comity.node.core.core import Core
 from comity.node.core.crossed import together
+from comity.node.facts.answers import PERMITTED
 from comity.node.facts.assets import governance_in
 from comity.node.facts.permit_use import require_nothing_adverse
 from comity.node.home import data_keys, subject_indexes
@@ -35,25 +32,12 @@ from comity.protocol.verified import VerifiedRecord
 
 _SHARES: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
 
-routes = routes_for("bridge")
 
-
-@routes.post(
-    "/values",
-    responses=answer_named("PermitValues"),
-    summary="The keys and lists that the obligations of a permit name",
-)
-async def values(at: At, form: ValuesForm) -> Response:
-    intent = id_in_form(form.intent, "intent")
-    await at.admit(intent)
-    return await at.answer(partial(_values, at.core, at.surroundings.home, intent))
-
-
-def _values(core: Core, home: Home, intent: bytes) -> PermitValues:
+def values_of(core: Core, home: Home, intent: bytes) -> PermitValues:
     """Raises: Refused: as `_require_in_force` and `StepValues`; `not_permitted`, `key_not_shared`, `list_unusable`."""
     core = core.coalitions.holder(intent, core)
     answer, asked = decisions.answer(core, intent), core.holdings.get(intent, Intent)
-    if answer.outcome not in ("execute", "restrict") or asked is None:
+    if answer.outcome not in PERMITTED or asked is None:
         raise Refused("not_permitted", "the intent has no permit")
     terms = [term for output in answer.outputs for term in output.obligations]
     kinds = {str(term.parameters.get("key", OWN)) for term in terms if term.code == PSEUDONYM}
@@ -89,15 +73,15 @@ def _require_in_force(core: Core, intent: bytes) -> None:
     """
     for holder, each in together(core, intent):
         pursuit, now = holder.requester.pursuit(each), holder.clock.now()
-        if pursuit is None or pursuit.standing != "permitted" or pursuit.permit is None:
+        if pursuit is None or (permit := pursuit.standing_permit) is None:
             continue
-        if now >= pursuit.permit.body.expires:
-            under = holder.holdings.under(pursuit.permit.id)
+        if now >= permit.body.expires:
+            under = holder.holdings.under(permit.id)
             ended = {record.body.start for record in under if isinstance(record.body, Actuation)}
             goes_on = any(isinstance(record.body, Start) and record.id not in ended for record in under)
             if not goes_on or now >= pursuit.intent.body.expires:
                 raise Refused("permit_expired", "ask again: the permit has expired")
-        require_nothing_adverse(holder.holdings, pursuit.intent, pursuit.permit)
+        require_nothing_adverse(holder.holdings, pursuit.intent, permit)
 
 
 def _is_met(found: PermitValues, answer: StepAnswer, kind: str) -> bool:

@@ -1,0 +1,44 @@
+"""Facts and views only read. The import contracts cannot see what they call on the core that they are given."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+NODE = Path(__file__).resolve().parents[2] / "node"
+READING = (
+    "facts/*.py",
+    "views/*.py",
+    "formats/*.py",
+    "page/views.py",
+    "page/ancestors.py",
+    "page/decision_days.py",
+)
+WRITES = re.compile(
+    r"\.(publish|ask_again|take_epoch|drain)\("
+    r"|\b(core|each|other)\.(admit|adopt|file|request)\("
+    r"|\bauthor\.write"
+    r"|\bstore\.(batch|put|raise_head|file_under|(save|set|forget|erase)_\w+|\w+_once)\("
+)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "core.publish([said])",
+        "core.admit(records)",
+        'core.identity.author.write("x")',
+        "core.store.save_run(row)",
+    ],
+)
+def test_a_planted_write_is_seen(line: str) -> None:
+    assert WRITES.search(line)
+
+
+@pytest.mark.parametrize("pattern", READING)
+def test_facts_and_views_neither_sign_nor_write(pattern: str) -> None:
+    sources = {path.name: path.read_text(encoding="utf-8") for path in NODE.glob(pattern)}
+    assert sources
+    assert {name: found[0] for name, text in sources.items() if (found := WRITES.search(text))} == {}
