@@ -60,7 +60,7 @@ class Card:
 
 
 def format_card(card: Card) -> str:
-    """The text of a card, from which `parse_card` reads the same."""
+    """The text of a card, from which `read_card` reads the same."""
     lines = (f"{each.name} = {literal(getattr(card, each.name))}\n" for each in fields(card))
     return f"{_HEADING}\n{''.join(lines)}"
 

@@ -171,12 +171,6 @@ class CoalitionFile:
         found = self.in_force.get(member)
         return found.keys if found is not None else ()
 
-    @property
-    def candidates(self) -> tuple[MemberEntry, ...]:
-        """The organizations in the file that are in neither the newest epoch nor its draft."""
-        named = {member.id for record in _newest(self) for member in _epoch(record).members}
-        return tuple(entry for entry in self.members if entry.id not in named)
-
     def roots(self, number: int | None = None) -> Roots:
         """The roots that an outsider pins to verify the decisions of this coalition.
 
@@ -365,10 +359,7 @@ def parse_coalition(text: str | bytes, source: str = "coalition.toml") -> Coalit
     Raises:
         ConfigError: as `read_coalition`.
     """
-    return _coalition(parse_toml(text, COALITION_BYTES_MAX, source))
-
-
-def _coalition(document: TomlDocument) -> CoalitionFile:
+    document = parse_toml(text, COALITION_BYTES_MAX, source)
     document.require_kind(COALITION)
     read = document.read(_FORM)
     members: tuple[MemberEntry, ...] = read.get("members", ())

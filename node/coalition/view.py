@@ -120,7 +120,7 @@ def governance_of(file: CoalitionFile, epoch: SignedRecord) -> Plain:
         "publishers": list(body.publishers),
         "engines": [engine.hex() for engine in body.engines],
         "engine_accepted": any(engine in ENGINES for engine in body.engines),
-        "classes": _classes(taxonomy_of(file, epoch)),
+        "classes": classes_of(taxonomy_of(file, epoch)),
         "policies": [_policy(record) for record in _policies(file, body)],
         "missing": bodies_missing(file, epoch),
     }
@@ -169,7 +169,8 @@ def _body(record: SignedRecord) -> Any:
         raise ConfigError(f"the {kind} {record.id.hex()[:16]} of {member} cannot be read: {exc}") from exc
 
 
-def _classes(taxonomy: Taxonomy | None) -> list[Plain]:
+def classes_of(taxonomy: Taxonomy | None) -> list[Plain]:
+    """The classes of authority in a taxonomy."""
     return [
         {"name": c.name, "weight": c.weight, "issuers": list(c.issuers), "within": c.within or ""}
         for c in (taxonomy.classes if taxonomy is not None else ())

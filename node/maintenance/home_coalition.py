@@ -23,7 +23,7 @@ from comity.node.coalition.coalition_file import (
 )
 from comity.node.coalition.founding import certificate_for, epoch_of
 from comity.node.coalition.node_addresses import stated_addresses
-from comity.node.coalition.organization_keys import card_in
+from comity.node.coalition.successors import card_in
 from comity.node.home.home import Home
 from comity.node.home.owner_files import PUBLIC, translated, write_file
 from comity.protocol.envelope import SignedRecord

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import Here, PassphraseOption, option
-from comity.node.client import NodeClient, worker_access
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -30,6 +29,8 @@ def mcp(
     The agent's client starts this command. It finds the node by the file beside the key that ends with `.env`, as
     `comity worker issue --agent` writes it. Without that file it takes the variables of a worker, or else the home.
     """
+    from comity.node.client import NodeClient, worker_access
+
     if find_spec("mcp") is None:
         raise ConfigError(
             "this command needs the package mcp. Install it from where Comity was installed: pip install"

@@ -33,7 +33,6 @@ from comity.node.cli.terminal.options import (
 )
 from comity.node.cli.terminal.output import show, show_lines, warn
 from comity.node.cli.terminal.words import minute
-from comity.node.client import WithdrawalForm
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import whole_pattern
 
@@ -226,6 +225,8 @@ def withdraw(at: Here, intent: IntentArgument) -> None:
     effect. A run that is held for the intent ends as canceled. If somebody wants the same again, it is asked for
     anew.
     """
+    from comity.node.client import WithdrawalForm
+
     hand = at.hand()
     said = hand.operator().withdraw_intent(WithdrawalForm(hand.id_of(intent, "intent")))
     show_lines(asdict(said), at.as_json, f"Withdrawn by {said.revocation}; every member learns of it.")

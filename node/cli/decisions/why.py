@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.decisions.cause import plain_page
 from comity.node.cli.decisions.decision_words import say_decided, say_term
 from comity.node.cli.decisions.decision_workings import say_lines
 from comity.node.cli.decisions.intent_words import MODES, VOTES, because_open, say_ways, slots_of
-from comity.node.cli.decisions.why_column import say_column
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import Here, argument, option
 from comity.node.cli.terminal.output import Console, show
-from comity.node.cli.terminal.words import short, when
+from comity.node.cli.terminal.words import short, term, when
 from comity.node.messages.escaping import named, visible, word
 from comity.protocol.errors import ConfigError
+from comity.protocol.spelling import column_as_written
 
 if TYPE_CHECKING:
-    from comity.node.client.answers import ApprovalSummary, IntentDetails, WaitingSummary
+    from comity.node.client.answers import ApprovalSummary, IntentDetails, VoteCause, WaitingSummary
     from comity.node.client.forms import ModeForm
     from comity.node.client.reason_answers import BridgeRefusal, ReasonIntent, Reasons
     from comity.node.client.version_answers import WrongVersionDetails
@@ -132,7 +132,7 @@ def _say_why(out: Console, found: Reasons) -> None:
             intents = [_of_asset(each, found["name"]) for each in found["intents"]]
             made = [e for e in intents if any(row["record"] == found["actuation"] for row in e["work"])]
             for each in (made or intents)[:1]:
-                say_column(out, found, each)
+                _say_column(out, found, each)
     elif found["what"] == "run":
         held = ", and it is held" if found["unasked"] else ""
         out.print(f"Run {named(found['name'])}: {_counted(found)} known here{held}.")
@@ -174,8 +174,8 @@ def _say_unasked(out: Console, each: WaitingSummary) -> None:
 
     out.print(f"Step {named(each['step'])} of it: {each['standing']}, {STANDINGS[each['standing']]}")
     out.print(f"  wanted: {slots_of(each['assets'])}, since {when(each['at'])}")
-    for term in each["causes"]:
-        say_term(out, "because", term, "", ("node", "cause"), each)
+    for cause in each["causes"]:
+        say_term(out, "because", cause, "", ("node", "cause"), each)
 
 
 def _say_asset(out: Console, found: Reasons) -> None:
@@ -213,6 +213,73 @@ def _say_asset(out: Console, found: Reasons) -> None:
             "  If it was made, its writer's node holds it. It reaches this node when a step here reads it."
         )
         out.print("    comity node status")
+
+
+def _say_column(out: Console, found: Reasons, each: ReasonIntent) -> None:
+    """Say whether an asset may have a column. The intent and its decision are narrowed to this asset."""
+    decided = each["decision"]
+    if decided is None or not decided["outputs"]:
+        return
+    of_partition = [output for output in decided["outputs"] if output["partition"] == found["partition"]]
+    output = (of_partition or decided["outputs"])[0]
+    groups = (group for group in each["intent"]["body"]["classes"] if group["asset"] == output["asset"])
+    declared = [column_as_written(name) for group in groups for name in group["columns"]]
+    alike = (name for name in declared if name.casefold() == found["column"].casefold())
+    column = found["column"] if found["column"] in declared else next(alike, found["column"])
+    causes = [cause for vote in decided["votes"] for group in vote["classes"] for cause in group["causes"]]
+    # A node of an earlier release does not say the classes.
+    name, classes = named(column), each.get("classes_withheld")
+    is_made = any(row["record"] == found["actuation"] for row in each["work"])
+    # Only a record that names the columns of a version says what the table has.
+    is_seen = is_made and found.get("column_stored") is not None
+    withheld = f"Column {name} is withheld" if is_seen else f"The permit withholds column {name}"
+    if classes:
+        out.print(f"{withheld}. It has the class {', '.join(classes)}:")
+        # This cause names no class.
+        uncovered = [one for one in causes if one["code"] == "no_authority"]
+        about_class = [one for one in causes if set(classes) & set(_listed(one, "column_classes"))]
+        _say_causes(out, about_class, uncovered)
+    elif column in declared and column not in output["columns"]:
+        out.print(f"{withheld}:")
+        # A cause names only as many columns as fit.
+        cut = [one for one in causes if one["parameters"].get("columns_more")]
+        _say_causes(out, [one for one in causes if column in _listed(one, "columns")], cut)
+    elif declared and column not in declared:
+        done = "written" if is_seen else "permitted"
+        out.print(f"Column {name} is not {done}: neither the definition of the asset nor a policy names it.")
+    elif "classes_withheld" not in each and not declared and not output["all_columns"]:
+        out.print(f"The node does not say whether column {name} is withheld. Restart it with this release.")
+    else:
+        about = (
+            one
+            for one in output["obligations"]
+            if str(one["parameters"].get("column")).casefold() == column.casefold()
+        )
+        obliged = "; ".join(map(term, about))
+        out.print(f"Column {name} is permitted" + (f", with an obligation: {obliged}" if obliged else "."))
+        if is_seen and found["column_stored"]:
+            out.print("  The newest version has it.")
+        elif is_seen:
+            out.print("  The newest version does not have it: an input lacks it, or the step left it out.")
+    if not is_made:
+        out.print("  No version counts under this permit, so nobody has checked the table.")
+    elif not is_seen:
+        out.print("  Comity has not seen the columns of this version.")
+
+
+def _say_causes(out: Console, causes: Sequence[VoteCause], perhaps: Sequence[VoteCause] = ()) -> None:
+    """Say the causes that name a column, or else those that may be about it."""
+    for said in dict.fromkeys(map(term, causes or perhaps)):
+        out.print(f"  because {said}" if causes else f"  perhaps because {said}")
+    if not causes and not perhaps:
+        out.print(
+            "  No vote in this coalition names it. If another coalition decides on the asset, too, that one has"
+            " withheld it: ask without --coalition."
+        )
+
+
+def _listed(cause: VoteCause, parameter: str) -> list[str]:
+    return [column_as_written(name) for name in str(cause["parameters"].get(parameter, "")).split(",")]
 
 
 def _classed_by_inputs(found: Reasons) -> str:
@@ -373,8 +440,8 @@ def _say_open(out: Console, asked: IntentDetails) -> None:
             out.print(f"  {member}: {vote}")
             continue
         say_term(out, f"{member} gave no vote:", {"code": vote}, "", ("decline",), asked)
-    for term in asked.get("causes", ()):
-        say_term(out, because_open(term, is_open=asked["open"]), term, "", ("cause", "node"), asked)
+    for cause in asked.get("causes", ()):
+        say_term(out, because_open(cause, is_open=asked["open"]), cause, "", ("cause", "node"), asked)
     for need in asked.get("needs", ()):
         say_term(out, "missing:" if asked["open"] else "was missing:", need, "", ("need", "node"), asked)
         if need["code"] == "tier":
@@ -423,8 +490,8 @@ def _say_work(out: Console, each: ReasonIntent, found: Reasons, *, has_failed: b
                 f"  {str(row['state']).replace('_', ' ')}: {row['asset']}{at}, {short(row['record'])},"
                 f" {when(row['at'])}{newest}"
             )
-            for term in row["discarded"]:
-                say_term(out, "  discarded, because", term, "", _OF_DISCARDS, each["intent"])
+            for cause in row["discarded"]:
+                say_term(out, "  discarded, because", cause, "", _OF_DISCARDS, each["intent"])
             # The marks of the version that the answer begins with are printed there.
             for mark in row["marks"] if row["record"] != found["actuation"] else ():
                 out.print(f"    marked: {mark['message']}")

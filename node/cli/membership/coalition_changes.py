@@ -201,7 +201,7 @@ def rekey(
     `comity key renew` signs them again.
     """
     from comity.node.coalition.cards import read_card
-    from comity.node.coalition.organization_keys import draft_keys, read_keys
+    from comity.node.coalition.successors import draft_keys, read_keys
 
     require_free(out, force=force)
     hand = at.hand()

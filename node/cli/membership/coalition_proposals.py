@@ -13,7 +13,6 @@ from comity.node.cli.terminal.errors import naming
 from comity.node.cli.terminal.options import Here, argument, number, option
 from comity.node.cli.terminal.output import Console, show, table, warn
 from comity.node.cli.terminal.words import counted, when
-from comity.node.client import NodeError
 from comity.node.clock import DAY_S
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
@@ -129,6 +128,7 @@ def require_open(hand: Hand, file: CoalitionFile, deed: str) -> None:
     Raises:
         ConfigError: another epoch, or this one, is in force already; or its author has withdrawn the proposal.
     """
+    from comity.node.client import NodeError
     from comity.node.coalition.founding import is_by_ballot
 
     held = hand.coalition() if hand.home.coalition.exists() else None

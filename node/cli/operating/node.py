@@ -17,8 +17,8 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import (
     Here,
     JsonOption,
+    NewHomeArgument,
     PassphraseOption,
-    argument,
     flag,
     hand_of,
     option,
@@ -68,9 +68,7 @@ def init(
     member: Annotated[
         str, option("DOMAIN", "The organization, as its domain in lower case, e.g. clinic-north.example.")
     ],
-    home: Annotated[
-        Path | None, argument("HOME", "The home folder to make. Default: COMITY_HOME, or else ~/.comity.")
-    ] = None,
+    home: NewHomeArgument = None,
     node: Annotated[str, option("NAME", "The name of the node within the organization.")] = "n1",
     listen: Annotated[
         str, option("ADDRESS", "The address where the node listens for other nodes: host:port.")

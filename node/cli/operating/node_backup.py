@@ -15,6 +15,7 @@ from comity.node.cli.terminal.options import (
     Here,
     HomeOption,
     JsonOption,
+    NewHomeArgument,
     NodeDaysOption,
     OrganizationKeyOption,
     PassphraseOption,
@@ -84,9 +85,7 @@ def backup(
 )
 def restore(
     file: Annotated[Path | None, argument("FILE", "The backup file.")] = None,
-    place: Annotated[
-        Path | None, argument("HOME", "The home folder to make. Default: COMITY_HOME, or else ~/.comity.")
-    ] = None,
+    place: NewHomeArgument = None,
     days: NodeDaysOption = 365,
     organization_key: OrganizationKeyOption = None,
     passphrase_file: PassphraseOption = None,

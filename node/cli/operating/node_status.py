@@ -14,7 +14,6 @@ from comity.node.cli.terminal.options import Here, number
 from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, short, term, when
-from comity.node.client import NodeError, NodeNotRunningError
 
 if TYPE_CHECKING:
     from comity.node.client import NodeClient
@@ -43,6 +42,7 @@ def status(
     ] = 30.0,
 ) -> None:
     """Show the state of the node: which members it reaches, whether a decision is possible, and what is open."""
+    from comity.node.client import NodeError
     from comity.node.core.reach import OUT
 
     try:
@@ -75,6 +75,7 @@ def awaited_status(
     Args:
         told: is called with the reason for the wait.
     """
+    from comity.node.client import NodeNotRunningError
     from comity.node.client.node_errors import NodeStartingError
 
     deadline = time.monotonic() + within_s

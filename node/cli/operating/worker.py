@@ -11,7 +11,6 @@ from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import Here, JsonOption, argument, flag, number, option
 from comity.node.cli.terminal.output import show_lines, show_rows, warn
 from comity.node.cli.terminal.words import when
-from comity.node.client import NodeClient, worker_access
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import whole_pattern
@@ -118,6 +117,7 @@ def check(*, as_json: JsonOption = False) -> None:
 
     The command compares the certificate of the node and its answer to the token. It asks for no step.
     """
+    from comity.node.client import NodeClient, worker_access
     from comity.node.client.connections import NODE_VARIABLE
 
     access = worker_access()

@@ -21,7 +21,6 @@ from comity.node.cli.terminal.options import (
 )
 from comity.node.cli.terminal.output import Console, show, show_lines, table
 from comity.node.cli.terminal.words import short, slot_of, when
-from comity.node.client import TermForm, VerificationForm, WithdrawalForm
 from comity.node.messages.escaping import named
 from comity.protocol.errors import ConfigError
 
@@ -71,12 +70,14 @@ def publish(
     nobody may use the version any more, its writer's node withdraws it, and what was made from it is marked. A failed
     verification by another member is kept, and has no effect.
     """
+    from comity.node.client import TermForm, VerificationForm
+
     if failed and passed:
         raise ConfigError("--failed and --passed exclude each other: give one of them, not both")
     if not (failed or passed or file):
         raise ConfigError("give --failed or --passed, or the file of the version with --file")
     hand = at.hand()
-    checks = [_term(code) for code in check or ()]
+    checks = [TermForm(code) for code in check or ()]
     if file is not None:
         name, found = _compared(hand.reader(), name, partition, file)
         partition = None
@@ -119,13 +120,10 @@ def _say_others(version: str, found: TermForm, *, as_json: bool) -> None:
     )
 
 
-def _term(code: str) -> TermForm:
-
-    return TermForm(code)
-
-
 def _compared(reader: NodeClient, name: str, partition: str | None, file: Path) -> tuple[str, list[TermForm]]:
     """Return the id of the version that is meant, and how a file differs from its record."""
+    from comity.node.client import TermForm
+
     digest, size = _digest_of(file)
     found = reader.lineage(name, partition)
     if "partitions" in found:
@@ -212,6 +210,8 @@ def withdraw(
     If the writer's node has taken the version back because of the report, that stays so, and what was made from the
     version stays marked. Otherwise the effects of the report end.
     """
+    from comity.node.client import WithdrawalForm
+
     hand = at.hand()
     whole = hand.id_of(record, "verification", "observation")
     said = hand.operator().withdraw_verification(WithdrawalForm(whole))

@@ -30,7 +30,6 @@ from comity.node.cli.terminal.options import (
 from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted
-from comity.node.client import NodeError
 from comity.node.client.problems import first_of
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
@@ -197,6 +196,7 @@ def _say_linted(
 
 def _known_assets(at: Here) -> set[str]:
     """The assets that the node has been asked for lately or has observed; none if no node answers."""
+    from comity.node.client import NodeError
     from comity.node.client.selections import LIMIT_MAX, Selection
 
     try:
@@ -414,6 +414,7 @@ def publish(
 
 def _outdated(hand: Hand, draft: DraftForm) -> list[dict[str, Any]] | None:
     """Return this organization's assets that a draft does not allow as they are; None if no node tells it."""
+    from comity.node.client import NodeError
     from comity.node.client.governance_forms import DecisionTrialForm
 
     # No decision is that new, so none is judged again.

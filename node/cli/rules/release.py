@@ -13,7 +13,6 @@ from comity.node.cli.terminal.listing import page_of, show_listed
 from comity.node.cli.terminal.options import DaysOption, Lister, OutOption, Signer, argument, option
 from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.words import minute, short
-from comity.node.client import NodeError, ReleaseForm
 from comity.node.clock import DAY_S
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import pattern_matches
@@ -142,6 +141,8 @@ def _lacking(hand: Hand, asset: str, to: str) -> list[TermForm]:
 
     It is empty if the node cannot say: another member made the asset, or nobody yet.
     """
+    from comity.node.client import NodeError, ReleaseForm
+
     try:
         version = hand.reader().said_of_version(asset)["actuation"]
         return hand.bridge().releasable(ReleaseForm(version, to)).causes

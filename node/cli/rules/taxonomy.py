@@ -7,7 +7,7 @@ from typing import Annotated
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import JsonOption, argument
-from comity.node.cli.terminal.output import Console, show, table
+from comity.node.cli.terminal.output import show_rows
 
 app = new_app("taxonomy", "Check the taxonomy, which publishes the classes of authority.")
 
@@ -18,19 +18,12 @@ def check(
 ) -> None:
     """Check a taxonomy file, and list the classes that it publishes. An error names file, line and key."""
     from comity.node.coalition.governance_files import read_taxonomy
+    from comity.node.coalition.view import classes_of
 
-    classes = read_taxonomy(file).classes
-    value = [
-        {"name": c.name, "weight": c.weight, "issuers": list(c.issuers), "within": c.within or ""}
-        for c in classes
-    ]
-
-    def say(out: Console) -> None:
-        table(
-            out,
-            ("CLASS", "WEIGHT (ppm)", "WITHIN", "ISSUED BY"),
-            ((c.name, c.weight, c.within or "-", ", ".join(c.issuers) or "all members") for c in classes),
-            "",
-        )
-
-    show(value, as_json, say)
+    show_rows(
+        classes_of(read_taxonomy(file)),
+        as_json,
+        ("CLASS", "WEIGHT (ppm)", "WITHIN", "ISSUED BY"),
+        lambda c: (c["name"], c["weight"], c["within"] or "-", ", ".join(c["issuers"]) or "all members"),
+        "",
+    )

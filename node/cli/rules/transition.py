@@ -21,7 +21,6 @@ from comity.node.cli.terminal.options import (
 )
 from comity.node.cli.terminal.output import warn
 from comity.node.cli.terminal.words import minute, short
-from comity.node.client import NodeError
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import whole_pattern
 
@@ -134,6 +133,7 @@ def withdraw_transition(
     out: OutOption = None,
 ) -> None:
     """Withdraw a transition with the organization's key. Decisions that used it stand."""
+    from comity.node.client import NodeError
     from comity.node.signing.credentials import revoked
 
     hand, warnings = at.hand().holding(named), list[str]()

@@ -25,7 +25,6 @@ from comity.node.cli.terminal.options import (
 )
 from comity.node.cli.terminal.output import print_json, tell, warn
 from comity.node.cli.terminal.words import short, term
-from comity.node.client import worker_access
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import RECORD_BYTES_MAX
 
@@ -117,6 +116,7 @@ def _document(
     intent: Path, command: list[str], wait: int, run: str, credential: str, ticket: Path | None, at: Here
 ) -> TomlDocument:
     """Read the intent file, and add the values of the command line. The file must not have these values itself."""
+    from comity.node.client import worker_access
     from comity.node.home.owner_files import read_file, read_toml
 
     document = read_toml(intent, INTENT_BYTES_MAX)

@@ -12,13 +12,6 @@ import typer
 
 from comity.node.cli.terminal import invocation
 from comity.node.cli.terminal.output import print_json
-from comity.node.client import (
-    FormInvalidError,
-    NodeError,
-    NodeUnreachableError,
-    RoleForbiddenError,
-    TokenWrongError,
-)
 from comity.node.client.problems import Refused
 from comity.node.messages.escaping import visible
 from comity.protocol.errors import ComityError, ConfigError, DecodeError, StoreError, VerificationError
@@ -67,6 +60,8 @@ def fail(exc: ComityError, *, as_json: bool) -> NoReturn:
 
 def described(exc: ComityError) -> tuple[str, str, str]:
     """Return code, message and hint of an error."""
+    from comity.node.client import NodeError
+
     if isinstance(exc, NodeError | Refused):
         return exc.code, exc.message, exc.hint
     if isinstance(exc, VerificationError):
@@ -81,6 +76,7 @@ def described(exc: ComityError) -> tuple[str, str, str]:
 
 def status_of(exc: ComityError) -> int:
     """Return the exit status for an error."""
+    from comity.node.client import FormInvalidError, NodeUnreachableError, RoleForbiddenError, TokenWrongError
     from comity.node.client.coalition_choice import UNDECIDED, UNKNOWN
     from comity.node.client.dagster_webserver import OrchestratorUnreachableError
 

@@ -42,6 +42,9 @@ HomeOption = Annotated[
     Path | None,
     option("DIR", "The home folder of the node. Default: COMITY_HOME, or else ~/.comity.", "--home"),
 ]
+NewHomeArgument = Annotated[
+    Path | None, argument("HOME", "The home folder to make. Default: COMITY_HOME, or else ~/.comity.")
+]
 CoalitionOption = Annotated[
     str,
     typer.Option(

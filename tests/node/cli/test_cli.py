@@ -108,6 +108,7 @@ try:
 except SystemExit:
     pass
 heavy = {"cedarpy", "cryptography", "dagster", "hypercorn", "libp2p", "nacl", "starlette", "trio"}
+heavy.add("comity.node.client.forms")
 print(sorted(heavy & set(sys.modules)), file=sys.stderr)
 """
     done = subprocess.run(

@@ -114,17 +114,18 @@ def test_what_is_written_is_read(tmp_path: Path, state: str) -> None:
 def test_an_empty_file_gathers_candidates() -> None:
     empty = CoalitionFile("lung", 0)
     assert parse_coalition(format_coalition(empty)) == empty
-    assert (empty.coalition, empty.epochs, empty.candidates) == (None, (), ())
+    assert (empty.coalition, empty.epochs, empty.members) == (None, (), ())
 
 
 def test_the_states_of_a_coalition() -> None:
     assert GATHERING.coalition is None
-    assert [c.id for c in GATHERING.candidates] == [NORTH, SOUTH]
-    assert (DRAFTED.coalition, DRAFTED.candidates, DRAFTED.epochs) == (GENESIS.id, (), ())
+    assert (GATHERING.newest, GATHERING.in_force) == (None, {})
+    assert (DRAFTED.coalition, DRAFTED.in_force, DRAFTED.epochs) == (GENESIS.id, {}, ())
     assert (FOUNDED.coalition, FOUNDED.epochs) == (GENESIS.id, (GENESIS,))
     joining = dataclasses.replace(FOUNDED, members=(*FOUNDED.members, entry(BOARD)))
-    assert [c.id for c in joining.candidates] == [BOARD]
-    assert SUCCEEDING.candidates == ()
+    assert list(joining.in_force) == [NORTH, SOUTH]
+    assert joining.keys_of(BOARD) == ()
+    assert (FOUNDED.newest, SUCCEEDING.newest) == (GENESIS, SUCCEEDING.draft)
     assert [record.header.member for record in FOUNDED.of_kind("policy")] == [NORTH]
 
 

@@ -348,7 +348,7 @@ def test_an_engine_that_the_coalition_does_not_accept_does_not_join(
     homes: dict[str, Home], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = signed_by_all(homes)
-    monkeypatch.setattr("comity.node.coalition.founding.ENGINES", {bytes(32): Edition.SECOND})
+    monkeypatch.setattr("comity.node.coalition.verifying.ENGINES", {bytes(32): Edition.SECOND})
     with pytest.raises(ConfigError, match="engine that the coalition does not accept"):
         require_joinable(file, card_of(homes[NORTH]), NOW)
 

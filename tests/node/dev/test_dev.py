@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from comity.node.cli.running.dev_words import say_real_stores
+from comity.node.cli.running.dev import say_real_stores
 from comity.node.cli.terminal.output import Console
 from comity.node.home.home import SOCKET_BYTES_MAX
 from comity_process import PIPE, ComityProcess
