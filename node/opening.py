@@ -31,7 +31,7 @@ from comity.node.home.owner_files import write_file
 from comity.node.home.restores import follow_restores
 from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
 from comity.node.maintenance.kept_proposals import resume_proposals
-from comity.node.store.port import Store
+from comity.node.store.queries import Store
 from comity.node.telemetry.metrics import Metrics
 from comity.node.telemetry.watched_core import WatchedCore
 from comity.protocol.envelope import SignedRecord
@@ -140,7 +140,7 @@ def open_core(
         if not store.ids(bytes(DIGEST_BYTES), b"\xff" * DIGEST_BYTES, 1) and _has_run_before(house):
             log.warning("store_made_anew", store=str(path))
             store.take_for_copy(clock.now())
-        metrics.time_commits(store)
+        store.committed = metrics.commit_seconds.observe
         core = build_core(house, store, clock, metrics)
         if house.home.within and not house.home.has_run.exists():
             write_file(house.home.has_run, b"")

@@ -45,7 +45,8 @@ from comity.node.opening import (
     read_membership,
 )
 from comity.node.store.agent_requests import AgentRequests
-from comity.node.store.port import DAY_S, Store
+from comity.node.store.queries import Store
+from comity.node.store.rows import DAY_S
 from comity.node.telemetry.metrics import Metrics
 from comity.node.telemetry.metrics_facts import Facts
 from comity.node.telemetry.signals import ended_by_signal
@@ -104,13 +105,11 @@ def libp2p_transport(house: HomeContents, handler: Handler) -> RunningTransport:
 
 
 def sqlite_store(readiness: Readiness, path: Path) -> Store:
-    from comity.node.store.sqlite import SqliteStore
-
     def upgrading(percent: int) -> None:
         log.info("store_upgrading", store=str(path), percent=percent)
         readiness.still_starting(f"upgrading {path.name}: {percent} %")
 
-    return SqliteStore(path, upgrading=upgrading)
+    return Store(path, upgrading=upgrading)
 
 
 async def run_node(

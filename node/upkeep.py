@@ -24,7 +24,7 @@ from comity.node.intents.runs.observing import note_alive
 from comity.node.maintenance.home_coalition import Learned, bring_up_to_date
 from comity.node.maintenance.kept_proposals import files_of, keep_proposals
 from comity.node.opening import HomeContents, note_reach
-from comity.node.store.port import DAY_S
+from comity.node.store.rows import DAY_S
 from comity.node.telemetry.watched_transport import RunningTransport
 from comity.node.views.node_state import governed
 from comity.protocol.errors import ConfigError

@@ -16,7 +16,7 @@ from comity.node.facts.credential_states import credential_state
 from comity.node.facts.unconfirmed import require_confirmed
 from comity.node.facts.unnamed_runs import realm_under
 from comity.node.store.agent_requests import AgentRequest
-from comity.node.store.port import DAY_S
+from comity.node.store.rows import DAY_S
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.execution import LaunchTicket
 from comity.protocol.extracts import extract_of

@@ -32,7 +32,8 @@ from comity.node.facts.answers import obligation_for_bridge
 from comity.node.facts.assets import asset_id, governance_in, governs, named_here
 from comity.node.intents.drafting.deciders import Version, newest_version
 from comity.node.store.agent_requests import AgentRequest
-from comity.node.store.head_names import assets_below, filed_as
+from comity.node.store.head_names import filed_as
+from comity.node.store.queries import assets_below
 from comity.protocol.editions import Edition
 from comity.protocol.execution import Actuation, Intent
 from comity.protocol.extracts import ORCHESTRATOR, extract_of, source_of

@@ -32,7 +32,7 @@ from comity.attestation.authority.signing import key_problem
 from comity.attestation.bundles.roots import Roots
 from comity.node.home.address import ADDRESSES, ADDRESSES_MAX, dial_address, dial_addresses
 from comity.node.home.owner_files import PUBLIC, read_file, write_file
-from comity.node.store.port import coalition_of
+from comity.node.store.rows import coalition_of
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.governance import Epoch, Member, NodeCertificate, PublicKey

@@ -17,7 +17,7 @@ from comity.attestation.machines.holdings import Holdings
 from comity.node.core.coalitions import BaseCore
 from comity.node.core.crossed import crossed_into, key_of
 from comity.node.core.heads import standing_heads
-from comity.node.store.port import Store
+from comity.node.store.queries import Store
 from comity.protocol.contradictions import slot_of
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation, Observation, Verification

@@ -20,7 +20,8 @@ from comity.node.core.outgoing import Outgoing
 from comity.node.core.reach import Reach
 from comity.node.core.unsettled import Unsettled
 from comity.node.store.agent_requests import AgentRequests
-from comity.node.store.port import Store, about_of_all, launch_subject, slot_subject
+from comity.node.store.queries import Store, about_of_all
+from comity.node.store.rows import launch_subject, slot_subject
 from comity.protocol.contradictions import Slot, slot_of
 from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord

@@ -61,7 +61,8 @@ from comity.node.core.pending_approvals import AskedOfPeople
 from comity.node.core.restored import Restored
 from comity.node.core.verified_feed import VerifiedFeed, collecting_later
 from comity.node.store.head_names import is_for_all
-from comity.node.store.port import Head, Store, about_of_all, launch_subject, slot_subject
+from comity.node.store.queries import Store, about_of_all
+from comity.node.store.rows import Head, launch_subject, slot_subject
 from comity.protocol.contradictions import slot_of
 from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord, decode_record

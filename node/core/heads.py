@@ -18,7 +18,8 @@ from dataclasses import replace
 from comity.attestation.machines.aftermath import standing_version
 from comity.attestation.machines.holdings import Holdings
 from comity.node.store.head_names import PREVIEWS, filed_as, names_raised
-from comity.node.store.port import Head, Store
+from comity.node.store.queries import Store
+from comity.node.store.rows import Head
 from comity.protocol.execution import Actuation, Intent, ItemClass, LaunchTicket, Permit
 from comity.protocol.governance import Credential
 from comity.protocol.identifiers import PRODUCTION

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from comity.node.store.port import Head
+from comity.node.store.rows import Head
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.frames import AskFrame, encode_frame
 from comity.protocol.notices import SlotHead

@@ -17,7 +17,8 @@ from comity.attestation.judgement.tally import Undecided, VoteRecord, countable,
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.pursuit import UNDECIDED, Pursuit, Standing, pause_after
 from comity.node.core.intent_state import decode_state
-from comity.node.store.port import IntentRow, Store, about_of_all
+from comity.node.store.queries import Store, about_of_all
+from comity.node.store.rows import IntentRow
 from comity.protocol.execution import Ask, Intent, Permit, Refusal, Vote
 from comity.protocol.governance import NodeCertificate
 from comity.protocol.outcome import Cause, Need, union

@@ -10,7 +10,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from comity.node.store.port import QUERY_ROWS_MAX, Store
+from comity.node.store.queries import Store
+from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.limits import ASK_AGE_S_MAX
 from comity.protocol.verified import AnyRecord

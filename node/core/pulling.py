@@ -11,7 +11,7 @@ from typing import Final
 from comity import __version__
 from comity.node.core.batches import next_portion
 from comity.node.core.core import Core
-from comity.node.store.port import Cursor
+from comity.node.store.rows import Cursor
 from comity.protocol.frames import FeedFrame, PageFrame, encode_frame
 
 READ_BY: Final = 2

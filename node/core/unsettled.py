@@ -8,7 +8,7 @@ from typing import Final
 
 from comity.attestation.judgement.reporting_rights import is_report
 from comity.attestation.machines.holdings import Holdings
-from comity.node.store.port import Store
+from comity.node.store.queries import Store
 from comity.protocol.execution import Actuation
 from comity.protocol.state import TAKING_BACK
 from comity.protocol.verified import AnyRecord, VerifiedRecord

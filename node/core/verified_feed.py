@@ -21,7 +21,8 @@ from typing import Final
 
 from comity.attestation.authority.authoring import Author
 from comity.node.store.notes import VerifiedMark
-from comity.node.store.port import Store, signature_bytes
+from comity.node.store.queries import Store
+from comity.node.store.rows import signature_bytes
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from comity.node.core.core import Core
 from comity.node.store.agent_requests import AgentRequests
-from comity.node.store.port import DAY_S
+from comity.node.store.rows import DAY_S
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.extracts import extract_of, source_of
 from comity.protocol.governance import Credential, Suspension

@@ -24,7 +24,8 @@ from comity.node.facts.permit_use import is_stopped
 from comity.node.facts.revocations import state_of
 from comity.node.facts.standings import standing_of
 from comity.node.messages.sentences import NOT_COUNTED, cause_sentence
-from comity.node.store.port import QUERY_ROWS_MAX, about_of_all
+from comity.node.store.queries import about_of_all
+from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Intent, Observation
 from comity.protocol.governance import Credential, PublicKey

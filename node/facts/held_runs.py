@@ -9,7 +9,8 @@ import msgspec
 
 from comity.node.client.forms import TermForm
 from comity.node.core.core import Core
-from comity.node.store.port import RunRow, Store
+from comity.node.store.queries import Store
+from comity.node.store.rows import RunRow
 from comity.protocol.errors import StoreError
 from comity.protocol.identifiers import PRODUCTION
 

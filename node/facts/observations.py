@@ -9,7 +9,7 @@ import msgspec
 
 from comity.node.client.forms import TermForm
 from comity.node.core.core import Core
-from comity.node.store.port import Observation
+from comity.node.store.rows import Observation
 from comity.protocol.encoding import decode, encode
 from comity.protocol.errors import DecodeError, StoreError
 from comity.protocol.governance_state import GovernanceState

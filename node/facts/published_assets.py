@@ -10,8 +10,9 @@ from comity.node.core.heads import standing
 from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.facts.versions import lineage_problem
 from comity.node.messages.terms import governance_form
-from comity.node.store.head_names import filed_as, heads_by_asset
-from comity.node.store.port import Head
+from comity.node.store.head_names import filed_as
+from comity.node.store.queries import heads_by_asset
+from comity.node.store.rows import Head
 from comity.protocol.execution import Actuation
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.verified import VerifiedRecord

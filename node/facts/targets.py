@@ -11,7 +11,7 @@ from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import asset_id
 from comity.node.facts.unnamed_runs import usual_realm
-from comity.node.store.port import Head
+from comity.node.store.rows import Head
 from comity.protocol.identifiers import DIGEST_BYTES
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from comity.attestation.judgement.claims import PermittedItem, permitted_items
 from comity.node.client.lineage_forms import DatasetForm
 from comity.node.core.intent_state import decode_state
 from comity.node.formats.facts import URN, Json, Records, governance, told
-from comity.node.store.port import Store
+from comity.node.store.queries import Store
 from comity.protocol.contradictions import Slot
 from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Actuation, Intent, ItemClass, Permit, Start, Verification

@@ -22,8 +22,8 @@ from typing import Final
 
 from comity.attestation.machines.releasing import RELEASED_TO
 from comity.node.clock import SystemClock
-from comity.node.store.port import log_of
 from comity.node.store.pruning import PrunedStore
+from comity.node.store.rows import log_of
 from comity.protocol.bundle import closure
 from comity.protocol.encoding import Form
 from comity.protocol.envelope import SignedRecord

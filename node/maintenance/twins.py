@@ -28,7 +28,7 @@ from comity.node.intents.deciding import decisions, filing
 from comity.node.intents.work import actuations, starts
 from comity.node.intents.work.reports import checked
 from comity.node.messages.terms import cause_form
-from comity.node.store.port import QUERY_ROWS_MAX
+from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.execution import Actuation, Intent, ItemClass, Observation, Permit, Start, Verification
 from comity.protocol.records import decode_body
 from comity.protocol.spelling import column_as_written

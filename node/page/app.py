@@ -41,7 +41,7 @@ from comity.node.page.ancestors import ancestors
 from comity.node.page.decision_days import DecisionDays
 from comity.node.page.events import EventStream
 from comity.node.page.sessions import Session, Sessions
-from comity.node.store.port import DAY_S
+from comity.node.store.rows import DAY_S
 from comity.node.views import agents as agent_views
 from comity.node.views import node_state as views
 from comity.node.views import uses as asset_uses

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 from comity.node.core.core import Core
-from comity.node.store.port import DAY_S
+from comity.node.store.rows import DAY_S
 from comity.node.views.node_state import outcome_of
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError

@@ -1,5 +1,5 @@
-"""The store's interface, and its SQLite implementation.
+"""The data that a node keeps, in one SQLite file for each coalition.
 
-Begin with `port`, which says what a store has to do. `tables` has the schema, and `upgrade` the way from older
-schemas. The rows of `by_asset` follow from records, and `notes` are what a node keeps for itself.
+Begin with `queries`, which has all that a node reads and writes. `tables` has the schema, and `upgrade` the way from
+older schemas. `history`, `snapshot` and `pruning` work on a store from outside of its node.
 """

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from comity.node.store.notes import TableRow
-from comity.node.store.port import Filed
+from comity.node.store.rows import Filed
 from comity.protocol.execution import Actuation, Intent
 
 FILED_KINDS: Final = ("intent", "actuation")

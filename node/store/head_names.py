@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Final
 
-from comity.node.store.port import Head, Store
+from comity.node.store.rows import Head
 from comity.protocol.identifiers import PRODUCTION
 
 PREVIEWS: Final = "preview"
 """The name for all previews together. No realm has this name, because names of previews continue with a slash."""
-_PAGE: Final = 64
-"""Heads that are read at once to find names. The further partitions of the last asset are skipped."""
 
 
 def filed_as(asset: str, realm: str) -> str:
@@ -25,19 +22,6 @@ def names_raised(asset: str, realm: str) -> tuple[str, ...]:
     The head of all previews tells which generations are used.
     """
     return (asset,) if realm == PRODUCTION else (filed_as(asset, realm), filed_as(asset, PREVIEWS))
-
-
-def assets_below(store: Store, domain: str, coalition: bytes) -> Iterator[str]:
-    """All names below a trust domain that have heads, in their order."""
-    after = ""
-    while page := store.heads_below(domain, coalition, limit=_PAGE, after=after):
-        yield from dict.fromkeys(head.asset for head in page)
-        after = page[-1].asset
-
-
-def heads_by_asset(store: Store, domain: str, coalition: bytes) -> Iterator[list[Head]]:
-    """All heads of each asset below a trust domain."""
-    return (store.heads(name, coalition=coalition) for name in assets_below(store, domain, coalition))
 
 
 def is_for_all(head: Head) -> bool:

@@ -10,11 +10,7 @@ import uuid
 from pathlib import Path
 from typing import Final
 
-import structlog
-
 from comity.protocol.errors import StoreError
-
-log = structlog.get_logger("comity.node")
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
@@ -60,6 +56,10 @@ def boot(file: Path = _BOOT_ID) -> str:
         # A container engine may hide the file behind an empty one, which would look the same after every start.
         return str(uuid.UUID(file.read_text(encoding="ascii").strip()))
     except (OSError, ValueError) as exc:
+        # The doctor and the audit import the store, and also run without the packages of a node.
+        import structlog
+
+        log = structlog.get_logger("comity.node")
         log.warning("boot_unknown", file=str(file), detail=str(exc))
         return secrets.token_hex()
 

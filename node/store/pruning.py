@@ -16,8 +16,8 @@ from typing import Final, Self
 
 from comity.node.store.history import PRUNED
 from comity.node.store.lock import StoreInUseError
+from comity.node.store.queries import Store
 from comity.node.store.rows import record_of
-from comity.node.store.sqlite import SqliteStore
 from comity.node.store.statements import ABOUT, RECORD, narrowed
 from comity.node.store.translated_errors import TranslatedErrors
 from comity.protocol.envelope import SignedRecord
@@ -68,7 +68,7 @@ class PrunedStore:
         self.is_free = True
         with self._translated, ExitStack() as undo:
             try:
-                undo.enter_context(closing(SqliteStore(path)))
+                undo.enter_context(closing(Store(path)))
             except StoreInUseError:
                 self.is_free = False
             self._connection = undo.enter_context(closing(sqlite3.connect(path, isolation_level=None)))

@@ -1,20 +1,290 @@
-"""Records and withheld data as rows of a store's `tables`."""
+"""The values that a store takes and returns, its bounds and keys, and how a record is kept in a row."""
 
 from __future__ import annotations
 
-from typing import Any, Final
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
 
 import msgspec
 
-from comity.node.store.port import WITHHELD_BYTES_MAX, Filed, Withheld, coalition_of, log_of, signature_bytes
-from comity.protocol.encoding import decode_plain, decode_value
-from comity.protocol.envelope import Signature, SignedRecord, assemble
-from comity.protocol.errors import DecodeError, StoreError
-from comity.protocol.limits import RECORD_BYTES_MAX
+from comity.protocol.encoding import Form, decode_plain, decode_value, encode, pack
+from comity.protocol.envelope import Header, Signature, SignedRecord, assemble
+from comity.protocol.errors import DecodeError, LocalProtocolError, StoreError
+from comity.protocol.identifiers import sha256
+from comity.protocol.kinds import Log
+from comity.protocol.limits import ITEMS_MAX, RECORD_BYTES_MAX
 
+INCARNATION_BYTES: Final = 16
+"""Random bytes of an incarnation. Two equal incarnations are practically impossible, without a registry."""
+QUERY_ROWS_MAX: Final = 1_000
+"""Rows of one answer: about 1 MiB of ordinary records, read in some 50 ms. Ask for the next page to get more."""
+DAY_S: Final = 86_400
+"""Seconds of a day, by which `decisions_by_day` counts."""
+STATUSES_MAX: Final = 16
+"""Statuses that one query may name: a node has fewer."""
+OBSERVATIONS_MAX: Final = 10_000
+"""Observations that a store keeps: some ten reasons for each of a thousand assets."""
+WITHHELD_BYTES_MAX: Final = 1_048_576
+"""Bytes of the values in one withheld row, in canonical form. The limit is that of a body: a row is read as a whole."""
+
+FormT = TypeVar("FormT", bound=Form)
 Row = tuple[Any, ...]
 _SIGNATURES: Final[Any] = tuple[tuple[bytes, str, bytes], ...]
 _WITHHELD: Final = ("intent", "asset", "partition", "obligation", "column", "rows", "values")
+
+
+@dataclass(frozen=True, slots=True)
+class FeedPage:
+    """A part of the feed.
+
+    Attributes:
+        records: in the order of their arrival here.
+        next: the position after which the next page begins.
+        end: the last position in the feed. If a cursor lies beyond it, the store has lost its newest records since:
+            go back to 0.
+    """
+
+    records: tuple[SignedRecord, ...]
+    next: int
+    end: int
+
+
+@dataclass(frozen=True, slots=True)
+class Cursor:
+    """The position up to which a peer's feed was read.
+
+    Attributes:
+        incarnation: the incarnation of the peer's store. If it has changed, positions are invalid: go back to 0.
+        position: the last position that was read.
+    """
+
+    incarnation: bytes
+    position: int
+
+
+@dataclass(frozen=True, slots=True)
+class Filed:
+    """A record as the store keeps it. It was checked when it was stored, and is not checked again.
+
+    Attributes:
+        place: grows in the order in which records were stored.
+        at: the time that the record states.
+        body: None if it was erased, or has not arrived.
+    """
+
+    place: int
+    id: bytes
+    kind: str
+    member: str
+    at: int
+    header: bytes
+    body: bytes | None
+
+    def read(self, form: type[FormT]) -> FormT | None:
+        """The body; None if it is missing, sealed, or of another form."""
+        return _read(self.body or b"", form)
+
+    def read_header(self) -> Header | None:
+        return _read(self.header, Header)
+
+    def has_outcome(self, outcome: str) -> bool:
+        header = self.read_header()
+        return header is not None and header.outcome == outcome
+
+
+def _read(data: bytes, form: type[FormT]) -> FormT | None:
+    try:
+        return msgspec.msgpack.decode(data, type=form)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
+
+
+@dataclass(frozen=True, slots=True)
+class IntentRow:
+    """The state of one of this node's intents. It is not shared with other nodes.
+
+    Attributes:
+        intent: id of the intent record.
+        run, step: the run and the step that asked for the intent.
+        dedup: equal for intents that ask for the same work. The node decides what is compared.
+        status: a word that the node chooses.
+        state: the node's working state, opaque here.
+        updated: whole seconds since 1970.
+    """
+
+    intent: bytes
+    run: str
+    step: str
+    dedup: bytes
+    status: str
+    state: bytes
+    updated: int
+
+
+@dataclass(frozen=True, slots=True)
+class RunRow:
+    """The state of an orchestrator's run, or of a run together with an intent. It is not shared with other nodes.
+
+    Attributes:
+        intent: id of the intent record; empty in the row of the run itself.
+        same: equal for runs that wait for the same decision. The node decides what is compared.
+        state: the node's working state, opaque here.
+        updated: whole seconds since 1970.
+    """
+
+    run: str
+    intent: bytes = b""
+    same: bytes = b""
+    state: bytes = b""
+    updated: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Head:
+    """The newest promoted actuation of a slot that this node knows, its own or a partner's."""
+
+    coalition: bytes
+    asset: str
+    partition: str
+    generation: int
+    actuation: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Withheld:
+    """Data that an obligation kept out of an output. It stays on this node: no record, feed or bundle contains it."""
+
+    intent: bytes
+    asset: str
+    obligation: str
+    column: str
+    rows: int
+    values: tuple[str, ...] = ()
+    partition: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """How often one reason would have counted against an asset under observation. It stays on this node.
+
+    Attributes:
+        reason: the node decides what makes two reasons equal.
+        state: the node's working state, opaque here.
+        updated: whole seconds since 1970.
+    """
+
+    asset: str
+    reason: str
+    state: bytes
+    updated: int
+
+
+def coalition_of(record: SignedRecord) -> bytes:
+    """The coalition that a record belongs to. The id of a genesis is also the id of its coalition."""
+    return record.header.coalition if record.header.coalition is not None else record.id
+
+
+def log_of(record: SignedRecord) -> Log:
+    """The log that a record is kept in. Adverse records of every kind are kept in the governance log."""
+    return record.kind.log_of(record.header.outcome)
+
+
+def round_slot(kind: str, coalition: bytes, intent: bytes, t: int) -> bytes:
+    """The key for which the store keeps only one vote, or only one ask, of this node."""
+    return sha256(pack([kind, coalition, intent, t]))
+
+
+def start_slot(coalition: bytes, permit: bytes, asset: str, partition: str, attempt: int) -> bytes:
+    """The key for which the store keeps only one start."""
+    return sha256(pack(["start", coalition, permit, asset, partition, attempt]))
+
+
+def slot_subject(coalition: bytes, member: str, asset: str, partition: str, generation: int) -> bytes:
+    """The subject under which the promoted actuations of a slot are filed.
+
+    It is longer than any subject in a header.
+    """
+    return b"slot" + sha256(pack([coalition, member, asset, partition, generation]))
+
+
+def launch_subject(coalition: bytes, member: str, ticket: bytes) -> bytes:
+    """The subject under which the first intents of the runs under a launch ticket are filed.
+
+    It is longer than any subject in a header.
+    """
+    return b"launch" + sha256(pack([coalition, member, ticket]))
+
+
+def require_kind(record: SignedRecord, kind: str) -> None:
+    """Check that a record has the expected kind.
+
+    Raises:
+        LocalProtocolError: the record has another kind.
+    """
+    if record.header.kind != kind:
+        raise LocalProtocolError(f"a record of kind {record.header.kind} where a {kind} is kept")
+
+
+def require_erasable(record: SignedRecord) -> None:
+    """Check that the body of a record may be erased. Bodies that a quorum's state rests on are kept.
+
+    Raises:
+        LocalProtocolError: records of its kind keep their body.
+    """
+    if not record.kind.erasable:
+        raise LocalProtocolError(f"a record of kind {record.header.kind} keeps its body")
+
+
+def signature_bytes(record: SignedRecord) -> bytes:
+    """The signatures of a record as a store keeps them."""
+    return pack([[s.key, s.suite, s.value] for s in record.signatures])
+
+
+def cut_page(found: Iterable[tuple[int, SignedRecord]], after: int, end: int, bytes_max: int) -> FeedPage:
+    """A page with as many of the found records as fit into `bytes_max` bytes, but at least one if there is one.
+
+    It reads at most one record more than it returns.
+    """
+    records: list[SignedRecord] = []
+    position, size = after, 0
+    for arrival, record in found:
+        size += len(record.encoded())
+        if records and size > bytes_max:
+            break
+        records.append(record)
+        position = arrival
+    # More records may have arrived since `end` was read. A cursor beyond the end does not change it.
+    return FeedPage(records=tuple(records), next=position, end=max(end, position) if records else end)
+
+
+def withheld_bytes(row: Withheld) -> bytes:
+    """The values of a withheld row, in canonical bytes.
+
+    Raises:
+        LocalProtocolError: more than `ITEMS_MAX` values or `WITHHELD_BYTES_MAX` bytes, or one text too long.
+    """
+    packed = encode(list(row.values))
+    if len(row.values) > ITEMS_MAX or len(packed) > WITHHELD_BYTES_MAX:
+        raise LocalProtocolError(
+            f"{len(row.values)} withheld values of {len(packed)} bytes; "
+            f"at most {ITEMS_MAX} of {WITHHELD_BYTES_MAX} are kept"
+        )
+    return packed
+
+
+def wanted_statuses(status: Collection[str] | None) -> tuple[str, ...] | None:
+    """The statuses of a query, each once.
+
+    Raises:
+        LocalProtocolError: more than `STATUSES_MAX`.
+    """
+    if status is None:
+        return None
+    wanted = tuple(sorted(set(status)))
+    if len(wanted) > STATUSES_MAX:
+        raise LocalProtocolError(f"{len(wanted)} statuses in one query; at most {STATUSES_MAX} are allowed")
+    return wanted
 
 
 def record_values(
@@ -81,3 +351,8 @@ def withheld_of(row: Row) -> Withheld:
         return msgspec.convert(dict(zip(_WITHHELD, (*known, values), strict=True)), Withheld)
     except (DecodeError, msgspec.ValidationError) as exc:
         raise StoreError(f"what was withheld from {row[1]!r} is damaged in the store: {exc}") from exc
+
+
+def columns_of(row: Any) -> dict[str, Any]:
+    """The fields of one of the dataclasses above, by name."""
+    return {name: getattr(row, name) for name in row.__slots__}

@@ -5,6 +5,7 @@ A parameter has the name of its column. `{}` is the place of optional conditions
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Mapping
 from functools import cache
 from typing import Final
@@ -140,9 +141,13 @@ def narrowed(query: str, given: Mapping[str, object], *conditions: str) -> str:
     return query.format("".join(f" AND {each}" for each in (*equal, *conditions)))
 
 
+def write(connection: sqlite3.Connection, table: str, columns: Mapping[str, object]) -> None:
+    """Write a row, or replace the row with the same key."""
+    connection.execute(_replacing(table, *columns), tuple(columns.values()))
+
+
 @cache
-def saving(table: str, *columns: str) -> str:
-    """The statement that writes a row, or replaces the row with the same key. Its parameters are the columns."""
+def _replacing(table: str, *columns: str) -> str:
     names = ", ".join(f'"{name}"' for name in columns)
     return f"REPLACE INTO {table} ({names}) VALUES ({', '.join('?' * len(columns))})"  # noqa: S608  # our names
 

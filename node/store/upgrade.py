@@ -9,17 +9,18 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec.structs import asdict
 
-from comity.node.store import notes
+from comity.node.store import notes, statements
 from comity.node.store.by_asset import InputRow, rows_of
 from comity.node.store.head_names import names_raised
-from comity.node.store.port import INCARNATION_BYTES, Filed, Head, Store
+from comity.node.store.rows import INCARNATION_BYTES, Filed, Head, columns_of, record_of
 from comity.node.store.tables import BY_ASSET, HEADS_BY_REALM, SCHEMA, definitions
 from comity.protocol.encoding import pack
-from comity.protocol.errors import DecodeError, StoreError
+from comity.protocol.errors import StoreError
 from comity.protocol.execution import Actuation
 from comity.protocol.identifiers import PRODUCTION, sha256
-from comity.protocol.records import decode_body
+from comity.protocol.records import decoded
 
 TELL_EVERY_S: Final = 5.0
 CACHE_KIB: Final = 65_536
@@ -50,7 +51,7 @@ def require_schema(path: Path, schema: str) -> None:
         )
 
 
-def upgrade(connection: sqlite3.Connection, store: Store, schema: int, tell: Callable[[int], object]) -> None:
+def upgrade(connection: sqlite3.Connection, schema: int, tell: Callable[[int], object]) -> None:
     """Add the tables that an older schema lacks, and fill them.
 
     The caller has begun a transaction. If the process ends before the commit, the store stays as it was.
@@ -64,10 +65,10 @@ def upgrade(connection: sqlite3.Connection, store: Store, schema: int, tell: Cal
     for definition in definitions(schema):
         connection.execute(definition)
     if schema < HEADS_BY_REALM:
-        _file_heads_by_realm(connection, store)
+        _file_heads_by_realm(connection)
     if schema < BY_ASSET:
-        _file_by_asset(connection, store, tell)
-        _move_notes(connection, store)
+        _file_by_asset(connection, tell)
+        _move_notes(connection)
     connection.execute(f"PRAGMA cache_size={usual_cache}")
     tell(100)
 
@@ -75,7 +76,7 @@ def upgrade(connection: sqlite3.Connection, store: Store, schema: int, tell: Cal
 # To schema 3
 
 
-def _file_heads_by_realm(connection: sqlite3.Connection, store: Store) -> None:
+def _file_heads_by_realm(connection: sqlite3.Connection) -> None:
     """Give each realm its own heads. Before, a preview replaced the head of production.
 
     The head of production is the version that the first preview replaced. A head whose record is not held stays.
@@ -83,7 +84,7 @@ def _file_heads_by_realm(connection: sqlite3.Connection, store: Store) -> None:
     rows = connection.execute('SELECT asset, coalition, "partition", actuation FROM heads').fetchall()
     for name, coalition, partition, newest in rows:
         asset = name.rpartition("\0")[2]
-        versions = list(_back_to_production(store, newest))
+        versions = list(_back_to_production(connection, newest))
         if not versions or versions[0][2] == PRODUCTION:
             continue
         if name == asset:
@@ -93,36 +94,36 @@ def _file_heads_by_realm(connection: sqlite3.Connection, store: Store) -> None:
             del versions[1:]
         for generation, made, realm in versions:
             for filed in names_raised(asset, realm):
-                store.raise_head(Head(coalition, filed, partition, generation, made))
+                head = Head(coalition, filed, partition, generation, made)
+                connection.execute(statements.RAISE_HEAD, columns_of(head))
 
 
-def _back_to_production(store: Store, newest: bytes | None) -> Iterator[tuple[int, bytes, str]]:
+def _back_to_production(
+    connection: sqlite3.Connection, newest: bytes | None
+) -> Iterator[tuple[int, bytes, str]]:
     """A version and the earlier ones, back to the first version of production: generation, id, realm."""
     realm = ""
     while newest is not None and realm != PRODUCTION:
-        record = next(iter(store.get([newest])), None)
-        try:
-            body = decode_body(record) if record is not None else None
-        except DecodeError:
+        row = connection.execute(statements.RECORD, {"id": newest}).fetchone()
+        made = decoded(record_of(row), Actuation) if row is not None else None
+        if made is None:
             return
-        if record is None or not isinstance(body, Actuation):
-            return
-        realm = record.header.realm
-        yield body.generation, record.id, realm
-        newest = body.previous
+        realm = made.record.header.realm
+        yield made.body.generation, made.id, realm
+        newest = made.body.previous
 
 
 # To schema 5
 
 
-def _file_by_asset(connection: sqlite3.Connection, store: Store, tell: Callable[[int], object]) -> None:
+def _file_by_asset(connection: sqlite3.Connection, tell: Callable[[int], object]) -> None:
     """Fill the tables of `by_asset`, and remove the rows of `subjects` that stood in for them."""
     (last,) = connection.execute("SELECT max(row) FROM records").fetchone()
     told = time.monotonic()
     for coalition, *columns in connection.execute(_TO_FILE):
         record = Filed(*columns)
         for row in rows_of(record):
-            store.save(row)
+            statements.write(connection, row.table, asdict(row))
             if isinstance(row, InputRow) and row.promoted:
                 used = b"used" + sha256(pack([coalition, row.version]))
                 connection.execute("DELETE FROM subjects WHERE subject = ? AND row = ?", (used, row.row))
@@ -141,22 +142,24 @@ class _Failure(msgspec.Struct):
     codes: list[str]
 
 
-def _move_notes(connection: sqlite3.Connection, store: Store) -> None:
+def _move_notes(connection: sqlite3.Connection) -> None:
     """Move all that is no cursor from `cursors` into the tables of `notes`."""
     for name, coalition, value, position in connection.execute("SELECT * FROM cursors"):
         try:
-            rows = _notes_in(store, name, coalition, value, position)
+            rows = _notes_in(connection, name, coalition, value, position)
         except msgspec.DecodeError as exc:
             raise StoreError(
                 f"the row {name!r} of the table of cursors is damaged in the store: {exc}"
             ) from exc
         for row in rows:
-            store.save(row)
+            statements.write(connection, row.table, asdict(row))
     # The name of a peer is a URI, perhaps followed by a number.
     connection.execute("DELETE FROM cursors WHERE peer NOT LIKE 'spiffe://%' OR peer LIKE '% lost records'")
 
 
-def _notes_in(store: Store, name: str, coalition: bytes, value: bytes, position: int) -> list[notes.TableRow]:
+def _notes_in(
+    connection: sqlite3.Connection, name: str, coalition: bytes, value: bytes, position: int
+) -> list[notes.TableRow]:
     """The notes that a row of `cursors` stood for. `value` is its column `incarnation`."""
     rows: list[notes.TableRow] = []
     match name.split(" ", 4):
@@ -179,9 +182,11 @@ def _notes_in(store: Store, name: str, coalition: bytes, value: bytes, position:
             rows = [notes.Dataset(realm, asset, partition, place["namespace"], place["name"])]
         case ["openlineage", "sent"]:
             sent = msgspec.json.decode(value, type=dict[str, int])
-            rows = [notes.Outbox(coalition, sent["records"], sent["failures"], _failures(store, coalition))]
+            rows = [
+                notes.Outbox(coalition, sent["records"], sent["failures"], _failures(connection, coalition))
+            ]
         case ["openlineage", "failure", remainder]:
-            step, newest = msgspec.json.decode(value, type=_Failure), _failures(store, coalition) - 1
+            step, newest = msgspec.json.decode(value, type=_Failure), _failures(connection, coalition) - 1
             number = newest - (newest - int(remainder)) % _FAILURES_KEPT
             rows = [
                 notes.Failure(coalition, number, step.after, step.at, pack(step.starts), pack(step.codes))
@@ -191,7 +196,8 @@ def _notes_in(store: Store, name: str, coalition: bytes, value: bytes, position:
     return rows
 
 
-def _failures(store: Store, coalition: bytes) -> int:
+def _failures(connection: sqlite3.Connection, coalition: bytes) -> int:
     """The number of failed steps that the outbox has ever had."""
-    counted = store.cursor("openlineage failures", coalition)
-    return msgspec.json.decode(counted.incarnation, type=int) if counted is not None else 0
+    key = {"peer": "openlineage failures", "coalition": coalition}
+    row = connection.execute(statements.CURSOR, key).fetchone()
+    return msgspec.json.decode(row[0], type=int) if row is not None else 0

@@ -7,8 +7,8 @@ docs/metrics.md explains each series to operators.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Final, Protocol, runtime_checkable
+from collections.abc import Mapping
+from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector
 
@@ -59,13 +59,6 @@ class Level:
             self._gauge.labels(word).set(values[word])
 
 
-@runtime_checkable
-class Committing(Protocol):
-    """A store that tells how many seconds each commit took."""
-
-    committed: Callable[[float], object]
-
-
 class Metrics:
     """All series of one node. Any thread may count."""
 
@@ -77,11 +70,6 @@ class Metrics:
         self._roads(registry)
         self._machinery(registry)
         self._levels(registry)
-
-    def time_commits(self, store: object) -> None:
-        """Time the commits of a store that reports how long they take. A store in memory does not."""
-        if isinstance(store, Committing):
-            store.committed = self.commit_seconds.observe
 
     def _deciding(self, registry: CollectorRegistry) -> None:
         self.decisions = Tally(

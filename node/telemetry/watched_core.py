@@ -18,7 +18,7 @@ from comity.attestation.machines.voter import AskArrived
 from comity.node.clock import Clock
 from comity.node.core.core import Core
 from comity.node.core.identity import Identity
-from comity.node.store.port import Store
+from comity.node.store.queries import Store
 from comity.node.telemetry.metrics import Metrics
 from comity.protocol.editions import Edition
 from comity.protocol.encoding import encode

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
-from comity.node.store.head_names import assets_below, heads_by_asset
-from comity.node.store.port import QUERY_ROWS_MAX
+from comity.node.store.queries import assets_below, heads_by_asset
+from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.node.views.node_state import credentials
 from comity.protocol.envelope import SignedRecord
 

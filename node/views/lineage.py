@@ -21,7 +21,7 @@ from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_into
 from comity.node.facts.revocations import marks_of
 from comity.node.messages.terms import governance_form, obligation_form
-from comity.node.store.port import Head
+from comity.node.store.rows import Head
 from comity.protocol.bundle import close, dependencies
 from comity.protocol.errors import VerificationError
 from comity.protocol.execution import Actuation, Intent, Observation, Permit, Vote

@@ -18,7 +18,7 @@ from comity.node.client.problems import Refused
 from comity.node.client.selections import LEFT_OUT_MAX, Listed, Selection
 from comity.node.core.core import Core
 from comity.node.facts.fair_shares import age_of, fair_share, newest_of_each
-from comity.node.store.port import QUERY_ROWS_MAX
+from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import DIGEST_BYTES, pattern_matches, pattern_within

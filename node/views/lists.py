@@ -19,10 +19,9 @@ from comity.node.views import owner_statements, waiting_list
 from comity.node.views.listings import Filter, page_of_records, page_of_rows, place_of
 from comity.node.views.releases import releases as copies_agreed
 from comity.protocol.envelope import SignedRecord
-from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Actuation, Intent
 from comity.protocol.identifiers import pattern_within, sha256
-from comity.protocol.records import decode_body
+from comity.protocol.records import decode_body, decoded
 from comity.protocol.verified import AnyRecord, Decision, VerifiedRecord, is_decision
 
 if TYPE_CHECKING:
@@ -88,12 +87,8 @@ def _may_be_wanted(intent: SignedRecord, chosen: Filter) -> bool:
     """Whether an intent is about wanted assets. This reads the record without a check of its signature."""
     if not chosen.pattern:
         return True
-    try:
-        body: Any = decode_body(intent)
-    except DecodeError:
-        # The body was erased, or has not arrived.
-        return False
-    return isinstance(body, Intent) and chosen.of_assets(group.asset for group in body.classes)
+    asked = decoded(intent, Intent)
+    return asked is not None and chosen.of_assets(group.asset for group in asked.body.classes)
 
 
 def _was_wanted(

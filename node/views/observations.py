@@ -28,7 +28,7 @@ from comity.node.messages.catalogue import page_for
 from comity.node.messages.escaping import word
 from comity.node.messages.remedies import completed
 from comity.node.messages.sentences import with_columns
-from comity.node.store.port import Observation
+from comity.node.store.rows import Observation
 from comity.protocol.errors import ConfigError
 from comity.protocol.governance import Credential
 from comity.protocol.identifiers import pattern_matches

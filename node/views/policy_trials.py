@@ -37,8 +37,9 @@ from comity.node.facts.assets import columns_listed, governance_in
 from comity.node.facts.causes_shown import causes_shown
 from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.messages.terms import obligation_form
-from comity.node.store.head_names import filed_as, heads_by_asset
-from comity.node.store.port import Head
+from comity.node.store.head_names import filed_as
+from comity.node.store.queries import heads_by_asset
+from comity.node.store.rows import Head
 from comity.node.views.vote_workings import case_behind, missing_behind
 from comity.protocol.encoding import Form, decode
 from comity.protocol.envelope import SignedRecord

@@ -13,7 +13,8 @@ from comity.node.core.heads import standing
 from comity.node.facts.entitlements import credential_of
 from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.messages.copy_causes import copy_lacks
-from comity.node.store.head_names import filed_as, heads_by_asset
+from comity.node.store.head_names import filed_as
+from comity.node.store.queries import heads_by_asset
 from comity.node.views.node_state import intent_row
 from comity.protocol.execution import Actuation, Intent
 from comity.protocol.verified import VerifiedRecord

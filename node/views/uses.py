@@ -20,7 +20,7 @@ from comity.node.core.crossed import key_of
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.observations import seen_in
 from comity.node.facts.targets import target_of
-from comity.node.store.port import Filed
+from comity.node.store.rows import Filed
 from comity.protocol.contradictions import slot_of
 from comity.protocol.execution import Actuation, Intent, ItemClass, Observation, Vote
 from comity.protocol.governance import Credential

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from graphlib import TopologicalSorter
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from comity.attestation.judgement.claims import permitted_classes
 from comity.node.client.plain_values import plain_term
@@ -32,7 +32,7 @@ from comity.node.facts.targets import ID_DIGITS_MIN, is_whole_id, named_by_id, p
 from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.messages.terms import cause_form
 from comity.node.store.head_names import filed_as
-from comity.node.store.port import Head
+from comity.node.store.rows import Head
 from comity.node.views import node_state as views
 from comity.node.views.listings import newest_stored
 from comity.node.views.releases import copies_lacking
@@ -40,9 +40,8 @@ from comity.node.views.waiting_list import unasked
 from comity.node.views.wrong_versions import wrong_version
 from comity.protocol.column_classes import column_key
 from comity.protocol.envelope import SignedRecord
-from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Actuation, Intent, Permit, Start, Verification
-from comity.protocol.records import decode_body
+from comity.protocol.records import decoded
 from comity.protocol.spelling import column_spelled
 from comity.protocol.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
 
@@ -350,16 +349,10 @@ def _newest_asking(core: Core, asset: str, partition: str | None) -> set[bytes]:
 
 
 def _makes(record: SignedRecord, asset: str, partition: str) -> bool:
-    intent = _unverified(record)
-    groups = intent.classes if intent is not None else ()
+    """This reads the intent without a check of its signature."""
+    intent = decoded(record, Intent)
+    groups = intent.body.classes if intent is not None else ()
     return any(group.asset == asset and group.index_of(partition) is not None for group in groups)
-
-
-def _unverified(record: SignedRecord) -> Intent | None:
-    """The body of a stored intent, to choose what to verify; None if it was erased, or has not arrived."""
-    with contextlib.suppress(DecodeError):
-        return cast("Intent", decode_body(record))
-    return None
 
 
 def _is_governed(core: Core, asset: str) -> bool:
@@ -374,7 +367,8 @@ def _not_found(core: Core, name: str) -> Refused:
         if core.observed().patterns:
             hint = f"a run under observation has none, see `comity observe report`; {hint}"
         return Refused("not_found", f"no intent of run {name} is known here", 404, hint)
-    newest = list(filter(None, map(_unverified, newest_stored(core, ("intent",), NEAR_AMONG_MAX))))
+    stored = newest_stored(core, ("intent",), NEAR_AMONG_MAX)
+    newest = [intent.body for record in stored if (intent := decoded(record, Intent)) is not None]
     assets = {group.asset for intent in newest for group in intent.classes}
     for member in core.holdings.epoch.members.values():
         for domain in member.namespaces:

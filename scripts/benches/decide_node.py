@@ -26,7 +26,7 @@ from comity.node.clock import SystemClock
 from comity.node.core.identity import Identity
 from comity.node.core.service import Service
 from comity.node.core.worker import Worker
-from comity.node.store.sqlite import SqliteStore
+from comity.node.store.queries import Store
 from comity.node.telemetry.metrics import Metrics
 from comity.node.telemetry.watched_core import WatchedCore
 from comity.node.telemetry.watched_transport import WatchedTransport, watched_handler
@@ -50,9 +50,9 @@ class BenchNode:
         self.leaves: dict[str, list[bytes]] = {}
         organization = self.world[self.name]
         identity = Identity(self.name, f"spiffe://{self.name}/node/n1", organization.node)
-        store = SqliteStore(directory / f"{index}.sqlite3")
+        store = Store(directory / f"{index}.sqlite3")
         metrics = Metrics()
-        metrics.time_commits(store)
+        store.committed = metrics.commit_seconds.observe
         self.core = WatchedCore(metrics, identity, store, SystemClock(), ENGINES, (organization.epoch,))
         self.core.admit(self.world.common)
         leaves, records = chains(self.world, self.names[0], chain_count)

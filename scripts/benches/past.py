@@ -17,8 +17,8 @@ from comity.attestation.authority.signing import SigningKey, sign_record
 from comity.node.home.config import read_config
 from comity.node.home.home import NODE_KEY, Home
 from comity.node.home.keystore import load_seed
-from comity.node.store.port import Head, IntentRow, slot_subject
-from comity.node.store.sqlite import SqliteStore
+from comity.node.store.queries import Store
+from comity.node.store.rows import Head, IntentRow, slot_subject
 from comity.protocol.encoding import encode
 from comity.protocol.envelope import SignedRecord, body_reference
 from comity.protocol.execution import RunReference
@@ -57,7 +57,7 @@ def add_past(homes: Sequence[Home], first: int, last: int) -> None:
     Args:
         first, last: the numbers of the decisions, from `first` to before `last`.
     """
-    store = SqliteStore(store_of(homes[0]))
+    store = Store(store_of(homes[0]))
     try:
         copying = _Copying(store, homes)
     finally:
@@ -68,7 +68,7 @@ def add_past(homes: Sequence[Home], first: int, last: int) -> None:
     for part, pipe in enumerate(pipes):
         numbers = range(first + part, last, SIGNING)
         start.Process(target=copying.write, args=(numbers, pipe), daemon=True).start()
-    store = SqliteStore(store_of(homes[0]))
+    store = Store(store_of(homes[0]))
     try:
         for begin in range(first, last, BATCH):
             with store.batch():
@@ -85,7 +85,7 @@ def add_past(homes: Sequence[Home], first: int, last: int) -> None:
 class _Copying:
     """Signs copies of the newest decision in a store."""
 
-    def __init__(self, store: SqliteStore, homes: Sequence[Home]) -> None:
+    def __init__(self, store: Store, homes: Sequence[Home]) -> None:
         self._model = _decision(store)
         self._signers = {
             read_config(home.config).member: SigningKey.from_seed(load_seed(home.key(NODE_KEY)))
@@ -130,7 +130,7 @@ class _Copying:
         return sign_record(header, body, self._signers[header.member])
 
 
-def _keep(store: SqliteStore, decision: Decision) -> Head:
+def _keep(store: Store, decision: Decision) -> Head:
     """Store a decision of this node and its version. Returns the version's head."""
     intent, ask, made = decision.intent, decision.ask, decision.actuation
     body: Any = decode_body(made)
@@ -149,7 +149,7 @@ def _keep(store: SqliteStore, decision: Decision) -> Head:
     return Head(coalition, body.asset, "", body.generation, made.id)
 
 
-def _decision(store: SqliteStore) -> Decision:
+def _decision(store: Store) -> Decision:
     """The newest decision in a store."""
     (actuation,) = store.of_kind("actuation", limit=1)
     made: Any = decode_body(actuation)

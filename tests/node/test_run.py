@@ -27,8 +27,7 @@ from comity.node.core import service
 from comity.node.core.service import Service
 from comity.node.home.home import NODE_KEY, Home
 from comity.node.opening import HomeContents, build_core, read_home_contents
-from comity.node.store.port import Store
-from comity.node.store.sqlite import SqliteStore
+from comity.node.store.queries import Store
 from comity.node.telemetry.systemd import Readiness
 from comity.node.upkeep import Upkeep
 from comity.protocol.envelope import SignedRecord
@@ -319,9 +318,9 @@ async def test_the_store_of_another_coalition_is_refused(place: Path) -> None:
         await begin(one)
 
 
-def store_counting(opened: list[SqliteStore]) -> Callable[[Path], Store]:
+def store_counting(opened: list[Store]) -> Callable[[Path], Store]:
     def make(path: Path) -> Store:
-        store = SqliteStore(path)
+        store = Store(path)
         opened.append(store)
         return store
 
@@ -337,7 +336,7 @@ async def test_the_store_is_given_back_however_a_node_ends(place: Path) -> None:
     with pytest.raises(ConfigError, match="no road"):
         await begin(home, make_transport=broken)
     # Nobody holds the lock any more.
-    opened: list[SqliteStore] = []
+    opened: list[Store] = []
     await begin(home, make_store=store_counting(opened))
     assert len(opened) == 1
 
@@ -355,7 +354,7 @@ async def test_an_empty_store_in_the_place_of_a_lost_one_makes_no_version_again(
     homes[NORTH].store.unlink()
     if made_anew:
         # By a process that ended before it had written anything.
-        SqliteStore(homes[NORTH].store).close()
+        Store(homes[NORTH].store).close()
     async with inhabited(homes) as houses:
         await equip(houses[NORTH])
         await make(houses[NORTH], await submit(houses[NORTH], step("plain/a")), b"second")

@@ -23,7 +23,7 @@ import trio
 
 from agents import Holder
 from comity.node.home.home import Home
-from comity.node.store.sqlite import SqliteStore
+from comity.node.store.queries import Store
 from comity.node.store.tables import SCHEMA
 from command_line import comity
 from houses import inhabited, short_folder
@@ -165,7 +165,7 @@ def test_stores_are_read_as_they_are_and_upgraded_by_opening(study: Study) -> No
     assert [(str(SCHEMA),)] not in [sql(store, schema) for store in stores]
     for store in stores:
         records = sql(store, "SELECT * FROM records")
-        SqliteStore(store).close()
+        Store(store).close()
         assert (sql(store, schema), no_cursors(store)) == ([(str(SCHEMA),)], [])
         assert sql(store, "SELECT * FROM records") == records
         intents = sql(store, "SELECT row FROM records WHERE kind = 'intent' ORDER BY row")

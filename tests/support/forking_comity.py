@@ -36,7 +36,7 @@ _NEEDED: Final = (
     "comity.node.cli",
     "comity.node.run",
     "comity.node.signing.hand",
-    "comity.node.store.sqlite",
+    "comity.node.store.queries",
     "pydantic",
 )
 

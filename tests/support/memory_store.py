@@ -1,6 +1,6 @@
 """The store in memory, for tests and simulations.
 
-It keeps what the port promises, except to outlive the process.
+It keeps what `Store` promises, except to outlive the process.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from msgspec.structs import astuple
 
 from comity.node.store.by_asset import InputRow, OutputRow, VersionRow, rows_of
 from comity.node.store.notes import TableRow
-from comity.node.store.port import (
+from comity.node.store.rows import (
     DAY_S,
     INCARNATION_BYTES,
     OBSERVATIONS_MAX,
@@ -32,6 +32,7 @@ from comity.node.store.port import (
     Withheld,
     coalition_of,
     cut_page,
+    filed_of,
     log_of,
     require_erasable,
     require_kind,
@@ -41,7 +42,6 @@ from comity.node.store.port import (
     wanted_statuses,
     withheld_bytes,
 )
-from comity.node.store.rows import filed_of
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import LocalProtocolError, StoreError
 from comity.protocol.kinds import Log

@@ -30,7 +30,7 @@ from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.transport import Handler
 from comity.node.home.home import Home
 from comity.node.run import HomeContents, Ready, read_home_contents, run_node
-from comity.node.store.sqlite import SqliteStore
+from comity.node.store.queries import Store
 from comity.node.telemetry.log_lines import configure_log
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError
@@ -61,7 +61,7 @@ class Doom:
             os.kill(os.getpid(), signal.SIGKILL)
 
 
-class MortalStore(SqliteStore):
+class MortalStore(Store):
     """The product's store, with a boundary before and after each commit."""
 
     def __init__(self, path: Path, fate: Doom) -> None:

@@ -25,7 +25,7 @@ from comity.node.facts.permit_use import doubtful, is_spoken_against
 from comity.node.intents.drafting.attestations import attestation, replace_evidence
 from comity.node.intents.drafting.drafts import RUN_CHARS, Draft, Share, case_of, run_of
 from comity.node.intents.drafting.ways import Chosen
-from comity.node.store.port import IntentRow, RunRow
+from comity.node.store.rows import IntentRow, RunRow
 from comity.protocol.execution import Intent, Permit, Start
 from comity.protocol.governance import Revocation
 from comity.protocol.records import decode_body

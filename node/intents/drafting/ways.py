@@ -25,7 +25,7 @@ from comity.node.intents.drafting.authorities import Defaults, defaults_in
 from comity.node.intents.drafting.drafts import Draft, Share, case_of, draft, run_of
 from comity.node.intents.drafting.purposes import purpose_of
 from comity.node.messages.terms import need_form
-from comity.node.store.port import IntentRow
+from comity.node.store.rows import IntentRow
 from comity.protocol.execution import Intent
 from comity.protocol.outcome import Mode, union
 from comity.protocol.ways import Way, least_harmful_first, way_in

@@ -38,7 +38,7 @@ from comity.node.intents.deciding.filing import withdraw
 from comity.node.intents.drafting.authorities import realm_foreseen
 from comity.node.intents.drafting.drafts import columns_made, run_of
 from comity.node.intents.drafting.shares import lacking_inputs
-from comity.node.store.port import RunRow
+from comity.node.store.rows import RunRow
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Intent
 from comity.protocol.identifiers import sha256

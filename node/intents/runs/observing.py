@@ -37,7 +37,7 @@ from comity.node.intents.drafting.drafts import input_hint, is_governed
 from comity.node.intents.runs.launches import WAITING
 from comity.node.messages.sentences import with_counting
 from comity.node.messages.terms import cause_form, need_form, obligation_form
-from comity.node.store.port import Observation
+from comity.node.store.rows import Observation
 from comity.protocol.encoding import encode
 from comity.protocol.execution import ClassJudgement, ItemClass
 from comity.protocol.governance_state import GovernanceState

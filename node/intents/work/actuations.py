@@ -37,7 +37,7 @@ from comity.node.intents.deciding.decisions import Linked, deciders_of
 from comity.node.intents.work.sidecars import sidecar_for
 from comity.node.messages.misfits import misfit
 from comity.node.messages.terms import cause_of
-from comity.node.store.port import Withheld
+from comity.node.store.rows import Withheld
 from comity.protocol.editions import Edition, excess
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, LocalProtocolError

@@ -21,7 +21,7 @@ from comity.node.core.identity import Identity
 from comity.node.core.outgoing import OutgoingOffer
 from comity.node.core.pulling import admit_few, close_page, end_round, feed_request
 from comity.node.intents.submissions import submit_record
-from comity.node.store.port import Cursor
+from comity.node.store.rows import Cursor
 from comity.node.views.member_problems import problem_of
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError

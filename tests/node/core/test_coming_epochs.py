@@ -15,8 +15,8 @@ from comity.node.core.answering import answer_peer
 from comity.node.core.core import Core
 from comity.node.core.identity import Identity
 from comity.node.core.outgoing import GovernanceChanged, OutgoingAsk, Wake
-from comity.node.store.port import IntentRow, Store
-from comity.node.store.sqlite import SqliteStore
+from comity.node.store.queries import Store
+from comity.node.store.rows import IntentRow
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.frames import Answer, AskFrame, PageFrame, VoteFrame, decode_answer, encode_frame
 from comity.protocol.limits import ASK_AHEAD_S, START_MARGIN_S
@@ -34,7 +34,7 @@ BEGINS = START + 60
 
 @pytest.fixture(params=["memory", "sqlite"])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
-    made: Store = MemoryStore() if request.param == "memory" else SqliteStore(tmp_path / "store.sqlite3")
+    made: Store = MemoryStore() if request.param == "memory" else Store(tmp_path / "store.sqlite3")
     yield made
     made.close()
 

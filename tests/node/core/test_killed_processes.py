@@ -25,7 +25,7 @@ from api_calls import equip, step
 from comity.node.client import ActuationForm, NodeError, StartForm
 from comity.node.home.home import Home
 from comity.node.run import Ready, read_home_contents, run_node
-from comity.node.store.sqlite import SqliteStore
+from comity.node.store.queries import Store
 from comity.protocol.identifiers import sha256
 from comity.protocol.records import decode_body
 from houses import EarlierClock, RunningHouse, draft, environment, join, make_member, short_folder, sign
@@ -183,8 +183,7 @@ def check(homes: dict[str, Home], victim: str) -> None:
     """No author says two things, and what reached others is in the victim's own store."""
     said: dict[tuple[Any, ...], bytes] = {}
     stores = {
-        name: SqliteStore(read_home_contents(home).config.store_path(home.path))
-        for name, home in homes.items()
+        name: Store(read_home_contents(home).config.store_path(home.path)) for name, home in homes.items()
     }
     reached: set[bytes] = set()
     try:

@@ -19,7 +19,7 @@ from comity.node.client.problems import Refused
 from comity.node.core.core import UNUSED_S, Core
 from comity.node.intents.deciding import decisions
 from comity.node.intents.deciding import filing as steps
-from comity.node.store.port import QUERY_ROWS_MAX, IntentRow
+from comity.node.store.rows import QUERY_ROWS_MAX, IntentRow
 from comity.node.views import node_state as views
 from comity.protocol.identifiers import sha256
 from comity.protocol.limits import LEASE_S

@@ -11,7 +11,7 @@ from comity.attestation.machines import requester
 from comity.node.client.forms import OutputForm, StepForm
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting import authorities
-from comity.node.store.port import QUERY_ROWS_MAX
+from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.node.views import node_state as views
 from comity.node.views.waiting_list import waiting
 from comity.protocol.execution import Ask, Observation, Permit, ScopeEpoch

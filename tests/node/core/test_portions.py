@@ -16,7 +16,7 @@ from comity.node.core.core import Core
 from comity.node.core.identity import Identity
 from comity.node.core.pulling import close_page, read_up_to
 from comity.node.core.service import Service
-from comity.node.store.port import Cursor
+from comity.node.store.rows import Cursor
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Observation

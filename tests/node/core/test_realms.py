@@ -14,8 +14,8 @@ from comity.node.facts import published_assets, targets, unnamed_runs
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting.authorities import Defaults
 from comity.node.intents.work import reads
-from comity.node.store.port import Head
-from comity.node.store.sqlite import SqliteStore
+from comity.node.store.queries import Store
+from comity.node.store.rows import Head
 from comity.protocol.identifiers import sha256
 from nodes import RunningNode, running, still, until
 from older_stores import make_older
@@ -181,14 +181,14 @@ async def test_a_store_of_before_gives_production_its_version_back(autojump: obj
         realm=PREVIEW,
         governance=made[tried].header.governance,
     )
-    store = SqliteStore(path)
+    store = Store(path)
     store.put([made[first], bent, made[only]])
     other = f"{NORTH}/plain/b"
     store.raise_head(Head(coalition, A, "", 2, bent.id))
     store.raise_head(Head(coalition, other, "", 1, only))
     store.close()
     make_older(path, 2)
-    store = SqliteStore(path)
+    store = Store(path)
     assert store.heads(A) == [Head(coalition, A, "", 1, first)]
     assert store.heads(other) == []
     assert [head.actuation for head in store.heads(f"{PREVIEW}\0{A}")] == [bent.id]

@@ -35,7 +35,7 @@ from comity.node.intents.drafting.authorities import Defaults
 from comity.node.intents.runs.holding import remember, standing_of
 from comity.node.intents.runs.launches import RefusedRepeats, submit_unit
 from comity.node.notify.notifications import IntentChanges, situation
-from comity.node.store.port import IntentRow, RunRow
+from comity.node.store.rows import IntentRow, RunRow
 from comity.node.telemetry import metrics_facts
 from comity.protocol.identifiers import sha256
 from command_line import comity

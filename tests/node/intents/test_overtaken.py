@@ -14,7 +14,7 @@ from comity.node.intents.deciding import decisions
 from comity.node.intents.runs import holding
 from comity.node.intents.runs.holding import WAITED_FOR_S, withdraw_overtaken
 from comity.node.intents.work import reports
-from comity.node.store.port import Head
+from comity.node.store.rows import Head
 from comity.protocol.identifiers import sha256
 from nodes import RunningNode, running, until
 from stepping import make, step, submit

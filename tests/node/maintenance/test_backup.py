@@ -22,7 +22,7 @@ from comity.node.home.config import format_config, read_config, write_config
 from comity.node.home.home import Home
 from comity.node.home.keystore import create_key, load_key
 from comity.node.maintenance import backup as backups
-from comity.node.store.sqlite import SqliteStore
+from comity.node.store.queries import Store
 from comity.protocol.errors import ConfigError, StoreError
 from command_line import comity
 from houses import found, short_folder
@@ -34,7 +34,7 @@ def made() -> Iterator[tuple[Home, Path]]:
     """A home, and a backup of it."""
     with short_folder() as place:
         home = found(place, (NORTH, SOUTH))[NORTH]
-        SqliteStore(home.store).close()
+        Store(home.store).close()
         comity("observe", "start", "released", "--home", home.path)
         comity("node", "backup", place / "b.backup", "--home", home.path)
         yield home, place / "b.backup"
@@ -158,12 +158,12 @@ def test_a_store_that_was_kept_elsewhere_lies_in_the_restored_home(place: Path) 
     home = found(place, (NORTH, SOUTH))[NORTH]
     kept = replace(read_config(home.config), store=place / "disk/store")
     write_config(home.config, kept, replace=True)
-    SqliteStore(kept.store).close()
+    Store(kept.store).close()
     backups.write_backup(home, place / "b")
     # The first call lacks the key, and must not stand in the way of the second.
     comity("node", "restore", place / "b", place / "new", status=2)
     restored(place / "b", place, home)
-    store = SqliteStore(Home(place / "new").store)
+    store = Store(Home(place / "new").store)
     assert store.copied
     store.close()
 
@@ -221,14 +221,14 @@ def test_a_restored_store_knows_that_it_is_a_copy(made: tuple[Home, Path], place
     home, file = made
     before = int(time.time())
     restored(file, place, home)
-    store = SqliteStore(Home(place / "new").store)
+    store = Store(Home(place / "new").store)
     assert before <= store.copied <= time.time()
     store.close()
     # It stays one, and remembers since when.
-    again = SqliteStore(Home(place / "new").store)
+    again = Store(Home(place / "new").store)
     assert again.copied == store.copied
     again.close()
-    first = SqliteStore(home.store)
+    first = Store(home.store)
     assert first.copied == 0
     first.close()
 

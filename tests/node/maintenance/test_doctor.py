@@ -30,7 +30,7 @@ from comity.node.maintenance.doctor_findings import CHECKS, DoctorFinding, Exami
 from comity.node.maintenance.doctor_node import credentials, epoch, quorum
 from comity.node.signing.credentials import revoked
 from comity.node.signing.publications import owner_policy_record
-from comity.node.store.sqlite import SqliteStore
+from comity.node.store.queries import Store
 from comity.protocol.editions import Edition
 from command_line import comity, problem_of
 from houses import found, hand_of, inhabited, make_member
@@ -89,7 +89,7 @@ def test_a_sound_home_has_nothing_wrong(home: Home) -> None:
 
 
 def test_nothing_is_changed_by_looking(home: Home) -> None:
-    with_store = SqliteStore(home.store)
+    with_store = Store(home.store)
     with_store.put(read_coalition(home.coalition).epochs, durable=True)
     with_store.close()
     everything = {p: (p.read_bytes(), p.stat().st_mtime_ns) for p in home.path.rglob("*") if p.is_file()}
@@ -100,7 +100,7 @@ def test_nothing_is_changed_by_looking(home: Home) -> None:
 
 
 def test_a_store_that_a_crash_left_open_is_not_touched(home: Home, place: Path) -> None:
-    store = SqliteStore(home.store)
+    store = Store(home.store)
     store.put(read_coalition(home.coalition).epochs, durable=True)
     crashed = Home(place / "crashed")
     shutil.copytree(home.path, crashed.path, symlinks=True)
@@ -115,7 +115,7 @@ def test_a_store_that_a_crash_left_open_is_not_touched(home: Home, place: Path) 
 
 def test_a_store_that_is_half_in_its_log_is_not_called_damaged(home: Home) -> None:
     """As a kill or a full disk leaves it while the log goes into the file. The command would move it away."""
-    SqliteStore(home.store).close()
+    Store(home.store).close()
     before = home.store.read_bytes()
     log = home.store.with_name(f"{home.store.name}-wal")
     connection = sqlite3.connect(home.store)
@@ -129,7 +129,7 @@ def test_a_store_that_is_half_in_its_log_is_not_called_damaged(home: Home) -> No
     finding = the(looked(home), "store")
     assert (finding.verdict, finding.command) == ("ok", "")
     assert "it was not closed" in finding.sentence
-    SqliteStore(home.store).close()
+    Store(home.store).close()
     assert the(looked(home), "store").verdict == "ok"
 
 
@@ -179,7 +179,7 @@ def with_store(home: Home, data: bytes, mode: int = 0o600) -> None:
 
 
 def with_schema(home: Home, schema: str) -> None:
-    SqliteStore(home.store).close()
+    Store(home.store).close()
     connection = sqlite3.connect(home.store)
     connection.execute("UPDATE facts SET value = ? WHERE name = 'schema'", (schema,))
     connection.commit()
@@ -188,7 +188,7 @@ def with_schema(home: Home, schema: str) -> None:
 
 def with_a_damaged_page(home: Home) -> None:
     """Not the first one, from which a store says what it is."""
-    SqliteStore(home.store).close()
+    Store(home.store).close()
     data = home.store.read_bytes()
     home.store.write_bytes(data[:-4_096] + b"x" * 4_096)
 
@@ -367,7 +367,7 @@ def test_assets_for_which_no_policy_is_enforced_are_named(home: Home) -> None:
 
 
 def test_a_closed_store_of_another_epoch_than_the_file(home: Home) -> None:
-    store = SqliteStore(home.store)
+    store = Store(home.store)
     store.put(read_coalition(home.coalition).epochs, durable=True)
     store.close()
     assert the(looked(home), "epoch").sentence == "file and store are at epoch 0"

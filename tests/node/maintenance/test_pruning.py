@@ -14,8 +14,8 @@ from comity.attestation.bundles.roots import Roots
 from comity.attestation.machines.releasing import release
 from comity.node.core.core import Core
 from comity.node.maintenance.pruning import Plan, carry_out, open_store, plan
+from comity.node.store.queries import Store
 from comity.node.store.snapshot import require_sound
-from comity.node.store.sqlite import SqliteStore
 from comity.node.views.uses import Period, uses
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Item, ItemClass
@@ -39,7 +39,7 @@ class Past:
         self.world = World()
         self.chained = self._made("plain/chained", reads=True)
         self.fresh = self._made("plain/fresh", reads=False)
-        with closing(SqliteStore(file)) as store:
+        with closing(Store(file)) as store:
             core = still(self.world, NORTH, store)
             held = self.world[NORTH].holdings
             core.admit([record.record for record in held._execution.values()], own=True)
@@ -89,7 +89,7 @@ def test_who_used_a_version_stays_known_and_so_do_copies(past: Past) -> None:
         group = ItemClass(asset=f"{NORTH}/plain/reader", items=items, inputs=(source.id,), reversible=True)
         intent = north.intent(groups=(group,), run=f"reader-{generation}")
         versions.append(north.actuate(permit_of(past.world, intent)))
-    with closing(SqliteStore(past.file)) as store:
+    with closing(Store(past.file)) as store:
         core = still(past.world, NORTH, store)
         old = core.holdings.get(past.fresh[1].id)
         assert old is not None
@@ -98,7 +98,7 @@ def test_who_used_a_version_stays_known_and_so_do_copies(past: Past) -> None:
     assert past.prune().decisions
     for table in ("outputs", "versions", "inputs"):
         assert sql(past.file, f"SELECT * FROM {table} WHERE row NOT IN (SELECT row FROM records)") == []
-    with closing(SqliteStore(past.file)) as store:
+    with closing(Store(past.file)) as store:
         answer = next(filter(None, uses(still(past.world, NORTH, store), "plain/fresh", Period())))
     (use,), (copy,), (removed, _) = answer["uses"], answer["copies"], answer["unknown"]
     assert (use["who"], use["steps"]) == (f"spiffe://{NORTH}/automation/main", VERSIONS)
@@ -107,7 +107,7 @@ def test_who_used_a_version_stays_known_and_so_do_copies(past: Past) -> None:
 
 
 def kinds(past: Past) -> dict[str, int]:
-    with closing(SqliteStore(past.file)) as store:
+    with closing(Store(past.file)) as store:
         return {kind: len(store.of_kind(kind)) for kind in ("intent", "ask", "vote", "permit", "actuation")}
 
 
@@ -127,7 +127,7 @@ def test_standing_versions_keep_their_proofs_and_the_rest_goes(past: Past) -> No
     }
     require_sound(past.file)
     assert past.file.stat().st_size < size
-    with closing(SqliteStore(past.file)) as store:
+    with closing(Store(past.file)) as store:
         core = still(past.world, NORTH, store)
         assert past.bundles(core) == past.before
         genesis = past.world.genesis.id
@@ -146,10 +146,10 @@ def test_what_newer_records_rest_on_stays(past: Past) -> None:
 
 
 def test_numbers_go_on_after_the_last_one(past: Past) -> None:
-    with closing(SqliteStore(past.file)) as store:
+    with closing(Store(past.file)) as store:
         size = store.own_log_size(past.world.genesis.id, "execution")
     past.prune()
-    with closing(SqliteStore(past.file)) as store:
+    with closing(Store(past.file)) as store:
         assert store.own_log_size(past.world.genesis.id, "execution") == size
 
 
@@ -158,10 +158,10 @@ def test_an_interrupted_removal_is_finished_by_the_next(past: Past, removed: int
     with open_store(past.file) as store:
         planned = plan(store, ALL)
         store.remove(planned.rows[:removed])
-    with closing(SqliteStore(past.file)) as store:
+    with closing(Store(past.file)) as store:
         assert past.bundles(still(past.world, NORTH, store)) == past.before
     assert past.prune().records == planned.records - removed
-    with closing(SqliteStore(past.file)) as store:
+    with closing(Store(past.file)) as store:
         assert past.bundles(still(past.world, NORTH, store)) == past.before
 
 
@@ -175,7 +175,7 @@ def test_the_command_says_first_what_it_removes(home: Path) -> None:
     words = ("node", "prune", "--older-than", 365, "--home", home)
     assert "there is no store yet" in comity(*words, status=2).errors
     file = home / "store.sqlite3"
-    with closing(SqliteStore(file)):
+    with closing(Store(file)):
         assert "0 decisions from before" in comity(*words).output
         assert "stop it first" in comity(*words, "--yes", status=2).errors
     said = comity(*words).output

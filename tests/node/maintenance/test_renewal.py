@@ -24,7 +24,7 @@ from comity.node.home.keystore import create_key, load_key, load_public
 from comity.node.maintenance.lost_keys import replace_key
 from comity.node.run import read_home_contents
 from comity.node.signing.hand import credential_body, now
-from comity.node.store.sqlite import SqliteStore
+from comity.node.store.queries import Store
 from comity.protocol.encoding import encode
 from comity.protocol.envelope import SignedRecord, assemble
 from comity.protocol.errors import ConfigError
@@ -57,7 +57,7 @@ def credential(home: Home, subject: str, key: PublicKey, *assets: str) -> Signed
     )
     author = hand.organization(None, hand.coalition_id())
     record = author.write("credential", body, now(), name=body.subject, number=1)
-    store = SqliteStore(home.store)
+    store = Store(home.store)
     store.put([record])
     store.close()
     return record
@@ -88,7 +88,7 @@ def renewed(home: Home, key: Path, *words: object, status: int = 0) -> Any:
 
 def learn(home: Home) -> None:
     """Take the records of the coalition file into the store, as a node does when it starts."""
-    store = SqliteStore(home.store)
+    store = Store(home.store)
     store.put(hand_of(home).coalition().records)
     store.close()
 
@@ -254,7 +254,7 @@ def test_a_forged_record_in_the_store_is_not_signed(homes: dict[str, Home]) -> N
     genuine = credential(north, "node/n1", load_public(north.keys / "node.pub.json"))
     header = msgspec.structs.replace(genuine.header, at=genuine.header.at + 1)
     forged = assemble(encode(header), genuine.body_bytes, genuine.signatures)
-    store = SqliteStore(north.store)
+    store = Store(north.store)
     store.put([forged])
     store.close()
     (again,) = renewed(north, north.key("organization"))["again"]

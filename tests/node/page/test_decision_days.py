@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from comity.node.core.core import Core
 from comity.node.page import decision_days
 from comity.node.page.decision_days import DecisionDays
-from comity.node.store.port import DAY_S
+from comity.node.store.rows import DAY_S
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.outcome import Mode
 from nodes import running

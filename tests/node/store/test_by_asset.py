@@ -21,8 +21,8 @@ from comity.node.client.selections import Selection
 from comity.node.core.crossed import key_of
 from comity.node.run import sqlite_store
 from comity.node.store import notes
-from comity.node.store.port import Cursor, Store
-from comity.node.store.sqlite import SqliteStore
+from comity.node.store.queries import Store
+from comity.node.store.rows import Cursor
 from comity.node.telemetry.systemd import Readiness
 from comity.node.views import lists
 from comity.node.views.uses import Period, uses
@@ -45,7 +45,7 @@ PEER = f"spiffe://{SOUTH}/node/n1"
 
 @pytest.fixture(params=["memory", "sqlite"])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
-    with closing(MemoryStore() if request.param == "memory" else SqliteStore(tmp_path / "store")) as made:
+    with closing(MemoryStore() if request.param == "memory" else Store(tmp_path / "store")) as made:
         yield made
 
 
@@ -180,7 +180,7 @@ IN_CURSORS = {
 def older(tmp_path: Path, work: Work) -> Path:
     """A store of schema 4, with all that such a store kept in other tables."""
     path, coalition = tmp_path / "store", work.coalition
-    with closing(SqliteStore(path)) as store:
+    with closing(Store(path)) as store:
         store.put(work.records)
         for version in (work.a.id, sha256(pack(list(CROSSED)))):
             store.file_under(b"used" + sha256(pack([coalition, version])), work.b.id)
@@ -193,7 +193,7 @@ def older(tmp_path: Path, work: Work) -> Path:
 
 def test_an_upgrade_moves_everything_into_its_table(older: Path, work: Work) -> None:
     coalition = work.coalition
-    with closing(SqliteStore(older)) as store:
+    with closing(Store(older)) as store:
         assert work.found_in(store) == work.all()
         assert [row.id for row in store.made_from(key_of(coalition, CROSSED), 0, 9)] == [work.b.id]
         for key, row in (
@@ -225,13 +225,13 @@ def test_a_kill_during_an_upgrade_leaves_the_older_store(older: Path, work: Work
     before = dump(older)
     # With so small a cache, changed pages have reached the disk when the process is killed.
     code = (
-        "import os, sys, pathlib; from comity.node.store import sqlite, upgrade; upgrade.CACHE_KIB = 1\n"
-        "sqlite.SqliteStore(pathlib.Path(sys.argv[1]), upgrading=lambda done: done and os.kill(os.getpid(), 9))"
+        "import os, sys, pathlib; from comity.node.store import queries, upgrade; upgrade.CACHE_KIB = 1\n"
+        "queries.Store(pathlib.Path(sys.argv[1]), upgrading=lambda done: done and os.kill(os.getpid(), 9))"
     )
     assert subprocess.run([sys.executable, "-c", code, older], check=False).returncode == -signal.SIGKILL
     assert older.with_name("store-wal").stat().st_size
     assert dump(older) == before
-    with closing(SqliteStore(older)) as store:
+    with closing(Store(older)) as store:
         assert work.found_in(store) == work.all()
 
 
@@ -239,7 +239,7 @@ def test_a_damaged_note_stops_the_upgrade_and_changes_nothing(older: Path) -> No
     sql(older, "UPDATE cursors SET incarnation = x'7b' WHERE peer = 'openlineage sent'")
     before = dump(older)
     with pytest.raises(StoreError, match=r"'openlineage sent'.* is damaged"):
-        SqliteStore(older)
+        Store(older)
     assert dump(older) == before
 
 

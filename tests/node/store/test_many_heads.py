@@ -5,14 +5,13 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
-from comity.node.store.head_names import assets_below
-from comity.node.store.port import Head
-from comity.node.store.sqlite import SqliteStore
+from comity.node.store.queries import Store, assets_below
+from comity.node.store.rows import Head
 
 
 def test_no_head_and_no_asset_is_left_out(tmp_path: Path) -> None:
     coalition, names = bytes(32), [f"a.example/{number:03}" for number in range(100)]
-    with closing(SqliteStore(tmp_path / "store.sqlite3")) as store:
+    with closing(Store(tmp_path / "store.sqlite3")) as store:
         with store.batch():
             for hour in range(10_001):
                 store.raise_head(Head(coalition, names[0], f"{hour:05}", 1, bytes(32)))

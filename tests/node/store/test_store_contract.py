@@ -1,4 +1,4 @@
-"""What every store promises: one suite for all adapters."""
+"""What a store promises: one suite for the real one and for the one in memory."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from comity.attestation.authority.signing import SigningKey, add_signature
-from comity.node.store.port import Cursor, Head, IntentRow, RunRow, Store, Withheld, slot_subject
-from comity.node.store.sqlite import SqliteStore
+from comity.node.store.queries import Store
+from comity.node.store.rows import Cursor, Head, IntentRow, RunRow, Withheld, slot_subject
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import LocalProtocolError, StoreError
 from comity.protocol.identifiers import sha256
@@ -26,7 +26,7 @@ X, Y, Z = (sha256(bytes([i])) for i in range(3))
 
 @pytest.fixture(params=["memory", "sqlite"])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
-    made: Store = MemoryStore() if request.param == "memory" else SqliteStore(tmp_path / "store.sqlite3")
+    made: Store = MemoryStore() if request.param == "memory" else Store(tmp_path / "store.sqlite3")
     yield made
     made.close()
 

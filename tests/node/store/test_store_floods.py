@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import memory_store
-from comity.node.store import sqlite as store_sqlite
-from comity.node.store.port import QUERY_ROWS_MAX, IntentRow, Observation, Store, Withheld, about_of_all
-from comity.node.store.sqlite import SqliteStore
+from comity.node.store import queries
+from comity.node.store.queries import Store, about_of_all
+from comity.node.store.rows import QUERY_ROWS_MAX, IntentRow, Observation, Withheld
 from comity.protocol.identifiers import sha256
 from memory_store import MemoryStore
 from said import MEMBER, say
@@ -20,7 +20,7 @@ X = sha256(b"spoken of")
 
 @pytest.mark.parametrize("kind", ["memory", "sqlite"])
 def test_nobody_says_so_much_that_another_is_not_heard(kind: str, tmp_path: Path) -> None:
-    store: Store = MemoryStore() if kind == "memory" else SqliteStore(tmp_path / "store.sqlite3")
+    store: Store = MemoryStore() if kind == "memory" else Store(tmp_path / "store.sqlite3")
     # The last of many by its id, behind more of somebody else's than one answer has.
     word = max((say("vote", str(n), subject=[X]) for n in range(200)), key=lambda record: record.id)
     flood = [
@@ -37,7 +37,7 @@ def test_nobody_says_so_much_that_another_is_not_heard(kind: str, tmp_path: Path
 
 @pytest.mark.parametrize("kind", ["memory", "sqlite"])
 def test_a_few_of_very_many_are_found_in_the_order_in_which_they_were_kept(kind: str, tmp_path: Path) -> None:
-    store: Store = MemoryStore() if kind == "memory" else SqliteStore(tmp_path / "store.sqlite3")
+    store: Store = MemoryStore() if kind == "memory" else Store(tmp_path / "store.sqlite3")
     records = [say("vote", str(n), subject=[X]) for n in range(5)]
     store.put([*records, say("vote", "of something else")])
     store.file_under(b"longer than any id of a record", records[3].id)
@@ -56,7 +56,7 @@ def test_a_few_of_very_many_are_found_in_the_order_in_which_they_were_kept(kind:
 def test_old_observations_are_forgotten_and_so_are_too_many(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store: Store = MemoryStore() if kind == "memory" else SqliteStore(tmp_path / "store.sqlite3")
+    store: Store = MemoryStore() if kind == "memory" else Store(tmp_path / "store.sqlite3")
     rows = [Observation(f"a.example/{name}", "r", b"s", at) for name, at in (("c", 9), ("b", 8), ("a", 8))]
     older = Observation("a.example/c", "q", b"s", 5)
     for row in (dataclasses.replace(rows[0], updated=1), *rows, older):
@@ -65,7 +65,7 @@ def test_old_observations_are_forgotten_and_so_are_too_many(
     assert store.observations("a.example/c") == [rows[0], older]
     store.forget_observations(6)
     assert store.observations() == [rows[0], rows[2], rows[1]]
-    for module in (store_sqlite, memory_store):
+    for module in (queries, memory_store):
         monkeypatch.setattr(module, "OBSERVATIONS_MAX", 1)
     store.forget_observations(0)
     assert store.observations() == [rows[0]]
@@ -74,7 +74,7 @@ def test_old_observations_are_forgotten_and_so_are_too_many(
 
 @pytest.mark.parametrize("kind", ["memory", "sqlite"])
 def test_withheld_values_are_erased_in_time_and_their_number_stays(kind: str, tmp_path: Path) -> None:
-    store: Store = MemoryStore() if kind == "memory" else SqliteStore(tmp_path / "store.sqlite3")
+    store: Store = MemoryStore() if kind == "memory" else Store(tmp_path / "store.sqlite3")
     old, new, lost = (
         Withheld(intent, "a.example/b", "min_count", "persons", 2, ("1", "3")) for intent in (X, b"y", b"z")
     )

@@ -19,10 +19,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
-from comity.node.store import sqlite as store_sqlite
-from comity.node.store.port import Cursor, Head, IntentRow, Observation, RunRow, Withheld
-from comity.node.store.rows import withheld_of
-from comity.node.store.sqlite import BUSY_MS_MAX, SqliteStore
+from comity.node.store import database
+from comity.node.store.database import BUSY_MS_MAX
+from comity.node.store.queries import Store
+from comity.node.store.rows import Cursor, Head, IntentRow, Observation, RunRow, Withheld, withheld_of
 from comity.node.store.tables import SCHEMA
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import StoreError
@@ -54,7 +54,7 @@ def program(code: str, *arguments: object) -> list[str]:
     prelude = (
         f"import os, signal, sys; sys.path.insert(0, {str(support)!r})\n"
         "from pathlib import Path\nfrom said import COALITION, say\n"
-        "from comity.node.store.sqlite import SqliteStore\n"
+        "from comity.node.store.queries import Store\n"
     )
     return [sys.executable, "-c", prelude + code, *map(str, arguments)]
 
@@ -62,7 +62,7 @@ def program(code: str, *arguments: object) -> list[str]:
 SEEN = Observation("a.example/b", "restrict", b"s", 1_000)
 
 
-def fill(store: SqliteStore) -> None:
+def fill(store: Store) -> None:
     store.put([say("credential", "1"), say("vote", "2", subject=[X])], own=True)
     store.vote_once(X, 5, say("vote", "3"))
     store.start_once(X, "a.example/b", "", 1, say("start", "4"))
@@ -74,7 +74,7 @@ def fill(store: SqliteStore) -> None:
     store.save_observation(SEEN)
 
 
-def everything(store: SqliteStore | MemoryStore) -> list[object]:
+def everything(store: Store | MemoryStore) -> list[object]:
     return [
         [store.of_kind(kind) for kind in ("credential", "vote", "start", "observation", "ask")],
         store.about(X),
@@ -93,11 +93,11 @@ def everything(store: SqliteStore | MemoryStore) -> list[object]:
 
 
 def test_a_store_that_is_opened_again_is_as_it_was(path: Path) -> None:
-    store = SqliteStore(path)
+    store = Store(path)
     fill(store)
     before, incarnation = everything(store), store.incarnation
     store.close()
-    again = SqliteStore(path)
+    again = Store(path)
     assert everything(again) == before
     assert again.incarnation == incarnation
     assert again.vote_once(X, 5, say("vote", "other")) == say("vote", "3")
@@ -112,7 +112,7 @@ def test_a_store_that_is_opened_again_is_as_it_was(path: Path) -> None:
     not Path("/proc/self/fd").is_dir(), reason="the system does not say what a process has open"
 )
 def test_a_store_that_cannot_be_closed_in_order_holds_nothing_open(path: Path) -> None:
-    store = SqliteStore(path)
+    store = Store(path)
     path.unlink()
     with pytest.raises(StoreError):
         store.close()
@@ -121,20 +121,20 @@ def test_a_store_that_cannot_be_closed_in_order_holds_nothing_open(path: Path) -
 
 @pytest.mark.parametrize("damage", ["schema = '0'", f"schema = '{SCHEMA + 1}'"])
 def test_a_store_of_another_schema_is_left_alone(path: Path, damage: str) -> None:
-    SqliteStore(path).close()
+    Store(path).close()
     value = damage.split("'")[1]
     with sqlite3.connect(path) as connection:
         connection.execute("UPDATE facts SET value = ? WHERE name = 'schema'", (value,))
     connection.close()
     before = path.read_bytes()
     with pytest.raises(StoreError, match=f"has schema {value}; this program reads 1 to {SCHEMA}"):
-        SqliteStore(path)
+        Store(path)
     assert path.read_bytes() == before
 
 
 @pytest.mark.parametrize("schema", [1, 3, 4])
 def test_a_store_of_an_older_schema_is_brought_up_to_date(path: Path, schema: int) -> None:
-    store = SqliteStore(path)
+    store = Store(path)
     fill(store)
     store.forget_run("run")
     store.forget_observations(2_000)
@@ -142,10 +142,10 @@ def test_a_store_of_an_older_schema_is_brought_up_to_date(path: Path, schema: in
     store.close()
     make_older(path, schema)
     for _ in range(2):
-        store = SqliteStore(path)
+        store = Store(path)
         assert everything(store) == before
         store.close()
-    store = SqliteStore(path)
+    store = Store(path)
     store.save_run(RunRow("run"))
     assert store.runs() == [RunRow("run")]
     store.save_observation(SEEN)
@@ -160,7 +160,7 @@ def test_a_database_of_another_program_is_left_alone(path: Path) -> None:
     connection.close()
     path.chmod(0o600)
     with pytest.raises(StoreError, match="not a store of Comity"):
-        SqliteStore(path)
+        Store(path)
 
 
 def test_a_file_that_is_no_database_is_left_alone(path: Path) -> None:
@@ -168,7 +168,7 @@ def test_a_file_that_is_no_database_is_left_alone(path: Path) -> None:
     path.write_bytes(b"patients, and what they have\n" * 100)
     path.chmod(0o600)
     with pytest.raises(StoreError, match="not a database"):
-        SqliteStore(path)
+        Store(path)
     assert path.read_bytes().startswith(b"patients")
 
 
@@ -176,38 +176,36 @@ def test_a_store_that_cannot_be_opened_is_not_held(path: Path) -> None:
     path.mkdir(parents=True)
     for _ in range(2):
         with pytest.raises(StoreError, match="Is a directory"):
-            SqliteStore(path)
+            Store(path)
 
 
 # Incarnations
 
 
 def test_a_copied_store_is_another_one(path: Path, tmp_path: Path) -> None:
-    store = SqliteStore(path)
+    store = Store(path)
     store.close()
     shutil.copy2(path, tmp_path / "copy.sqlite3")
-    copy = SqliteStore(tmp_path / "copy.sqlite3", lambda: 1_234.5)
+    copy = Store(tmp_path / "copy.sqlite3", lambda: 1_234.5)
     assert (store.copied, copy.copied) == (0, 1_234)
     assert copy.incarnation != store.incarnation
     copy.close()
 
 
 def test_a_store_that_the_machine_dropped_is_another_one(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    code = (
-        "s = SqliteStore(Path(sys.argv[1])); print(s.incarnation.hex(), flush=True); os.kill(os.getpid(), 9)"
-    )
+    code = "s = Store(Path(sys.argv[1])); print(s.incarnation.hex(), flush=True); os.kill(os.getpid(), 9)"
     said = subprocess.run(program(code, path), capture_output=True, text=True, check=False)
     incarnation = bytes.fromhex(said.stdout)
     # The process died, the machine did not: nothing is lost.
-    store = SqliteStore(path)
+    store = Store(path)
     assert store.incarnation == incarnation
     store.close()
     subprocess.run(program(code, path), capture_output=True, check=False)
-    monkeypatch.setattr(store_sqlite, "boot", lambda: "another boot")
-    later = SqliteStore(path)
+    monkeypatch.setattr(database, "boot", lambda: "another boot")
+    later = Store(path)
     assert later.incarnation != incarnation
     later.close()
-    again = SqliteStore(path)
+    again = Store(path)
     assert again.incarnation == later.incarnation
     again.close()
 
@@ -216,12 +214,12 @@ def test_a_store_that_the_machine_dropped_is_another_one(path: Path, monkeypatch
 
 
 def test_a_store_is_used_by_one_process(path: Path) -> None:
-    store = SqliteStore(path)
+    store = Store(path)
     try:
         with pytest.raises(StoreError, match=f"in use by process {os.getpid()}"):
-            SqliteStore(path)
+            Store(path)
         said = subprocess.run(
-            program("SqliteStore(Path(sys.argv[1]))", path), capture_output=True, text=True, check=False
+            program("Store(Path(sys.argv[1]))", path), capture_output=True, text=True, check=False
         )
         assert (
             f"StoreInUseError: the store {path} is in use by process {os.getpid()}, for example"
@@ -230,11 +228,11 @@ def test_a_store_is_used_by_one_process(path: Path) -> None:
         store.put([say("vote")])
     finally:
         store.close()
-    SqliteStore(path).close()
+    Store(path).close()
 
 
 def test_another_program_that_holds_the_file_is_waited_for_no_longer_than_the_bound(path: Path) -> None:
-    store = SqliteStore(path)
+    store = Store(path)
     for connection in (store._writer, store._reader):
         assert connection.execute("PRAGMA busy_timeout").fetchone() == (BUSY_MS_MAX,)
     store._writer.execute("PRAGMA busy_timeout=0")
@@ -255,7 +253,7 @@ def test_another_program_that_holds_the_file_is_waited_for_no_longer_than_the_bo
 def test_nobody_else_can_read_the_store(path: Path) -> None:
     umask = os.umask(0)
     try:
-        store = SqliteStore(path)
+        store = Store(path)
         fill(store)
         names = {file.name: stat.S_IMODE(file.stat().st_mode) for file in path.parent.iterdir()}
     finally:
@@ -267,17 +265,17 @@ def test_nobody_else_can_read_the_store(path: Path) -> None:
 
 
 def test_a_store_that_others_can_read_is_refused(path: Path) -> None:
-    SqliteStore(path).close()
+    Store(path).close()
     path.chmod(0o640)
     with pytest.raises(StoreError, match=f"chmod 600 {path}"):
-        SqliteStore(path)
+        Store(path)
 
 
 def test_an_erased_body_is_in_no_file(path: Path) -> None:
     def found() -> list[str]:
         return [file.name for file in path.parent.iterdir() if b"patient 4711" in file.read_bytes()]
 
-    store = SqliteStore(path)
+    store = Store(path)
     record = say("intent", "patient 4711, " * 500)
     store.put([record, say("vote")])
     store.maintain()
@@ -292,7 +290,7 @@ def test_an_erased_body_is_in_no_file(path: Path) -> None:
 
 
 def test_a_damaged_record_is_no_record(path: Path) -> None:
-    store = SqliteStore(path)
+    store = Store(path)
     vote, permit = say("vote", subject=[X]), say("permit")
     store.put([vote, permit])
     store._writer.execute("UPDATE records SET body = x'00' WHERE id = ?", (vote.id,))
@@ -306,7 +304,7 @@ def test_a_damaged_record_is_no_record(path: Path) -> None:
 
 
 def test_a_full_disk_is_told_and_changes_nothing(path: Path) -> None:
-    store = SqliteStore(path)
+    store = Store(path)
     fill(store)
     before = everything(store)
     (pages,) = store._writer.execute("PRAGMA page_count").fetchone()
@@ -324,7 +322,7 @@ def test_a_full_disk_is_told_and_changes_nothing(path: Path) -> None:
 # Crashes
 
 WRITING = """
-store = SqliteStore(Path(sys.argv[1]))
+store = Store(Path(sys.argv[1]))
 for n in range(1_000_000):
     store.vote_once(bytes(32), n, say("vote", f"{n}", number=n))
     store.put([say("credential", f"{n} {part}" + "x" * 2_000, number=n) for part in range(3)], own=True)
@@ -342,7 +340,7 @@ def test_what_was_answered_for_survives_the_death_of_the_process(path: Path) -> 
         # What it had said and nobody had read yet; the last line may be half of one.
         rest = process.stdout.read().rpartition("\n")[0].split()
     answered = max([300, *map(int, rest)])
-    store = SqliteStore(path)
+    store = Store(path)
     votes = {record.header.number for record in store.of_kind("vote", limit=100_000)}
     credentials = [record.header.number for record in store.of_kind("credential", limit=100_000)]
     assert set(range(answered + 1)) <= votes
@@ -356,7 +354,7 @@ def test_what_was_answered_for_survives_the_death_of_the_process(path: Path) -> 
 
 DYING = """
 import sqlite3
-from comity.node.store import sqlite as store_sqlite
+from comity.node.store import database
 real, statements = sqlite3.connect, 0
 
 def connect(*args, **kwargs):
@@ -373,8 +371,8 @@ def count(statement):
 for dies_at in range(1, 400):
     child = os.fork()
     if not child:
-        store_sqlite.sqlite3.connect = connect
-        store = SqliteStore(Path(sys.argv[1]) / f"{dies_at}.sqlite3")
+        database.sqlite3.connect = connect
+        store = Store(Path(sys.argv[1]) / f"{dies_at}.sqlite3")
         store.start_once(bytes(32), "a.example/b", "", 1, say("start", "one", subject=[bytes(32)]))
         os._exit(0)
     if os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0:
@@ -390,7 +388,7 @@ def test_a_store_is_sound_whichever_statement_its_process_died_in(memory_disk: P
     assert 40 < points < 400
     kept = 0
     for dies_at in range(1, points):
-        store = SqliteStore(memory_disk / f"{dies_at}.sqlite3")
+        store = Store(memory_disk / f"{dies_at}.sqlite3")
         one, two = say("start", "one", subject=[bytes(32)]), say("start", "two")
         held = store.of_kind("start")
         assert held in ([], [one])
@@ -403,7 +401,7 @@ def test_a_store_is_sound_whichever_statement_its_process_died_in(memory_disk: P
 
 
 SYNCING = """
-store = SqliteStore(Path(sys.argv[1]))
+store = Store(Path(sys.argv[1]))
 store.put([say("vote", "first")])
 for n in range(20):
     os.write(2, b"MARK %d\\n" % n)
@@ -432,7 +430,7 @@ def test_a_durable_write_is_synced_and_another_is_not(path: Path, tmp_path: Path
 
 
 def test_a_durable_transaction_runs_under_full_synchronization(path: Path) -> None:
-    store = SqliteStore(path)
+    store = Store(path)
     for durable, level in ((True, 2), (False, 1), (False, 1), (True, 2)):
         with store.batch(durable=durable):
             store.put([say("vote")])
@@ -445,7 +443,7 @@ def test_a_durable_transaction_runs_under_full_synchronization(path: Path) -> No
 
 
 def test_a_reader_does_not_wait_for_a_writer(path: Path) -> None:
-    store = SqliteStore(path)
+    store = Store(path)
     store.put([say("credential", "old")])
     seen: list[SignedRecord] = []
 
@@ -464,7 +462,7 @@ def test_a_reader_does_not_wait_for_a_writer(path: Path) -> None:
 
 
 def test_maintenance_empties_the_log_into_the_file(path: Path) -> None:
-    store = SqliteStore(path)
+    store = Store(path)
     store.put([say("credential", f"{n}" * 500) for n in range(100)])
     before = path.stat().st_size
     store.maintain()
@@ -482,7 +480,7 @@ class Both(RuleBasedStateMachine):
         super().__init__()
         self._number = next(Both.numbers)
         self.path = Both.folder / f"{self._number}.sqlite3"
-        self.sqlite = SqliteStore(self.path)
+        self.sqlite = Store(self.path)
         self.memory = MemoryStore()
 
     folder: Path
@@ -526,7 +524,7 @@ class Both(RuleBasedStateMachine):
     @rule()
     def open_again(self) -> None:
         self.sqlite.close()
-        self.sqlite = SqliteStore(self.path)
+        self.sqlite = Store(self.path)
 
     @invariant()
     def answers_agree(self) -> None:

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from comity.node.store import statements
-from comity.node.store.port import DAY_S
-from comity.node.store.sqlite import SqliteStore
+from comity.node.store.queries import Store
+from comity.node.store.rows import DAY_S
 from comity.protocol.identifiers import sha256
 from said import say
 
@@ -21,7 +21,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "home" / "store.sqlite3"
 
 
-def all_statements(store: SqliteStore) -> list[str]:
+def all_statements(store: Store) -> list[str]:
     """Every statement. Those with optional conditions are as the store's methods complete them."""
     written = [text for name, text in vars(statements).items() if name.isupper() and name[0] != "_"]
     asked: list[str] = []
@@ -59,7 +59,7 @@ def all_statements(store: SqliteStore) -> list[str]:
 
 
 def test_no_query_reads_a_whole_table(path: Path) -> None:
-    store = SqliteStore(path)
+    store = Store(path)
     plans = {}
     for statement in all_statements(store):
         rows = store._writer.execute(f"EXPLAIN QUERY PLAN {statement}", defaultdict(int))
@@ -106,7 +106,7 @@ def test_no_query_reads_a_whole_table(path: Path) -> None:
 
 
 def test_a_governance_record_is_found_by_name_through_an_index(path: Path) -> None:
-    store = SqliteStore(path)
+    store = Store(path)
     said: list[str] = []
     store._reader.set_trace_callback(said.append)
     store.of_kind("policy", name="main")
@@ -123,7 +123,7 @@ def test_decisions_are_counted_by_day(path: Path) -> None:
         *(say("permit", f"day {each}", at=(day + each) * DAY_S) for each in (-1, 2, 3)),
         say("vote", at=day * DAY_S),
     ]
-    store = SqliteStore(path)
+    store = Store(path)
     store.put(said)
     found = store.decisions_by_day(day * DAY_S, (day + 3) * DAY_S)
     store.close()

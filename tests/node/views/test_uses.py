@@ -17,7 +17,7 @@ from comity.node.client.problems import Refused
 from comity.node.facts.observations import Seen
 from comity.node.intents.work import starts
 from comity.node.intents.work.copies import releasable_to
-from comity.node.store.port import Observation
+from comity.node.store.rows import Observation
 from comity.node.views.uses import Period, made_from, uses
 from comity.protocol.execution import Content, Item, ItemClass
 from comity.protocol.records import decode_body

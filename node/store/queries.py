@@ -1,39 +1,27 @@
-"""The store in one SQLite file, in WAL mode.
+"""The store: every question that a node asks of its data, and every change that it makes.
 
-*Durability.* The writing connection uses `synchronous=NORMAL`. A commit then writes to the WAL, which survives the end
-of the process. A durable transaction uses `synchronous=FULL`. SQLite then syncs the WAL before the commit returns,
-including all earlier commits. The level cannot change inside a transaction, so it is set before the transaction begins.
-A test counts the calls to the operating system.
+Methods are synchronous. A write survives a crash of the process. With `durable` it also survives a loss of power, at
+the cost of an fsync, so such a call belongs into a worker thread.
 
-*Threads.* One connection writes. Another connection reads, and never waits for the disk writes of the first. Each
-connection has a lock.
+The order of answers depends only on the set of records. Only the feed and `Filed.place` show the order of arrival.
 
-*Exclusion.* One process holds a store, by a lock on a file beside it. A store that was not closed before the machine
-went down may lack its newest records. A copied file is a different store. Both get a new incarnation. A copy also
-stores the time when it was found to be a copy.
+Tests and simulations have a store in memory with the same methods. One test suite covers both.
 """
 
 from __future__ import annotations
 
-import secrets
-import sqlite3
 import sys
-import threading
-import time
-from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
-from pathlib import Path
-from typing import Any, Final
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import asdict, astuple
 
 from comity.node.store import statements
 from comity.node.store.by_asset import FILED_KINDS, rows_of
-from comity.node.store.lock import StoreLock, boot, make_private
+from comity.node.store.database import Database
 from comity.node.store.notes import TableRow
-from comity.node.store.port import (
+from comity.node.store.rows import (
     DAY_S,
-    INCARNATION_BYTES,
     OBSERVATIONS_MAX,
     QUERY_ROWS_MAX,
     Cursor,
@@ -42,257 +30,41 @@ from comity.node.store.port import (
     Head,
     IntentRow,
     Observation,
-    RowT,
+    Row,
     RunRow,
     Withheld,
     coalition_of,
+    columns_of,
     cut_page,
+    filed_of,
     log_of,
+    record_of,
+    record_values,
     require_erasable,
     require_kind,
     round_slot,
     start_slot,
     wanted_statuses,
     withheld_bytes,
+    withheld_of,
 )
-from comity.node.store.rows import Row, filed_of, record_of, record_values, withheld_of
 from comity.node.store.statements import narrowed
-from comity.node.store.tables import SCHEMA, definitions
-from comity.node.store.translated_errors import TranslatedErrors
-from comity.node.store.upgrade import require_schema, upgrade
 from comity.protocol.encoding import pack
 from comity.protocol.envelope import SignedRecord
-from comity.protocol.errors import LocalProtocolError, StoreError
+from comity.protocol.errors import StoreError
 from comity.protocol.kinds import KINDS, Log
 
-BUSY_MS_MAX: Final = 5_000
-"""The time that a statement waits for another program that has locked the file, such as a backup."""
-WAL_PAGES_MAX: Final = 8_192
-"""16 MiB. At this size a commit writes the WAL back into the file, if `maintain` has not done so before."""
-PAGE_BYTES: Final = 2_048
-"""Half the usual size of a page. A commit writes every page that it changes, about ten for a vote: 24 kB instead of
-39 kB. With a quarter of the usual size there are so many pages that they cost noticeable processor time."""
-_COPIED: Final = "copied"
-"""The name of a fact that only copies have: the time when the store was found to be a copy."""
+RowT = TypeVar("RowT", bound=TableRow)
+_HEADS_PAGE: Final = 64
+"""Heads that are read at once to find names. The further partitions of the last asset are skipped."""
 
 
-class SqliteStore:
-    """A `Store` in a file that this process alone uses.
-
-    Args:
-        seconds: returns the time in seconds since 1970.
-        upgrading: receives the progress in percent while an older store is brought up to date, as in `upgrade`.
+class Store(Database):
+    """The data that a node keeps for one coalition.
 
     Raises:
-        StoreError: another process holds the file, other users can read it, a newer program wrote it, it is not a
-            store, or the disk failed.
+        StoreError: any method may raise it. The disk failed, or the file is not a store of this node. The node stops.
     """
-
-    def __init__(
-        self,
-        path: Path,
-        seconds: Callable[[], float] = time.time,
-        upgrading: Callable[[int], object] = lambda _: None,
-    ) -> None:
-        self._path = path
-        self._seconds = seconds
-        self._translated = TranslatedErrors(path)
-        self._write_lock = threading.RLock()
-        self._read_lock = threading.Lock()
-        self._depth = 0
-        self._durable = False
-        self._spoilt = False
-        self._synced: bool = False
-        self._writing_thread: int | None = None
-        self._last: dict[tuple[str, bytes], int] = {}
-        self._closed = False
-        self.committed: Callable[[float], object] = lambda _: None
-        """Called after each commit with its duration in seconds, in the thread that wrote."""
-        with self._translated, ExitStack() as undo:
-            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._lock = StoreLock(path.with_name(path.name + ".lock"))
-            undo.callback(self._lock.release)
-            # Only under the lock: closing a descriptor drops every lock of this process on the file.
-            make_private(path)
-            self._writer = self._connect()
-            undo.callback(self._writer.close)
-            self._incarnation = self._claim(upgrading)
-            self._copied = int(self._fact(_COPIED) or 0)
-            self._reader = self._connect()
-            undo.callback(self._reader.close)
-            self._reader.execute("PRAGMA query_only=ON")
-            undo.pop_all()
-
-    @property
-    def incarnation(self) -> bytes:
-        return self._incarnation
-
-    @property
-    def copied(self) -> int:
-        return self._copied
-
-    def take_for_copy(self, at: int) -> None:
-        with self.batch(durable=True):
-            self._set_fact(_COPIED, str(at))
-        self._copied = at
-
-    # Opening and closing
-
-    def _connect(self) -> sqlite3.Connection:
-        with ExitStack() as undo:
-            connection = sqlite3.connect(
-                self._path, timeout=BUSY_MS_MAX / 1_000, isolation_level=None, check_same_thread=False
-            )
-            undo.callback(connection.close)
-            connection.execute(f"PRAGMA page_size={PAGE_BYTES}")
-            (mode,) = connection.execute("PRAGMA journal_mode=WAL").fetchone()
-            if mode != "wal":
-                raise StoreError(f"store {self._path}: this file system cannot hold a write-ahead log")
-            for pragma in (
-                "synchronous=NORMAL",
-                # On macOS the ordinary sync stops at the cache of the drive.
-                "fullfsync=ON",
-                "checkpoint_fullfsync=ON",
-                # Erased data is overwritten.
-                "secure_delete=ON",
-                "trusted_schema=OFF",
-                f"wal_autocheckpoint={WAL_PAGES_MAX}",
-                # The WAL shrinks again after a large transaction, such as an upgrade.
-                f"journal_size_limit={2 * WAL_PAGES_MAX * PAGE_BYTES}",
-            ):
-                connection.execute(f"PRAGMA {pragma}")
-            undo.pop_all()
-        return connection
-
-    def _claim(self, upgrading: Callable[[int], object]) -> bytes:
-        """Create missing tables, check the schema, and note that the store is open. Returns the incarnation."""
-        with self.batch(durable=True):
-            tables = {row[0] for row in self._writer.execute("SELECT name FROM sqlite_master")}
-            if not tables:
-                self._create()
-            elif "facts" not in tables:
-                raise StoreError(f"{self._path} is a database, but not a store of Comity")
-            schema = self._fact("schema")
-            require_schema(self._path, schema)
-            if schema != str(SCHEMA):
-                upgrade(self._writer, self, int(schema), upgrading)
-                self._set_fact("schema", str(SCHEMA))
-            state = self._path.stat()
-            incarnation, opened = bytes.fromhex(self._fact("incarnation")), self._fact("opened")
-            here, running = f"{state.st_ino}", boot()
-            if opened not in (f"{here} closed", f"{here} {running}"):
-                incarnation = secrets.token_bytes(INCARNATION_BYTES)
-                self._set_fact("incarnation", incarnation.hex())
-            if opened and opened.split()[0] != here:
-                self._set_fact(_COPIED, str(int(self._seconds())))
-            self._set_fact("opened", f"{here} {running}")
-        return incarnation
-
-    def _create(self) -> None:
-        for definition in definitions():
-            self._writer.execute(definition)
-        for name, value in (("schema", str(SCHEMA)), ("incarnation", ""), ("opened", "")):
-            self._set_fact(name, value)
-
-    def _fact(self, name: str) -> str:
-        row = self._run(statements.FACT, name=name).fetchone()
-        if row is None and name == _COPIED:
-            return ""
-        if row is None:
-            raise StoreError(f"store {self._path} does not say its {name}")
-        return str(row[0])
-
-    def _set_fact(self, name: str, value: str) -> None:
-        self._write("facts", name=name, value=value)
-
-    def close(self) -> None:
-        with self._write_lock, self._read_lock, self._translated:
-            if self._closed:
-                return
-            if self._depth:
-                raise LocalProtocolError("a store is not closed inside of a batch")
-            self._closed = True
-            # Lock and connections are released even if the disk is full.
-            with ExitStack() as after:
-                for end in (self._lock.release, self._writer.close, self._reader.close):
-                    after.callback(end)
-                with self.batch(durable=True):
-                    self._set_fact("opened", f"{self._path.stat().st_ino} closed")
-
-    def maintain(self) -> None:
-        if self._closed:
-            raise StoreError(f"store {self._path} is closed")
-        # On a connection of its own, so that neither readers nor writers wait while pages are copied.
-        with self._translated:
-            connection = self._connect()
-            try:
-                connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
-            finally:
-                connection.close()
-
-    # Transactions
-
-    @contextmanager
-    def batch(self, *, durable: bool = False) -> Generator[None, None, None]:
-        with self._write_lock, self._translated:
-            if self._depth:
-                yield from self._inner(durable=durable)
-                return
-            self._begin(durable=durable)
-            try:
-                yield
-                if self._spoilt:
-                    raise LocalProtocolError("a write of this batch failed, so none of it is kept")
-                began = time.perf_counter()
-                self._writer.execute("COMMIT")
-                self.committed(time.perf_counter() - began)
-            except BaseException:
-                # The counters are ahead of the rows, which were not written.
-                self._last.clear()
-                if self._writer.in_transaction:
-                    self._writer.execute("ROLLBACK")
-                raise
-            finally:
-                self._depth = 0
-                self._writing_thread = None
-
-    def _begin(self, *, durable: bool) -> None:
-        if durable is not self._synced:
-            self._writer.execute(f"PRAGMA synchronous={'FULL' if durable else 'NORMAL'}")
-            self._synced = durable
-        self._writer.execute("BEGIN IMMEDIATE")
-        self._depth, self._durable, self._spoilt = 1, durable, False
-        self._writing_thread = threading.get_ident()
-
-    def _inner(self, *, durable: bool) -> Generator[None, None, None]:
-        if durable and not self._durable:
-            raise LocalProtocolError("a durable write inside of a batch that is not durable")
-        self._depth += 1
-        try:
-            yield
-        except BaseException:
-            self._spoilt = True
-            raise
-        finally:
-            self._depth -= 1
-
-    def _run(self, statement: str, /, **values: Any) -> sqlite3.Cursor:
-        """Run a statement on the writing connection."""
-        return self._writer.execute(statement, values)
-
-    @contextmanager
-    def _reading(self) -> Generator[sqlite3.Connection, None, None]:
-        """The connection to read from. A thread with an open batch reads from its own connection, with its changes."""
-        with self._translated:
-            if self._writing_thread == threading.get_ident():
-                yield self._writer
-            else:
-                with self._read_lock:
-                    yield self._reader
-
-    def _rows(self, statement: str, /, **values: Any) -> list[Row]:
-        with self._reading() as connection:
-            return connection.execute(statement, values).fetchall()
 
     def _matching(
         self, query: str, given: Mapping[str, Any], /, *conditions: str, **values: Any
@@ -303,27 +75,23 @@ class SqliteStore:
     def _filed(self, statement: str, /, **values: Any) -> list[Filed]:
         return [Filed(*row) for row in self._rows(statement, **values)]
 
-    def _next(self, counter: str, scope: bytes, statement: str, *, first: int, **values: Any) -> int:
-        """The next number of a counter without gaps: `first`, or one more than the highest number in the table."""
-        last = self._last.get((counter, scope))
-        if last is None:
-            (found,) = self._run(statement, **values).fetchone()
-            last = first - 1 if found is None else int(found)
-        self._last[counter, scope] = last + 1
-        return last + 1
-
-    def _write(self, table: str, **columns: Any) -> None:
-        self._writer.execute(statements.saving(table, *columns), tuple(columns.values()))
-
     def _save(self, table: str, row: Any, **more: Any) -> None:
         with self.batch():
-            self._write(table, **_columns(row) | more)
+            self._write(table, **columns_of(row) | more)
 
     # Records
 
     def put(
         self, records: Iterable[SignedRecord], *, durable: bool = False, own: bool = False
     ) -> tuple[bytes, ...]:
+        """Keep records, and return the ids of the new ones.
+
+        The first copy of a record stays unchanged. If its body is missing and was not erased here, the body is taken
+        from a later copy.
+
+        `own` means that this node is the author. The record then gets the next index in this node's governance or
+        execution log for the coalition. Indices begin at 0 and have no gaps.
+        """
         with self.batch(durable=durable):
             return tuple([record.id for record in records if self._put(record, own=own)[1]])
 
@@ -365,13 +133,16 @@ class SqliteStore:
         return self._next(log, coalition, statements.LAST_OWN_INDEX, first=0, coalition=coalition, log=log)
 
     def get(self, ids: Iterable[bytes]) -> list[SignedRecord]:
+        """The records that are held, in the order asked for."""
         found = (self._rows(statements.RECORD, id=record_id) for record_id in ids)
         return [record_of(row) for rows in found for row in rows]
 
     def holds(self, ids: Iterable[bytes]) -> frozenset[bytes]:
+        """The ids of those records that are held, with or without a body."""
         return frozenset(i for i in ids if self._rows(statements.RECORD_ROW, id=i))
 
     def ids(self, first: bytes, last: bytes, limit: int) -> list[tuple[bytes, str]]:
+        """Ids of records from `first` to `last`, both included, in ascending order, each with its kind."""
         rows = self._rows(statements.IDS, first=first, last=last, limit=limit)
         return [(bytes(row[0]), str(row[1])) for row in rows]
 
@@ -385,14 +156,26 @@ class SqliteStore:
         after: bytes = b"",
         limit: int = QUERY_ROWS_MAX,
     ) -> list[SignedRecord]:
+        """Records whose header names the subject, in the order of their ids, after the id `after`.
+
+        Args:
+            member: only records by this member. Many records by other members then cannot push them out of the answer.
+            execution: only records of the execution log. Adverse records are not in it, and any member may publish many
+                of them.
+        """
         given, conditions = {"kind": kind, "member": member}, ["arrival IS NULL"] if execution else []
         values = {"subject": subject, "after": after, "limit": limit}
         return [record_of(row) for row in self._matching(statements.ABOUT, given, *conditions, **values)]
 
     def filed(self, subject: bytes, after: int = 0, limit: int = QUERY_ROWS_MAX) -> list[Filed]:
+        """The records that `about(subject)` would find, after a given place (0: all).
+
+        They are in the order in which they were stored. So reading a few of very many records costs only a few reads.
+        """
         return self._filed(statements.FILED, subject=subject, after=after, limit=limit)
 
     def file_under(self, subject: bytes, record: bytes) -> None:
+        """Let `about(subject)` find a held record whose header does not name the subject. This is permanent."""
         with self.batch():
             self._run(statements.FILE_UNDER, subject=subject, id=record)
 
@@ -407,6 +190,11 @@ class SqliteStore:
         before: tuple[int, bytes] | None = None,
         limit: int = QUERY_ROWS_MAX,
     ) -> list[SignedRecord]:
+        """Records of a kind from the time `since` on, sorted by the time that they state and by id, both descending.
+
+        `before` is the (`at`, id) of the last record on the previous page. A search by `name` uses an index for
+        governance records. For other kinds it reads all records of the kind.
+        """
         given, conditions = {"coalition": coalition, "member": member, "name": name}, list[str]()
         if since:
             conditions.append("at >= :since")
@@ -420,11 +208,20 @@ class SqliteStore:
         return [record_of(row) for row in self._matching(statements.OF_KIND, given, *conditions, **values)]
 
     def count(self, kind: str, *, since: int, before: tuple[int, bytes], limit: int) -> int:
+        """Count the records of a kind from the time `since` on, and before an (`at`, id) as in `of_kind`.
+
+        It stops at `limit`: to count 10,000 records takes some milliseconds.
+        """
         at, last = before
         ((count,),) = self._rows(statements.COUNT, kind=kind, since=since, at=at, id=last, limit=limit)
         return int(count)
 
     def erase_body(self, record: bytes) -> bool:
+        """Erase the body of a record, durably and permanently. Returns whether there was a body.
+
+        Raises:
+            LocalProtocolError: records of its kind keep their body.
+        """
         with self.batch(durable=True):
             held = self._run(statements.RECORD, id=record).fetchone()
             if held is None:
@@ -444,6 +241,11 @@ class SqliteStore:
         return not bodiless
 
     def feed(self, coalition: bytes, after: int, *, records_max: int, bytes_max: int) -> FeedPage:
+        """Records of a coalition's governance logs in the order of their arrival here, after the position `after`.
+
+        The page has at most `records_max` records and `bytes_max` encoded bytes, but at least one record if there is
+        one.
+        """
         values = {"coalition": coalition, "after": after, "limit": records_max}
         ((end,),) = self._rows(statements.LAST_ARRIVAL, coalition=coalition)
         with self._reading() as connection:
@@ -454,10 +256,12 @@ class SqliteStore:
         return page
 
     def headers(self, coalition: bytes, count: int) -> list[tuple[bytes, bytes, bytes]]:
+        """The first records of the feed: id, header, and `signature_bytes`. Nothing is checked."""
         rows = self._rows(statements.FEED, coalition=coalition, after=0, limit=count)
         return [(row[1], row[2], row[3]) for row in rows]
 
     def own_log(self, coalition: bytes, log: Log, first: int = 0, limit: int = QUERY_ROWS_MAX) -> list[bytes]:
+        """Ids of this node's own records in one of its logs, from the index `first`."""
         rows = self._rows(statements.OWN_LOG, coalition=coalition, log=log, first=first, limit=limit)
         return [row[0] for row in rows]
 
@@ -465,7 +269,7 @@ class SqliteStore:
         ((last,),) = self._rows(statements.LAST_OWN_INDEX, coalition=coalition, log=log)
         return 0 if last is None else last + 1
 
-    # Records by asset
+    # Records by asset (`by_asset`). The time of an answer does not grow with the records of other assets.
 
     def asking(
         self,
@@ -479,6 +283,10 @@ class SqliteStore:
         before: tuple[int, bytes] | None = None,
         limit: int = QUERY_ROWS_MAX,
     ) -> list[bytes]:
+        """Ids of all members' intents for an asset or of a run, in the order of `of_kind`. A limit of -1 is none.
+
+        An intent for several partitions counts for each `partition` from its first to its last.
+        """
         given, conditions = {"asset": asset, "run": run, "member": member}, list[str]()
         if partition is not None:
             conditions.append(":partition BETWEEN first_partition AND last_partition")
@@ -491,26 +299,33 @@ class SqliteStore:
         ]
 
     def runs_asking(self, coalition: bytes, beginning: str) -> list[str]:
+        """The runs that intents name and that begin with a text, in their order. At most `QUERY_ROWS_MAX`."""
         limits = {"first": beginning, "last": beginning + chr(sys.maxunicode), "limit": QUERY_ROWS_MAX}
         return [row[0] for row in self._rows(statements.RUNS_ASKING, coalition=coalition, **limits)]
 
     def versions(self, coalition: bytes, asset: str, after: int, limit: int) -> list[Filed]:
+        """The promoted actuations of an asset in all realms, after a place and in the order of `filed`."""
         return self._filed(statements.VERSIONS, coalition=coalition, asset=asset, after=after, limit=limit)
 
     def versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[Filed]:
+        """As `versions`, those of all assets that name an index of subjects."""
         return self._filed(statements.VERSIONS_WITH_SUBJECTS, coalition=coalition, after=after, limit=limit)
 
     def made_from(self, version: bytes, after: int, limit: int) -> list[Filed]:
+        """As `versions`, those that have a version among their inputs."""
         return self._filed(statements.MADE_FROM, version=version, after=after, limit=limit)
 
     def add_input(self, version: bytes, made: bytes) -> None:
+        """Let `made_from(version)` find a held actuation whose body does not name the version."""
         with self.batch():
             self._run(statements.ADD_INPUT, version=version, id=made)
 
     def readers(self, versions: Iterable[bytes]) -> set[int]:
+        """The places of the intents and actuations that read one of some versions."""
         return {row[0] for version in versions for row in self._rows(statements.READERS, version=version)}
 
     def at_places(self, places: Iterable[int]) -> list[Filed]:
+        """The records that are held, in the order asked for."""
         with self._reading() as connection:
             found = (connection.execute(statements.AT_PLACE, {"row": place}).fetchone() for place in places)
             return [Filed(*row) for row in found if row is not None]
@@ -518,6 +333,7 @@ class SqliteStore:
     # The feeds of peers
 
     def cursor(self, peer: str, coalition: bytes) -> Cursor | None:
+        """The position up to which the peer's feed of a coalition was read; None if it was never read."""
         rows = self._rows(statements.CURSOR, peer=peer, coalition=coalition)
         return Cursor(*rows[0]) if rows else None
 
@@ -527,10 +343,22 @@ class SqliteStore:
     # What is said once
 
     def vote_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
+        """Keep this node's vote on (coalition, intent, t), or return the vote that was kept before.
+
+        Only the returned vote may be sent.
+
+        Raises:
+            LocalProtocolError: not a vote.
+        """
         require_kind(record, "vote")
         return self._once([round_slot("vote", coalition_of(record), intent, t)], record, durable=False)
 
     def ask_once(self, intent: bytes, t: int, record: SignedRecord) -> SignedRecord:
+        """Keep this node's ask for (coalition, intent, t), or return the ask that was kept before.
+
+        Raises:
+            LocalProtocolError: not an ask.
+        """
         require_kind(record, "ask")
         return self._once([round_slot("ask", coalition_of(record), intent, t)], record, durable=False)
 
@@ -543,6 +371,16 @@ class SqliteStore:
         record: SignedRecord,
         also: Sequence[str] = (),
     ) -> SignedRecord:
+        """Keep the start of an attempt under a permit, durably, or return the start that was kept before.
+
+        Work begins only if the returned record is `record` itself.
+
+        Args:
+            also: further partitions that the start covers. It is kept for all partitions or for none.
+
+        Raises:
+            LocalProtocolError: not a start.
+        """
         require_kind(record, "start")
         made, coalition = (partition, *also), coalition_of(record)
         return self._once(
@@ -563,10 +401,12 @@ class SqliteStore:
     # What this node knows for itself
 
     def save(self, row: TableRow) -> None:
+        """Keep one of the `notes`. It replaces the row with the same key."""
         with self.batch():
             self._write(row.table, **asdict(row))
 
     def find(self, form: type[RowT], *key: object) -> RowT | None:
+        """The row with a key, which is the values of its first fields."""
         with self._reading() as connection:
             rows = connection.execute(statements.with_key("SELECT *", form, len(key)), key).fetchall()
         return form(*rows[0]) if rows else None
@@ -576,6 +416,7 @@ class SqliteStore:
             self._writer.execute(statements.with_key("DELETE", form, len(key)), key)
 
     def save_intent(self, row: IntentRow) -> None:
+        """Keep the newest state of an intent of this node."""
         self._save("intents", row)
 
     def intent(self, intent: bytes) -> IntentRow | None:
@@ -591,6 +432,11 @@ class SqliteStore:
         step: str | None = None,
         limit: int = QUERY_ROWS_MAX,
     ) -> list[IntentRow]:
+        """Intents of this node that meet all given conditions, the last updated first.
+
+        Raises:
+            LocalProtocolError: more than `STATUSES_MAX` statuses.
+        """
         given = {"dedup": dedup, "run": run, "step": step}
         wanted = wanted_statuses(status)
         if wanted == ():
@@ -601,70 +447,118 @@ class SqliteStore:
         return [IntentRow(*row) for row in rows]
 
     def standings(self) -> dict[str, int]:
+        """The number of this node's intents by status. It reads all of them: a quarter of a second for a million."""
         return dict(self._rows(statements.STANDINGS))
 
     def decisions_by_day(self, begin: int, end: int) -> dict[tuple[int, str], int]:
+        """The number of held permits and refusals by day and kind, from the time `begin` to before `end`.
+
+        Days are counted since 1970, in UTC, by the time that the records state. Days without any are left out.
+        """
         rows = self._rows(statements.DECISIONS_BY_DAY, begin=begin, end=end, day_s=DAY_S)
         return {(day, kind): count for day, kind, count in rows}
 
     def save_run(self, row: RunRow) -> None:
+        """Keep the newest state of a run, or of a run together with an intent."""
         self._save("runs", row)
 
     def run(self, run: str) -> RunRow | None:
+        """The row of a run itself, without those of its intents; None if there is no row."""
         return next((row for row in self.of_run(run) if not row.intent), None)
 
     def of_run(self, run: str) -> list[RunRow]:
+        """All rows of a run: the row of the run itself, and then the rows with an intent, in the order of its id."""
         return [RunRow(*row) for row in self._rows(statements.OF_RUN, run=run, limit=QUERY_ROWS_MAX)]
 
     def runs(self, *, same: bytes | None = None, limit: int = QUERY_ROWS_MAX) -> list[RunRow]:
+        """The rows of runs themselves, without those of their intents, the last updated first."""
         return [RunRow(*row) for row in self._matching(statements.RUNS, {"same": same}, limit=limit)]
 
     def forget_run(self, run: str) -> None:
+        """Delete the row of a run itself. The rows with an intent stay."""
         with self.batch():
             self._run(statements.FORGET_RUN, run=run)
 
     def raise_head(self, head: Head) -> Head:
+        """Keep a slot's head if its generation is higher than that of the kept head. Returns the head in force.
+
+        If both have the same generation, the first head stays: the caller has seen two actuations of one slot.
+        """
         with self.batch():
-            self._run(statements.RAISE_HEAD, **_columns(head))
+            self._run(statements.RAISE_HEAD, **columns_of(head))
             return self.heads(head.asset, head.partition, coalition=head.coalition)[0]
 
     def heads(
         self, asset: str, partition: str | None = None, *, coalition: bytes | None = None, limit: int = -1
     ) -> list[Head]:
+        """Heads of an asset in the order of coalition and partition, all of them without a limit."""
         given = {"partition": partition, "coalition": coalition}
         rows = self._matching(statements.HEADS, given, asset=asset, limit=limit)
         return [Head(*row) for row in rows]
 
     def heads_below(self, domain: str, coalition: bytes, *, limit: int, after: str = "") -> list[Head]:
+        """The first heads below a trust domain in one coalition, by asset and partition, after the asset `after`."""
         # "0" follows "/" in ASCII, so all names that begin with the domain and a slash lie between the two limits.
         first, last = max(f"{domain}/", after), f"{domain}0"
         rows = self._rows(statements.HEADS_BELOW, first=first, last=last, coalition=coalition, limit=limit)
         return [Head(*row) for row in rows]
 
     def save_withheld(self, rows: Iterable[Withheld]) -> None:
+        """Keep withheld data. A new row replaces the row with the same (intent, asset, partition, obligation, column).
+
+        Raises:
+            LocalProtocolError: more than `ITEMS_MAX` values, or more than `WITHHELD_BYTES_MAX` bytes.
+        """
         with self.batch():
             for row in rows:
                 self._save("withheld", row, values=withheld_bytes(row))
 
     def withheld(self, asset: str | None = None, *, skip: int, limit: int) -> list[tuple[int, Withheld]]:
+        """Withheld data, each with the time when its intent last changed, the newest first."""
         rows = self._matching(statements.WITHHELD, {"asset": asset}, skip=skip, limit=limit)
         return [(row[0], withheld_of(row[1:])) for row in rows]
 
     def forget_withheld(self, before: int) -> None:
+        """Erase the withheld values of intents that last changed before a time. The numbers of rows stay."""
         with self.batch():
             self._run(statements.FORGET_WITHHELD, before=before, none=pack([]))
 
     def save_observation(self, row: Observation) -> None:
+        """Keep the newest state of an observation, by its asset and its reason."""
         self._save("observations", row)
 
     def observations(self, asset: str | None = None) -> list[Observation]:
+        """The observations, the last updated first, at most `OBSERVATIONS_MAX`."""
         rows = self._matching(statements.OBSERVATIONS, {"asset": asset}, limit=OBSERVATIONS_MAX)
         return [Observation(*row) for row in rows]
 
     def forget_observations(self, before: int) -> None:
+        """Delete observations that were last updated before a time, and the oldest beyond `OBSERVATIONS_MAX`."""
         with self.batch():
             self._run(statements.FORGET_OBSERVATIONS, before=before, most=OBSERVATIONS_MAX)
 
 
-def _columns(row: Any) -> dict[str, Any]:
-    return {name: getattr(row, name) for name in row.__slots__}
+def about_of_all(
+    store: Store, subject: bytes, members: Iterable[str], kind: str | None = None
+) -> list[SignedRecord]:
+    """Records of the execution log that name a subject. If there are too many, the first ones of each member.
+
+    So a member that writes many records about a subject does not hide the records of other members.
+    """
+    found = store.about(subject, kind, execution=True)
+    if len(found) < QUERY_ROWS_MAX:
+        return found
+    return [each for name in members for each in store.about(subject, kind, member=name, execution=True)]
+
+
+def assets_below(store: Store, domain: str, coalition: bytes) -> Iterator[str]:
+    """All names below a trust domain that have heads, in their order."""
+    after = ""
+    while page := store.heads_below(domain, coalition, limit=_HEADS_PAGE, after=after):
+        yield from dict.fromkeys(head.asset for head in page)
+        after = page[-1].asset
+
+
+def heads_by_asset(store: Store, domain: str, coalition: bytes) -> Iterator[list[Head]]:
+    """All heads of each asset below a trust domain."""
+    return (store.heads(name, coalition=coalition) for name in assets_below(store, domain, coalition))

@@ -1,0 +1,295 @@
+"""The SQLite file of a store, in WAL mode: opening, closing and transactions. `queries` has what is read and written.
+
+*Durability.* The writing connection uses `synchronous=NORMAL`. A commit then writes to the WAL, which survives the end
+of the process. A durable transaction uses `synchronous=FULL`. SQLite then syncs the WAL before the commit returns,
+including all earlier commits. The level cannot change inside a transaction, so it is set before the transaction begins.
+A test counts the calls to the operating system.
+
+*Threads.* One connection writes. Another connection reads, and never waits for the disk writes of the first. Each
+connection has a lock.
+
+*Exclusion.* One process holds a store, by a lock on a file beside it. A store that was not closed before the machine
+went down may lack its newest records. A copied file is a different store. Both get a new incarnation. A copy also
+stores the time when it was found to be a copy.
+"""
+
+from __future__ import annotations
+
+import secrets
+import sqlite3
+import threading
+import time
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from comity.node.store import statements
+from comity.node.store.lock import StoreLock, boot, make_private
+from comity.node.store.rows import INCARNATION_BYTES, Row
+from comity.node.store.tables import SCHEMA, definitions
+from comity.node.store.translated_errors import TranslatedErrors
+from comity.node.store.upgrade import require_schema, upgrade
+from comity.protocol.errors import LocalProtocolError, StoreError
+
+BUSY_MS_MAX: Final = 5_000
+"""The time that a statement waits for another program that has locked the file, such as a backup."""
+WAL_PAGES_MAX: Final = 8_192
+"""16 MiB. At this size a commit writes the WAL back into the file, if `maintain` has not done so before."""
+PAGE_BYTES: Final = 2_048
+"""Half the usual size of a page. A commit writes every page that it changes, about ten for a vote: 24 kB instead of
+39 kB. With a quarter of the usual size there are so many pages that they cost noticeable processor time."""
+_COPIED: Final = "copied"
+"""The name of a fact that only copies have: the time when the store was found to be a copy."""
+
+
+class Database:
+    """The file of a store, which this process alone uses.
+
+    Args:
+        seconds: returns the time in seconds since 1970.
+        upgrading: receives the progress in percent while an older store is brought up to date, as in `upgrade`.
+
+    Raises:
+        StoreError: another process holds the file, other users can read it, a newer program wrote it, it is not a
+            store, or the disk failed.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        seconds: Callable[[], float] = time.time,
+        upgrading: Callable[[int], object] = lambda _: None,
+    ) -> None:
+        self._path = path
+        self._seconds = seconds
+        self._translated = TranslatedErrors(path)
+        self._write_lock = threading.RLock()
+        self._read_lock = threading.Lock()
+        self._depth = 0
+        self._durable = False
+        self._spoilt = False
+        self._synced: bool = False
+        self._writing_thread: int | None = None
+        self._last: dict[tuple[str, bytes], int] = {}
+        self._closed = False
+        self.committed: Callable[[float], object] = lambda _: None
+        """Called after each commit with its duration in seconds, in the thread that wrote."""
+        with self._translated, ExitStack() as undo:
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._lock = StoreLock(path.with_name(path.name + ".lock"))
+            undo.callback(self._lock.release)
+            # Only under the lock: closing a descriptor drops every lock of this process on the file.
+            make_private(path)
+            self._writer = self._connect()
+            undo.callback(self._writer.close)
+            self._incarnation = self._claim(upgrading)
+            self._copied = int(self._fact(_COPIED) or 0)
+            self._reader = self._connect()
+            undo.callback(self._reader.close)
+            self._reader.execute("PRAGMA query_only=ON")
+            undo.pop_all()
+
+    @property
+    def incarnation(self) -> bytes:
+        """16 random bytes. The positions of the feed are valid for this incarnation only.
+
+        A store that may have lost its newest records, or is a copy of another store, gets a new incarnation when it is
+        opened.
+        """
+        return self._incarnation
+
+    @property
+    def copied(self) -> int:
+        """The time when this store was found to be a copy, in whole seconds since 1970; 0 if it is not a copy.
+
+        A copy may lack records that were written to the other store later. So new numbers begin above the numbers that
+        may be used there (`drafts`). Intents that may be finished there are not resumed (`past_intents`).
+        """
+        return self._copied
+
+    def take_for_copy(self, at: int) -> None:
+        """Mark this store durably as a copy since `at`, for example an empty store that replaces a lost one."""
+        with self.batch(durable=True):
+            self._set_fact(_COPIED, str(at))
+        self._copied = at
+
+    # Opening and closing
+
+    def _connect(self) -> sqlite3.Connection:
+        with ExitStack() as undo:
+            connection = sqlite3.connect(
+                self._path, timeout=BUSY_MS_MAX / 1_000, isolation_level=None, check_same_thread=False
+            )
+            undo.callback(connection.close)
+            connection.execute(f"PRAGMA page_size={PAGE_BYTES}")
+            (mode,) = connection.execute("PRAGMA journal_mode=WAL").fetchone()
+            if mode != "wal":
+                raise StoreError(f"store {self._path}: this file system cannot hold a write-ahead log")
+            for pragma in (
+                "synchronous=NORMAL",
+                # On macOS the ordinary sync stops at the cache of the drive.
+                "fullfsync=ON",
+                "checkpoint_fullfsync=ON",
+                # Erased data is overwritten.
+                "secure_delete=ON",
+                "trusted_schema=OFF",
+                f"wal_autocheckpoint={WAL_PAGES_MAX}",
+                # The WAL shrinks again after a large transaction, such as an upgrade.
+                f"journal_size_limit={2 * WAL_PAGES_MAX * PAGE_BYTES}",
+            ):
+                connection.execute(f"PRAGMA {pragma}")
+            undo.pop_all()
+        return connection
+
+    def _claim(self, upgrading: Callable[[int], object]) -> bytes:
+        """Create missing tables, check the schema, and note that the store is open. Returns the incarnation."""
+        with self.batch(durable=True):
+            tables = {row[0] for row in self._writer.execute("SELECT name FROM sqlite_master")}
+            if not tables:
+                self._create()
+            elif "facts" not in tables:
+                raise StoreError(f"{self._path} is a database, but not a store of Comity")
+            schema = self._fact("schema")
+            require_schema(self._path, schema)
+            if schema != str(SCHEMA):
+                upgrade(self._writer, int(schema), upgrading)
+                self._set_fact("schema", str(SCHEMA))
+            state = self._path.stat()
+            incarnation, opened = bytes.fromhex(self._fact("incarnation")), self._fact("opened")
+            here, running = f"{state.st_ino}", boot()
+            if opened not in (f"{here} closed", f"{here} {running}"):
+                incarnation = secrets.token_bytes(INCARNATION_BYTES)
+                self._set_fact("incarnation", incarnation.hex())
+            if opened and opened.split()[0] != here:
+                self._set_fact(_COPIED, str(int(self._seconds())))
+            self._set_fact("opened", f"{here} {running}")
+        return incarnation
+
+    def _create(self) -> None:
+        for definition in definitions():
+            self._writer.execute(definition)
+        for name, value in (("schema", str(SCHEMA)), ("incarnation", ""), ("opened", "")):
+            self._set_fact(name, value)
+
+    def _fact(self, name: str) -> str:
+        row = self._run(statements.FACT, name=name).fetchone()
+        if row is None and name == _COPIED:
+            return ""
+        if row is None:
+            raise StoreError(f"store {self._path} does not say its {name}")
+        return str(row[0])
+
+    def _set_fact(self, name: str, value: str) -> None:
+        self._write("facts", name=name, value=value)
+
+    def close(self) -> None:
+        """Close the store and release its lock. A second call does nothing."""
+        with self._write_lock, self._read_lock, self._translated:
+            if self._closed:
+                return
+            if self._depth:
+                raise LocalProtocolError("a store is not closed inside of a batch")
+            self._closed = True
+            # Lock and connections are released even if the disk is full.
+            with ExitStack() as after:
+                for end in (self._lock.release, self._writer.close, self._reader.close):
+                    after.callback(end)
+                with self.batch(durable=True):
+                    self._set_fact("opened", f"{self._path.stat().st_ino} closed")
+
+    def maintain(self) -> None:
+        """Do the maintenance that would otherwise delay a write.
+
+        Call it every few seconds, from a worker thread.
+        """
+        if self._closed:
+            raise StoreError(f"store {self._path} is closed")
+        # On a connection of its own, so that neither readers nor writers wait while pages are copied.
+        with self._translated:
+            connection = self._connect()
+            try:
+                connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
+            finally:
+                connection.close()
+
+    # Transactions
+
+    @contextmanager
+    def batch(self, *, durable: bool = False) -> Generator[None, None, None]:
+        """Write all changes inside the batch together. If an exception leaves the batch, none of them is written.
+
+        Only the thread that opened the batch writes meanwhile. Calls inside may not be more durable than the batch.
+        If a write inside fails, the whole batch fails, even if the exception was caught.
+        """
+        with self._write_lock, self._translated:
+            if self._depth:
+                yield from self._inner(durable=durable)
+                return
+            self._begin(durable=durable)
+            try:
+                yield
+                if self._spoilt:
+                    raise LocalProtocolError("a write of this batch failed, so none of it is kept")
+                began = time.perf_counter()
+                self._writer.execute("COMMIT")
+                self.committed(time.perf_counter() - began)
+            except BaseException:
+                # The counters are ahead of the rows, which were not written.
+                self._last.clear()
+                if self._writer.in_transaction:
+                    self._writer.execute("ROLLBACK")
+                raise
+            finally:
+                self._depth = 0
+                self._writing_thread = None
+
+    def _begin(self, *, durable: bool) -> None:
+        if durable is not self._synced:
+            self._writer.execute(f"PRAGMA synchronous={'FULL' if durable else 'NORMAL'}")
+            self._synced = durable
+        self._writer.execute("BEGIN IMMEDIATE")
+        self._depth, self._durable, self._spoilt = 1, durable, False
+        self._writing_thread = threading.get_ident()
+
+    def _inner(self, *, durable: bool) -> Generator[None, None, None]:
+        if durable and not self._durable:
+            raise LocalProtocolError("a durable write inside of a batch that is not durable")
+        self._depth += 1
+        try:
+            yield
+        except BaseException:
+            self._spoilt = True
+            raise
+        finally:
+            self._depth -= 1
+
+    def _run(self, statement: str, /, **values: Any) -> sqlite3.Cursor:
+        """Run a statement on the writing connection."""
+        return self._writer.execute(statement, values)
+
+    @contextmanager
+    def _reading(self) -> Generator[sqlite3.Connection, None, None]:
+        """The connection to read from. A thread with an open batch reads from its own connection, with its changes."""
+        with self._translated:
+            if self._writing_thread == threading.get_ident():
+                yield self._writer
+            else:
+                with self._read_lock:
+                    yield self._reader
+
+    def _rows(self, statement: str, /, **values: Any) -> list[Row]:
+        with self._reading() as connection:
+            return connection.execute(statement, values).fetchall()
+
+    def _next(self, counter: str, scope: bytes, statement: str, *, first: int, **values: Any) -> int:
+        """The next number of a counter without gaps: `first`, or one more than the highest number in the table."""
+        last = self._last.get((counter, scope))
+        if last is None:
+            (found,) = self._run(statement, **values).fetchone()
+            last = first - 1 if found is None else int(found)
+        self._last[counter, scope] = last + 1
+        return last + 1
+
+    def _write(self, table: str, **columns: Any) -> None:
+        statements.write(self._writer, table, columns)
