@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import structlog
 
@@ -37,6 +37,7 @@ from comity.node.telemetry.watched_core import WatchedCore
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ComityError, ConfigError, StoreError, VerificationError
 from comity.protocol.execution import Actuation
+from comity.protocol.governance import NodeCertificate
 from comity.protocol.identifiers import DIGEST_BYTES
 from comity.protocol.limits import ASK_AHEAD_S
 from comity.protocol.records import decode_body
@@ -237,12 +238,10 @@ def _has_run_before(house: HomeContents) -> bool:
 
     Such a node may have written records that a new store lacks.
     """
-    bodies: list[Any] = [
-        decode_body(record)
-        for record in house.file.of_kind("node_certificate")
-        if record.header.member == house.config.member
-    ]
-    return house.home.has_run.exists() or len({body.key for body in bodies}) > 1
+    own = (
+        each for each in house.file.of_kind("node_certificate") if each.header.member == house.config.member
+    )
+    return house.home.has_run.exists() or len({decode_body(each, NodeCertificate).key for each in own}) > 1
 
 
 def build_core(house: HomeContents, store: Store, clock: Clock, metrics: Metrics | None = None) -> Core:
@@ -333,7 +332,7 @@ def _epochs(file: CoalitionFile, stored: Sequence[SignedRecord]) -> tuple[Signed
 
 def _require_time(now: int, certificate: SignedRecord, epochs: tuple[SignedRecord, ...]) -> None:
     """Check the clock against signed dates: if the clock is wrong, no vote of this node counts."""
-    body: Any = decode_body(certificate)
+    body = decode_body(certificate, NodeCertificate)
     if not body.not_before <= now < body.not_after:
         kind = CertificateEndedError if now >= body.not_after else ConfigError
         raise kind(

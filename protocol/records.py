@@ -8,6 +8,7 @@ from typing import Generic, TypeVar, overload
 from comity.protocol.encoding import Form, decode
 from comity.protocol.envelope import Header, SignedRecord
 from comity.protocol.errors import DecodeError
+from comity.protocol.kinds import KIND_OF
 
 B = TypeVar("B", bound=Form)
 B_co = TypeVar("B_co", bound=Form, covariant=True)
@@ -56,7 +57,7 @@ def decode_body(record: SignedRecord, form: type[Form] = Form) -> Form:
             its kind; or the header has a critical field that is not known here.
     """
     if not issubclass(record.kind.form, form):
-        raise DecodeError(f"a record of kind {record.header.kind} is not the {form.__name__} that is wanted")
+        raise DecodeError(f"a record of kind {record.header.kind} is not of kind {KIND_OF[form]}")
     if record.body_bytes is None:
         raise DecodeError(f"the body of a record of kind {record.header.kind} is absent")
     if record.header.body.form != "clear":

@@ -8,7 +8,7 @@ Spec: docs/spec/credentials.md.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TypeAlias
 
@@ -62,6 +62,17 @@ class Chain:
     @property
     def ids(self) -> frozenset[bytes]:
         return frozenset(link.id for link in self.links)
+
+
+def links_from(
+    credential: bytes | None, find: Callable[[bytes], AnyRecord | None]
+) -> list[VerifiedRecord[Credential]]:
+    """A credential and the credentials above it, up to the first one that is not found. Nothing is checked."""
+    links: list[VerifiedRecord[Credential]] = []
+    while credential is not None and len(links) < CHAIN_MAX and is_a(link := find(credential), Credential):
+        links.append(link)
+        credential = link.authority
+    return links
 
 
 def read_chain(

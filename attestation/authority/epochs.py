@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from types import MappingProxyType
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 from comity.attestation.authority.signing import SUITES, key_id, key_problem
 from comity.attestation.authority.verification import KeyDirectory, verify, verify_epoch
@@ -238,8 +238,8 @@ def commits_of(
         if (header.kind, header.coalition, header.subject) != ("commit", current.coalition, (epoch,)):
             continue
         with suppress(DecodeError):
-            body: Any = decode_body(commit)
-            if isinstance(body, Commit) and (body.previous, body.epoch) == (current.id, epoch):
+            body = decode_body(commit, Commit)
+            if (body.previous, body.epoch) == (current.id, epoch):
                 ballots.setdefault(body.ballot, []).append((bool(body.certificate), commit.id, commit))
     for ballot in sorted(ballots):
         # Only a ballot in which a quorum speaks is verified: one member may have signed thousands of commits.
@@ -344,7 +344,7 @@ def _ballot_keys_problem(body: Epoch, others: set[bytes]) -> tuple[str, str] | N
 
 
 def _epoch_body(record: SignedRecord) -> Epoch:
-    body: Any = decode_body(record)
+    body = decode_body(record)
     if not isinstance(body, Epoch):
         raise VerificationError("epoch_wrong", "not an epoch record", record.id)
     problem = epoch_problem(body)

@@ -10,7 +10,7 @@ Spec: docs/spec/signatures.md.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from comity.attestation.authority.signing import key_id, key_problem, verify_signature
 from comity.protocol.accountability import Misbehaviour
@@ -191,7 +191,7 @@ def _certified(record: SignedRecord, directory: KeyDirectory) -> KnownKey | None
         return None
     header = record.header
     try:
-        body: Any = decode_body(record)
+        body = decode_body(record)
         if not isinstance(body, Prepare | Commit) or not body.certificate:
             return None
         vouched = verify(decode_record(body.certificate), directory)
@@ -268,8 +268,7 @@ def _authorities_shown(record: SignedRecord) -> tuple[bytes, ...]:
     if record.header.kind != "misbehaviour":
         return ()
     try:
-        body = decode_body(record)
-        said = contradicting(body) if isinstance(body, Misbehaviour) else ()
+        said = contradicting(decode_body(record, Misbehaviour))
     except DecodeError:
         return ()
     return tuple(each.header.authority for each in said if each.header.authority is not None)

@@ -14,6 +14,7 @@ from comity.protocol.bundle import Bundle, close, governing_bodies
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import VerificationError
 from comity.protocol.execution import Vote
+from comity.protocol.verified import AnyRecord
 
 
 def export_bundle(targets: Iterable[bytes], holdings: Holdings) -> Bundle:
@@ -23,7 +24,23 @@ def export_bundle(targets: Iterable[bytes], holdings: Holdings) -> Bundle:
         VerificationError: `record_missing`: something that a target depends on is not held.
     """
     wanted = tuple(sorted(set(targets)))
-    held, missing = close(wanted, holdings.get)
+    records = {i: record.record for i, record in records_behind(wanted, holdings).items()}
+    records |= {commit.id: commit for commit in _commits(holdings)}
+    return Bundle(
+        coalition=holdings.epoch.coalition,
+        targets=wanted,
+        epochs=holdings.epoch_records(),
+        records=tuple(records[i] for i in sorted(records)),
+    )
+
+
+def records_behind(targets: Iterable[bytes], holdings: Holdings) -> dict[bytes, AnyRecord]:
+    """The targets, all that they depend on, and the taxonomies and policies under which their votes were cast.
+
+    Raises:
+        VerificationError: `record_missing`.
+    """
+    held, missing = close(targets, holdings.get)
     if missing:
         raise VerificationError("record_missing", "a target depends on it", missing[0])
     used = {record.body.epoch for record in held.values() if isinstance(record.body, Vote)}
@@ -37,15 +54,7 @@ def export_bundle(targets: Iterable[bytes], holdings: Holdings) -> Bundle:
     more, missing = close(governing, holdings.get)
     if missing:
         raise VerificationError("record_missing", "a governing record depends on it", missing[0])
-    held |= more
-    records = {i: record.record for i, record in held.items()}
-    records |= {commit.id: commit for commit in _commits(holdings)}
-    return Bundle(
-        coalition=holdings.epoch.coalition,
-        targets=wanted,
-        epochs=holdings.epoch_records(),
-        records=tuple(records[i] for i in sorted(records)),
-    )
+    return held | more
 
 
 def _commits(holdings: Holdings) -> Iterator[SignedRecord]:

@@ -18,6 +18,7 @@ import msgspec
 
 from comity.attestation.authority.epochs import EpochState, chain
 from comity.attestation.authority.findings import Finding
+from comity.attestation.bundles.exporting import records_behind
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.judgement.adverse import authorities_of_inputs
 from comity.attestation.judgement.case import Case, Fault, Governance, Judgement
@@ -28,7 +29,7 @@ from comity.attestation.judgement.tally import is_superseded, refusal_problem
 from comity.attestation.machines.holdings import Holdings, require_rules
 from comity.attestation.machines.voter import vote_body
 from comity.protocol.accountability import Misbehaviour
-from comity.protocol.bundle import Bundle, close, decode_bundle, governing_bodies
+from comity.protocol.bundle import Bundle, decode_bundle
 from comity.protocol.contradictions import Slot, accused_by, slot_of
 from comity.protocol.editions import Edition
 from comity.protocol.encoding import Form, encode
@@ -217,28 +218,13 @@ def _verified(bundle: Bundle, epochs: Iterable[EpochState]) -> Holdings:
 
 def _closure(bundle: Bundle, holdings: Holdings, epochs: dict[bytes, EpochState]) -> dict[bytes, AnyRecord]:
     """The records that the targets depend on. The bundle must hold exactly these."""
-    held, missing = close(bundle.targets, holdings.peek)
-    if missing:
-        raise VerificationError("record_missing", "a target depends on it", missing[0])
-    used = {record.body.epoch for record in held.values() if isinstance(record.body, Vote)}
-    wanted = governing_bodies({i: state.body for i, state in epochs.items()}, used)
-    queue: list[bytes] = []
-    by_body = {(r.header.kind, r.header.body.digest): r.id for r in reversed(bundle.records)}  # smallest id
-    for kind, digest in sorted(wanted):
-        found = by_body.get((kind, digest))
-        if found is None:
-            raise VerificationError("record_missing", f"the epoch's {kind} {digest.hex()[:16]}")
-        queue.append(found)
-    governing, missing = close(queue, holdings.peek)
-    if missing:
-        raise VerificationError("record_missing", "a governing record depends on it", missing[0])
-    held |= governing
+    held = records_behind(bundle.targets, holdings)
     chosen_by = {each.id for state in epochs.values() for each in state.commits}
     held |= {i: commit for i in chosen_by if (commit := holdings.peek(i)) is not None}
     for record in bundle.records:
         if record.id not in held:
             raise VerificationError("record_foreign", "no target depends on it", record.id)
-    if not used <= set(epochs):
+    if any(vote.body.epoch not in epochs for vote in only(Vote, held.values())):
         raise VerificationError("epoch_missing", "a vote names an epoch that is not in the chain")
     return held
 

@@ -12,13 +12,13 @@ Columns have the spelling of records (`protocol/spelling.py`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
 from comity.protocol.column_classes import column_key, keys_of, keys_withheld
 from comity.protocol.execution import Actuation, Claim, Intent, Item, ItemClass, Permit, Vote
-from comity.protocol.outcome import Cause, Mode, Outcome, indices_of, union
+from comity.protocol.outcome import Cause, Extent, Mode, Outcome, indices_of, union
 
 
 class Readable(Protocol):
@@ -34,6 +34,16 @@ class Readable(Protocol):
 Find: TypeAlias = Callable[[bytes], Readable | None]
 
 
+def columns_within(extent: Extent, columns: Sequence[str]) -> list[str]:
+    kept = indices_of(extent.columns)
+    return [name for index, name in enumerate(columns) if index in kept]
+
+
+def columns_outside(extent: Extent, columns: Sequence[str]) -> list[str]:
+    kept = indices_of(extent.columns)
+    return [name for index, name in enumerate(columns) if index not in kept]
+
+
 @dataclass(frozen=True, slots=True)
 class PermittedClass:
     """A class of an intent, with the claim that permits it. The claim has the mode and the obligations."""
@@ -46,8 +56,7 @@ class PermittedClass:
 
     def columns_kept(self) -> list[str]:
         """The declared columns that the claim allows, in their order."""
-        kept = indices_of(self.claim.extent.columns)
-        return [name for index, name in enumerate(self.group.columns) if index in kept]
+        return columns_within(self.claim.extent, self.group.columns)
 
     def keys_withheld(self) -> frozenset[bytes]:
         """The keys of the columns that the claim withholds by their class. Empty if the output declares its columns."""
@@ -72,8 +81,7 @@ class PermittedClass:
         If the output declares none, the claim withholds columns by their keys. The inputs that are held give the names.
         """
         if not self.keys_withheld():
-            kept = indices_of(self.claim.extent.columns)
-            return [name for index, name in enumerate(self.group.columns) if index not in kept]
+            return columns_outside(self.claim.extent, self.group.columns)
         bodies = (record.body for record in map(find, self.inputs()) if record is not None)
         versions = (body for body in bodies if isinstance(body, Actuation))
         return self.columns_beyond(name for version in versions for name in version.content.columns)

@@ -28,7 +28,7 @@ from comity.protocol.execution import Actuation, Intent, Metering, Observation
 from comity.protocol.governance import Revocation
 from comity.protocol.outcome import Obligation
 from comity.protocol.values import LISTS, VALUE_OBLIGATIONS
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 from comity.protocol.ways import APART
 
 Made: TypeAlias = VerifiedRecord[Actuation]
@@ -271,12 +271,10 @@ def is_wrong(holdings: Holdings, made: bytes, now: int) -> bool:
     return found is not None and found.reaches_on
 
 
-def _marks_by(holdings: Holdings, author: Author, made: bytes) -> list[AnyRecord]:
+def _marks_by(holdings: Holdings, author: Author, made: bytes) -> list[VerifiedRecord[Observation]]:
     """The marks of a version that this node signed, including marks that it has taken back."""
     return [
         r
-        for r in holdings.adverse_about({made})
-        if r.header.key == author.signer.key_id
-        and isinstance(r.body, Observation)
-        and r.body.claim == ANCESTOR_FAILED
+        for r in only(Observation, holdings.adverse_about({made}))
+        if r.header.key == author.signer.key_id and r.body.claim == ANCESTOR_FAILED
     ]

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sized
 from dataclasses import dataclass
 from typing import Final
 
+from comity.attestation.authority.credentials import links_from
 from comity.attestation.judgement.adverse import weigh_adverse
 from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.judgement.evidence import names_software
@@ -27,7 +28,6 @@ from comity.protocol.limits import (
     ADVERSE_PER_VOTE_MAX,
     ASK_BYTES_MAX,
     ASK_RECORDS_MAX,
-    CHAIN_MAX,
     ENDORSEMENTS_MAX,
     RELIED_MAX,
 )
@@ -215,8 +215,9 @@ def _reference_values(chosen: Mapping[bytes, AnyRecord], holdings: Holdings, t: 
     published = [r for r in holdings.every(ReferenceValues) if r.member in publishers]
     software = [r for r in published if any(names_software(r.body, each.context) for each in evidence)]
     kinds = {each.type for each in evidence}
-    machines = (r for r in published if r.body.type in kinds and not 0 < r.body.not_after <= t)
-    return [*software, *sorted(machines, key=lambda r: (not r.body.roots, -r.header.at))]
+    machines = [r for r in published if r.body.type in kinds and not 0 < r.body.not_after <= t]
+    machines.sort(key=lambda r: (not r.body.roots, -r.header.at))
+    return [*software, *machines]
 
 
 def _endorsements(
@@ -249,24 +250,15 @@ def has_approval_set_aside(records: Iterable[SignedRecord], holdings: Holdings) 
     )
 
 
-def chain_of(credential: bytes, holdings: Holdings) -> list[VerifiedRecord[Credential]]:
+def chain_of(credential: bytes | None, holdings: Holdings) -> list[VerifiedRecord[Credential]]:
     """A credential and the credentials above it, up to the first one that is not held."""
-    links: list[VerifiedRecord[Credential]] = []
-    wanted: bytes | None = credential
-    while wanted is not None and len(links) < CHAIN_MAX:
-        link = holdings.get(wanted, Credential)
-        if link is None:
-            break
-        links.append(link)
-        wanted = link.authority
-    return links
+    return links_from(credential, holdings.get)
 
 
 def certificate_of(actuation_id: bytes, holdings: Holdings) -> list[AnyRecord]:
     """An actuation and the records that check it. Records that are not held are left out."""
     found, _ = lineage_of((actuation_id,), holdings.get)
-    made = found.get(actuation_id)
-    return list(found.values()) if is_a(made, Actuation) else []
+    return list(found.values()) if is_a(found.get(actuation_id), Actuation) else []
 
 
 def certificate_records(holdings: Holdings, actuation: bytes) -> list[SignedRecord]:

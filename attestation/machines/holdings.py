@@ -33,7 +33,7 @@ from comity.protocol.editions import Edition, engine_for, excess
 from comity.protocol.encoding import Form, encode
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
-from comity.protocol.governance import Credential, NodeCertificate, OwnerPolicy, Policy, Taxonomy
+from comity.protocol.governance import Comment, Credential, NodeCertificate, OwnerPolicy, Policy, Taxonomy
 from comity.protocol.identifiers import sha256
 from comity.protocol.kinds import KIND_OF, kinds_with
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, ASK_AHEAD_S
@@ -497,12 +497,8 @@ class Holdings:
         return tuple((one, other) for one, other in found if one is not None and other is not None)
 
     def _is_proved(self, pair: tuple[bytes, bytes]) -> bool:
-        return any(
-            isinstance(record.body, Misbehaviour)
-            and record.body.rule in RULES
-            and record.header.subject == pair
-            for record in self.state.adverse_about(pair)
-        )
+        proofs = only(Misbehaviour, self.state.adverse_about(pair))
+        return any(proof.body.rule in RULES and proof.header.subject == pair for proof in proofs)
 
     def discounted(self, epoch: bytes) -> frozenset[str]:
         """Members that are shown to have cast two votes under an epoch. Their votes do not count towards a quorum."""
@@ -521,10 +517,10 @@ class Holdings:
         """
         return self.state.adverse_about(subjects, self._may_take_back)
 
-    def remarks_on(self, subject: bytes) -> tuple[AnyRecord, ...]:
+    def remarks_on(self, subject: bytes) -> list[VerifiedRecord[Comment]]:
         """The members' comments on a record, in the order of their ids: the first `REMARKS_MAX` of each member."""
         found = sorted(i for member in self.epoch.members for i in self._remarks.get((subject, member), ()))
-        return tuple(record for i in found if (record := self.peek(i)))
+        return only(Comment, map(self.peek, found))
 
     def _may_take_back(self, subject: bytes) -> frozenset[tuple[str, bytes]]:
         target = self.get(subject)

@@ -133,7 +133,7 @@ def _holds(holdings: Holdings, record: VerifiedRecord[Observation], t: int) -> b
 
 
 def _stands(holdings: Holdings, record: AnyRecord, t: int) -> bool:
-    above = chain_of(record.authority, holdings) if record.authority is not None else []
+    above = chain_of(record.authority, holdings)
     return not any(
         each.header.kind == "revocation" or (isinstance(each.body, Suspension) and t < each.body.until)
         for each in holdings.adverse_about({record.id, *(link.id for link in above)})

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 from comity.attestation.authority.credentials import Chain
 from comity.attestation.judgement.case import Governance
+from comity.attestation.judgement.claims import columns_outside
 from comity.attestation.judgement.following import labels_of
 from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyFault, PolicyRequest, evaluate
 from comity.protocol.execution import Actuation, Intent, Permit
 from comity.protocol.governance_state import GovernanceState
-from comity.protocol.outcome import indices_of
 from comity.protocol.verified import VerifiedRecord
 
 
@@ -103,6 +103,5 @@ def _withheld(
             ),
         )
         if not isinstance(outcome, PolicyFault):
-            kept = indices_of(outcome.extent.columns)
-            found |= {name for place, name in enumerate(columns) if place not in kept}
+            found.update(columns_outside(outcome.extent, columns))
     return found

@@ -22,7 +22,7 @@ from comity.attestation.machines.ballots import Choice, may_commit, may_prepare
 from comity.attestation.machines.holdings import Holdings
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import VerificationError
-from comity.protocol.governance import Comment, Commit, Epoch, NodeCertificate, Prepare
+from comity.protocol.governance import Commit, Epoch, NodeCertificate, Prepare
 from comity.protocol.limits import ASK_AHEAD_S, SIGNING_S_MAX
 from comity.protocol.verified import VerifiedRecord
 
@@ -85,7 +85,7 @@ def proposal_of(holdings: Holdings, draft: VerifiedRecord[Epoch]) -> Proposal:
     until, reason, withdrawn = 0, "", False
     declined: dict[str, str] = {}
     for record in sorted(holdings.remarks_on(draft.id), key=lambda each: (each.header.at, each.id)):
-        if not isinstance(record.body, Comment) or record.role not in ("organization", "node"):
+        if record.role not in ("organization", "node"):
             continue
         why = str(record.body.parameters.get(REASON, ""))
         is_author = record.member == draft.member

@@ -164,7 +164,9 @@ class CoalitionFile:
     @property
     def in_force(self) -> dict[str, Member]:
         """The members of the newest epoch that all have signed, by their ids; none before the founding."""
-        return {member.id: member for record in self.epochs[-1:] for member in _epoch(record).members}
+        return {
+            member.id: member for record in self.epochs[-1:] for member in decode_body(record, Epoch).members
+        }
 
     def keys_of(self, member: str) -> tuple[PublicKey, ...]:
         """The keys of an organization in the epoch in force; empty if it is not a member."""
@@ -188,7 +190,7 @@ class CoalitionFile:
         if number is not None and not 0 <= number <= last:
             raise ConfigError(f"no epoch {number} is known here; there are 0 to {last}")
         pinned = self.epochs[last if number is None else number]
-        body = _epoch(pinned)
+        body = decode_body(pinned, Epoch)
         return Roots(
             coalition=self.epochs[0].id,
             epoch_number=pinned.header.number,
@@ -224,13 +226,6 @@ def _newest(file: CoalitionFile) -> tuple[SignedRecord, ...]:
     return (*file.epochs[-1:], *((file.draft,) if file.draft is not None else ()))
 
 
-def _epoch(record: SignedRecord) -> Epoch:
-    body: Any = decode_body(record)
-    if not isinstance(body, Epoch):
-        raise DecodeError("not an epoch record")
-    return body
-
-
 def _problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
     """Yield the problems of a file, each with the key where it is."""
     for name, value, form in (("name", file.name, ShortText), ("made", file.made, Timestamp)):
@@ -254,7 +249,7 @@ def _record_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
             yield ("records", kind), f"record {record.id.hex()[:16]} is of another coalition"
     previous: bytes | None = None
     for number, record in enumerate(file.epochs):
-        if record.header.number != number or _epoch(record).previous != previous:
+        if record.header.number != number or decode_body(record, Epoch).previous != previous:
             yield ("records", "epoch"), "not a chain of epochs, each the successor of the one before"
         previous = record.id
     draft = file.draft
@@ -262,7 +257,7 @@ def _record_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
         draft.header.kind != "epoch"
         or draft.header.number != len(file.epochs)
         or coalition_of(draft) != file.coalition
-        or _epoch(draft).previous != previous
+        or decode_body(draft, Epoch).previous != previous
     ):
         yield ("draft",), "not an epoch record that could succeed the newest one here"
 
@@ -277,7 +272,7 @@ def _member_problems(file: CoalitionFile) -> Iterator[tuple[Key, str]]:
         yield ("members",), f"{len(entries)} members and candidates; at most {CANDIDATES_MAX} are allowed"
     said: dict[str, list[Member]] = {}
     for record in _newest(file):
-        for member in _epoch(record).members:
+        for member in decode_body(record, Epoch).members:
             said.setdefault(member.id, []).append(member)
     for member_id in sorted(said.keys() - entries.keys()):
         yield _unlisted(member_id, sorted(entries.keys() - said.keys()))
@@ -327,8 +322,8 @@ def _node_problems(file: CoalitionFile, entry: MemberEntry, node: NodeEntry) -> 
     # Earlier certificates may be for earlier keys of the node. A key without a certificate is reported elsewhere.
     certified: set[bytes] = set()
     for record in file.of_kind("node_certificate"):
-        body: Any = decode_body(record)
-        if isinstance(body, NodeCertificate) and (record.header.member, body.node) == (entry.id, node.node):
+        body = decode_body(record, NodeCertificate)
+        if (record.header.member, body.node) == (entry.id, node.node):
             certified |= {body.transport_key} if body.key == node.key else set()
     if certified and node.transport_key not in certified:
         yield f"{node.node}: its certificate is for other keys"

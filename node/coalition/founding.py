@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -161,12 +161,9 @@ def epoch_of(record: SignedRecord) -> Epoch:
         ConfigError: the record is not an epoch record.
     """
     try:
-        body: Any = decode_body(record)
+        return decode_body(record, Epoch)
     except DecodeError as exc:
         raise ConfigError(f"this is not an epoch record: {exc}") from exc
-    if not isinstance(body, Epoch):
-        raise ConfigError("this is not an epoch record")
-    return body
 
 
 # Signing
@@ -242,12 +239,8 @@ def certify(author: Author, card: Card, now: int, *, days: int, number: int) -> 
 
 def certificate_for(records: Iterable[SignedRecord], node: str, key: PublicKey) -> SignedRecord | None:
     """The newest certificate of a node for a key, by its number."""
-    bodies = ((each, decode_body(each)) for each in records if each.header.kind == "node_certificate")
-    fitting = (
-        each
-        for each, body in bodies
-        if isinstance(body, NodeCertificate) and (body.node, body.key) == (node, key)
-    )
+    given = ((r, decode_body(r, NodeCertificate)) for r in records if r.header.kind == "node_certificate")
+    fitting = (record for record, body in given if (body.node, body.key) == (node, key))
     return max(fitting, key=lambda each: each.header.number, default=None)
 
 
@@ -260,7 +253,7 @@ def _certificate_of(file: CoalitionFile, card: Card, now: int) -> SignedRecord |
     signers = set(map(key_id, file.keys_of(card.member)))
     if found is None or (signers and found.header.key not in signers):
         return None
-    body: Any = decode_body(found)
+    body = decode_body(found, NodeCertificate)
     lasting = body.not_before <= now and body.not_after > now + 30 * DAY_S
     return found if lasting and body.transport_key == card.transport_key else None
 

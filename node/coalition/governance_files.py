@@ -10,7 +10,7 @@ import secrets
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, Final, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
@@ -293,8 +293,7 @@ def warnings_of(
     sources: Sequence[PolicySource], taxonomy: Taxonomy | None, draft: SignedRecord | None
 ) -> list[FileWarning]:
     """Warnings about the policies of a drafted epoch, each with its place, in the form of `comity policy lint`."""
-    body: Any = decode_body(draft) if draft is not None else None
-    epoch = body if isinstance(body, Epoch) else None
+    epoch = decode_body(draft, Epoch) if draft is not None else None
     found: list[FileWarning] = []
     for source in sources:
         others = [each.policy for each in sources if each is not source]

@@ -117,7 +117,7 @@ def _governing(copies: Sequence[Copy]) -> list[SignedRecord]:
 
 
 def _certified(record: SignedRecord) -> tuple[Any, ...]:
-    body: Any = decode_body(record)
+    body = decode_body(record)
     return (body.node, body.key, body.transport_key) if isinstance(body, NodeCertificate) else ()
 
 

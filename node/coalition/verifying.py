@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.signing import key_id
@@ -14,6 +13,7 @@ from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.founding import certificate_for, draft_unsigned, epoch_of, require_begun
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
+from comity.protocol.governance import NodeCertificate
 from comity.protocol.records import decode_body
 
 
@@ -156,7 +156,7 @@ def require_joinable(file: CoalitionFile, card: Card, now: int) -> Holdings:
         raise ConfigError(
             f"{card.node} has no certificate for this home's key; `comity coalition sign FILE` adds one"
         )
-    body: Any = decode_body(certificate)
+    body = decode_body(certificate, NodeCertificate)
     if body.transport_key != card.transport_key:
         raise ConfigError(
             f"{card.node} is certified with another transport key: `comity coalition sign FILE`"

@@ -22,7 +22,7 @@ from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.governance import AssetRule, Epoch, Policy, Taxonomy
 from comity.protocol.outcome import Need, Obligation
-from comity.protocol.records import decode_body
+from comity.protocol.records import B, decode_body
 
 Plain = dict[str, Any]
 
@@ -150,20 +150,18 @@ def _policies(file: CoalitionFile, body: Epoch) -> list[SignedRecord]:
 
 def policies_of(file: CoalitionFile, epoch: SignedRecord) -> dict[str, Policy]:
     """The policies of an epoch that the file holds, by their names."""
-    bodies: dict[str, Any] = {r.header.name: _body(r) for r in _policies(file, epoch_of(epoch))}
-    return {name: body for name, body in bodies.items() if isinstance(body, Policy)}
+    return {record.header.name: _body(record, Policy) for record in _policies(file, epoch_of(epoch))}
 
 
 def taxonomy_of(file: CoalitionFile, epoch: SignedRecord) -> Taxonomy | None:
     """The taxonomy of an epoch, if the file holds it."""
     record = _with_body(file, "taxonomy", epoch_of(epoch).taxonomy)
-    body = _body(record) if record is not None else None
-    return body if isinstance(body, Taxonomy) else None
+    return _body(record, Taxonomy) if record is not None else None
 
 
-def _body(record: SignedRecord) -> Any:
+def _body(record: SignedRecord, form: type[B]) -> B:
     try:
-        return decode_body(record)
+        return decode_body(record, form)
     except DecodeError as exc:
         kind, member = record.header.kind, record.header.member
         raise ConfigError(f"the {kind} {record.id.hex()[:16]} of {member} cannot be read: {exc}") from exc
@@ -178,7 +176,7 @@ def classes_of(taxonomy: Taxonomy | None) -> list[Plain]:
 
 
 def _policy(record: SignedRecord) -> Plain:
-    policy: Policy = _body(record)
+    policy = _body(record, Policy)
     examined = examine(policy.rules)
     return {
         "name": record.header.name,

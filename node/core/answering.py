@@ -214,9 +214,7 @@ def statement_for_peer(core: Core, intent: bytes) -> Statement | None:
     request = requests.with_statement(body.code.digest)
     is_asked = any(need.code == "approval" for need in pursuit.needs)
     is_approved = any(each.header.outcome == "approved" for each in core.holdings.about(intent))
-    known = {
-        made.body.asset for each in body.inputs() if (made := core.holdings.get(each, Actuation)) is not None
-    }
+    known = {made.body.asset for made in core.holdings.get_all(body.inputs(), Actuation)}
     if request is None or not (is_asked or is_approved) or not known.issuperset(request.versions):
         return None
     return request.statement

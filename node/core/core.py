@@ -67,7 +67,7 @@ from comity.protocol.contradictions import slot_of
 from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.execution import Actuation, Ask
+from comity.protocol.execution import Actuation, Ask, Intent
 from comity.protocol.frames import (
     DeclineFrame,
     OfferFrame,
@@ -454,8 +454,7 @@ class Core(BaseCore):
         if len(intent.body_bytes or b"") > LARGE_INTENT_BYTES:
             # Reading thousands of inputs from the store takes seconds. Members vote on an ask for half a minute, so the
             # inputs are read before the ask gets its time.
-            body: Any = decode_body(intent)
-            lineage_of(body.inputs(), self.holdings.get)
+            lineage_of(decode_body(intent, Intent).inputs(), self.holdings.get)
         self.request(IntentFiled(intent, offered, **how))
 
     def _keep(self, records: Iterable[SignedRecord]) -> bool:

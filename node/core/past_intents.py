@@ -154,11 +154,5 @@ def _is_of_node(record: AnyRecord, holdings: Holdings, author: Author) -> bool:
     """Whether this node wrote a record, with its current key or with an earlier one."""
     if record.header.key == author.signer.key_id:
         return True
-    now, then = (holdings.get(authority) for authority in (author.authority, record.authority))
-    return (
-        now is not None
-        and then is not None
-        and isinstance(now.body, NodeCertificate)
-        and isinstance(then.body, NodeCertificate)
-        and now.body.node == then.body.node
-    )
+    now, then = (holdings.get(each, NodeCertificate) for each in (author.authority, record.authority))
+    return now is not None and then is not None and now.body.node == then.body.node

@@ -26,8 +26,8 @@ async def statement_shown(service: Service, intent: bytes) -> Any:
 async def _statement_of(service: Service, intent: bytes) -> Statement | None:
     """The statement that has the digest of an intent's code. None if there is none, or if its node does not give it."""
     core = service.core
-    asked = await service.call(lambda: core.holdings.get(intent))
-    if asked is None or not isinstance(asked.body, Intent) or asked.body.run.orchestrator != ORCHESTRATOR:
+    asked = await service.call(lambda: core.holdings.get(intent, Intent))
+    if asked is None or asked.body.run.orchestrator != ORCHESTRATOR:
         return None
     digest, requests = asked.body.code.digest, core.coalitions.agent_requests
     if asked.member == core.identity.member:

@@ -303,7 +303,7 @@ def why_not_counted(
     For a record by which somebody declines, it is the reason why an approval by the same person would not count.
     """
     body = record.body
-    links = chain_of(record.authority, core.holdings) if record.authority is not None else []
+    links = chain_of(record.authority, core.holdings)
     if state_of(core, record) or any(state_of(core, link) for link in links):
         return "withdrawn"
     if body.not_after and core.clock.now() >= body.not_after:

@@ -1,4 +1,4 @@
-"""Whether a version counts as lineage here, and whether a report about it counts."""
+"""The work behind a version, whether the version counts as lineage here, and whether a report about it counts."""
 
 from __future__ import annotations
 
@@ -11,9 +11,29 @@ from comity.attestation.machines.aftermath import weighed
 from comity.attestation.machines.voter import adverse_to
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
-from comity.protocol.execution import Actuation, Intent, Permit
+from comity.protocol.execution import Actuation, Intent, Permit, RunReference, Start, Verification
 from comity.protocol.relied import lineage_of
-from comity.protocol.verified import AnyRecord, VerifiedRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
+
+
+def work_on(core: Core, intent: bytes) -> list[VerifiedRecord[Start | Actuation]]:
+    """This organization's starts and actuations under all permits of an intent, the oldest first."""
+    permits = only(Permit, core.holdings.about(intent))
+    under = (each for permit in permits for each in core.holdings.under(permit.id))
+    own = (r for r in under if (is_a(r, Start) or is_a(r, Actuation)) and r.member == core.identity.member)
+    return sorted(own, key=lambda each: (each.header.at, each.body.attempt))
+
+
+def run_behind(core: Core, made: Actuation) -> RunReference:
+    """The run that began the work on a version, or empty names. It may continue the run of the intent."""
+    started = core.holdings.get(made.start, Start)
+    return started.body.run if started is not None else RunReference(orchestrator="", run="")
+
+
+def verdicts_on(core: Core, staged: AnyRecord) -> list[VerifiedRecord[Verification]]:
+    """The verifications in which the writer of a staged result says why it was not promoted."""
+    about = (*core.holdings.about(staged.id), *core.holdings.adverse_about({staged.id}))
+    return [each for each in only(Verification, about) if each.member == staged.member]
 
 
 def lineage_problem(
@@ -26,7 +46,7 @@ def lineage_problem(
     Args:
         passed_over: codes of findings that are ignored here.
     """
-    body: Actuation = actuation.body
+    body = actuation.body
     permit, intent = core.holdings.get(body.permit, Permit), core.holdings.get(body.intent, Intent)
     if actuation.header.outcome != "promoted" or permit is None or intent is None:
         return refuse("lineage_missing", asset=body.asset)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
 from comity.attestation.authority.epochs import quorum_of
 from comity.attestation.authority.signing import key_id
@@ -34,6 +34,7 @@ from comity.node.maintenance.doctor_findings import (
 from comity.node.messages.escaping import word
 from comity.protocol.editions import engine_for
 from comity.protocol.errors import ConfigError, DecodeError
+from comity.protocol.governance import NodeCertificate
 from comity.protocol.records import decode_body
 from comity.protocol.toml_values import date_of
 
@@ -250,11 +251,11 @@ def certificate(examined: Examination) -> Iterator[DoctorFinding]:
     sign = f"comity coalition sign --home {examined.home.word}{key}"
     try:
         record = certificate_for(file.of_kind("node_certificate"), config.node, examined.keys[NODE_KEY])
-        body: Any = decode_body(record) if record is not None else None
+        body = decode_body(record, NodeCertificate) if record is not None else None
     except DecodeError as exc:
         yield wrong("certificate", exc, sign)
         return
-    if record is None:
+    if record is None or body is None:
         yield wrong("certificate", f"there is none for {config.node} and this home's key", sign)
         return
     now = examined.clock.now()

@@ -8,7 +8,7 @@ both.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.coalition.coalition_file import read_coalition
@@ -42,7 +42,7 @@ def carried(hand: Hand, old: Home, organization_key: Path | None) -> list[Signed
     noted = {
         subject
         for each in _records(hand.home, "observation", coalition, member)
-        if _body(each).claim == CLAIM
+        if decode_body(each, Observation).claim == CLAIM
         for subject in each.header.subject
     }
     notes: list[SignedRecord] = []
@@ -61,12 +61,8 @@ def _records(home: Home, kind: str, coalition: bytes, member: str) -> list[Signe
     return records_of_kind(path, kind, coalition=coalition, member=member)
 
 
-def _body(record: SignedRecord) -> Any:
-    return decode_body(record)
-
-
 def _content(record: SignedRecord) -> tuple[str, str, bytes]:
     """Asset, partition and digest of a version. Versions that no digest binds are told apart by their id."""
-    body: Actuation = _body(record)
+    body = decode_body(record, Actuation)
     is_bound = body.content.bound_by != "nothing"
     return body.asset, body.partition, body.content.digest if is_bound else record.id

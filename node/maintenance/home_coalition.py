@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.roots import format_roots
@@ -177,7 +177,7 @@ def _with_keys(nodes: tuple[NodeEntry, ...], renewed: tuple[NodeEntry, ...]) -> 
 
 def _node(certificate: SignedRecord) -> NodeEntry:
     """Return the node that a certificate names, without addresses."""
-    body: Any = decode_body(certificate)
+    body = decode_body(certificate)
     if not isinstance(body, NodeCertificate):
         raise ConfigError(f"record {certificate.id.hex()[:16]} is no certificate of a node")
     return NodeEntry(body.node, body.key, body.transport_key, ())

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import structlog
 
@@ -70,7 +70,7 @@ def _nodes(records: tuple[SignedRecord, ...], member: str) -> tuple[NodeEntry, .
     """The nodes of a newcomer, each with the keys of its newest certificate. The newcomer may have been here before."""
     nodes: dict[str, NodeEntry] = {}
     for record in sorted(records, key=lambda record: (record.header.at, record.header.number)):
-        body: Any = decode_body(record) if record.header.member == member else None
+        body = decode_body(record) if record.header.member == member else None
         if isinstance(body, NodeCertificate):
             nodes[body.node] = NodeEntry(body.node, body.key, body.transport_key, ())
     return tuple(nodes.values())

@@ -34,7 +34,7 @@ from comity.node.signing.credentials import revocation_of, sequence_number
 from comity.node.signing.hand import PREFIX_MIN, Hand, now
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
-from comity.protocol.governance import Credential, PublicKey
+from comity.protocol.governance import Credential, NodeCertificate, PublicKey
 from comity.protocol.kinds import kinds_with
 from comity.protocol.records import decode_body
 
@@ -376,7 +376,7 @@ def held_credentials(hand: Hand, member: str) -> list[SignedRecord]:
 
 
 def _holder(record: SignedRecord) -> PublicKey | None:
-    body: Any = decode_body(record)
+    body = decode_body(record)
     return body.key if isinstance(body, Credential) else None
 
 
@@ -384,7 +384,7 @@ def signed_again(
     author: Author, record: SignedRecord, old_keys: Container[PublicKey], new_key: PublicKey
 ) -> SignedRecord:
     """Sign a record again with the organization's current key. Credentials of the old keys go to `new_key`."""
-    body: Any = decode_body(record)
+    body = decode_body(record)
     changes: dict[str, Any] = {"salt": NO_SALT}
     if isinstance(body, Credential):
         changes |= {"previous": record.id, "key": new_key if body.key in old_keys else body.key}
@@ -405,7 +405,7 @@ def _certificates(hand: Hand, card: Card) -> list[SignedRecord]:
     back = revoked_by(hand, card.member)
     found: list[SignedRecord] = []
     for record in known_records(hand, "node_certificate", card.member):
-        body: Any = decode_body(record)
+        body = decode_body(record, NodeCertificate)
         if body.node == card.node and now() < body.not_after and record.id not in back:
             found.append(record)
     return sorted(found, key=lambda record: record.id)
@@ -423,9 +423,7 @@ def _valid_certificate(hand: Hand, file: CoalitionFile, card: Card) -> SignedRec
 
 
 def _key_of(certificate: SignedRecord) -> PublicKey:
-    body: Any = decode_body(certificate)
-    key: PublicKey = body.key
-    return key
+    return decode_body(certificate, NodeCertificate).key
 
 
 def _keep(home: Home, file: CoalitionFile, card: Card, records: Sequence[SignedRecord]) -> None:

@@ -24,15 +24,17 @@ from comity.node.client.problems import Refused
 from comity.node.core.aftermath import checks_of, pass_on
 from comity.node.core.core import Core
 from comity.node.core.crossed import together
+from comity.node.facts.versions import verdicts_on, work_on
 from comity.node.intents.deciding import decisions, filing
 from comity.node.intents.work import actuations, starts
 from comity.node.intents.work.reports import checked
 from comity.node.messages.terms import cause_form
 from comity.node.store.rows import QUERY_ROWS_MAX
-from comity.protocol.execution import Actuation, Intent, ItemClass, Observation, Permit, Start, Verification
-from comity.protocol.records import decode_body
+from comity.protocol.execution import Actuation, Intent, ItemClass, Observation, Start
+from comity.protocol.kinds import KIND_OF
+from comity.protocol.records import B, DecodedRecord, decode_body
 from comity.protocol.spelling import column_as_written
-from comity.protocol.verified import VerifiedRecord, is_a, only
+from comity.protocol.verified import VerifiedRecord, only
 
 log = structlog.get_logger("comity.node")
 
@@ -50,11 +52,7 @@ class _Share:
     @cached_property
     def records(self) -> list[VerifiedRecord[Start | Actuation]]:
         """The own starts and actuations under all permits of the intent, the oldest first."""
-        holdings = self.core.holdings
-        permits = only(Permit, holdings.about(self.intent.id))
-        found = (each for permit in permits for each in holdings.under(permit.id))
-        own = (r for r in found if (is_a(r, Start) or is_a(r, Actuation)) and r.member == self.intent.member)
-        return sorted(own, key=lambda each: (each.header.at, each.body.attempt))
+        return work_on(self.core, self.intent.id)
 
     @cached_property
     def starts(self) -> dict[tuple[str, str, str], list[VerifiedRecord[Start]]]:
@@ -107,10 +105,10 @@ def _written(core: Core, kind: str, asset: str) -> None:
     log.info("twin_written", name=core.name, kind=kind, asset=asset)
 
 
-def _newest(core: Core, kind: str) -> list[tuple[Any, Any]]:
-    """The headers and bodies of the newest own records of a kind. They are not verified again."""
-    found = core.store.of_kind(kind, coalition=core.coalition, member=core.identity.member)
-    return [(record.header, decode_body(record)) for record in found if record.body_bytes]
+def _newest(core: Core, form: type[B]) -> list[DecodedRecord[B]]:
+    """The newest own records of a kind. They are not verified again."""
+    found = core.store.of_kind(KIND_OF[form], coalition=core.coalition, member=core.identity.member)
+    return [DecodedRecord(record, decode_body(record, form)) for record in found if record.body_bytes]
 
 
 def _end_undecided(core: Core) -> None:
@@ -132,10 +130,12 @@ def _end_undecided(core: Core) -> None:
 
 def _unfinished(core: Core) -> Iterator[tuple[frozenset[bytes], list[_Share]]]:
     """The newest steps of several coalitions with an output that one of them has not promoted."""
-    for kind in ("actuation", "start"):
+    made = [(r.body.intent, r.body.asset, r.body.partition) for r in _newest(core, Actuation)]
+    begun = [(r.body.intent, r.body.asset, r.body.last or r.body.partition) for r in _newest(core, Start)]
+    for newest in (made, begun):
         outputs: defaultdict[bytes, set[tuple[str, str]]] = defaultdict(set)
-        for _, body in _newest(core, kind):
-            outputs[body.intent].add((body.asset, getattr(body, "last", "") or body.partition))
+        for intent, asset, partition in newest:
+            outputs[intent].add((asset, partition))
         for intent, places in islice(outputs.items(), NEWEST_MAX):
             linked = together(core, intent)
             asked = ((each, each.holdings.get(i, Intent)) for each, i in linked if len(linked) > 1)
@@ -211,11 +211,10 @@ def _repair_discards(source: _Share, other: _Share) -> None:
         found = (each for each in only(Actuation, share.records) if each.header.outcome == "staged")
         return [((r.body.asset, r.body.partition, r.body.content.digest), r) for r in found]
 
-    holdings, held = source.core.holdings, Counter(key for key, _ in staged(other))
+    held = Counter(key for key, _ in staged(other))
     for key, record in staged(source):
         held[key] -= 1
-        about = (*holdings.about(record.id), *holdings.adverse_about({record.id}))
-        said = next((r for r in only(Verification, about) if r.member == record.member), None)
+        said = next(iter(verdicts_on(source.core, record)), None)
         if held[key] >= 0 or said is None or not other.lacks(*key[:2]):
             continue
         made = _form_of(record.body, other, _start_in(other, source, record.body))
@@ -246,7 +245,7 @@ def _repair_starts(first: _Share, other: _Share) -> None:
 
 def _repair_checks(core: Core) -> None:
     """Record the newest result of each check for the twins that have fewer results of it."""
-    results = (header for header, body in _newest(core, "observation") if body.claim == ASSET_CHECK)
+    results = (each.header for each in _newest(core, Observation) if each.body.claim == ASSET_CHECK)
     for version in islice(dict.fromkeys(i for header in results for i in header.subject), NEWEST_MAX):
         made = core.holdings.get(version, Actuation)
         if made is None:

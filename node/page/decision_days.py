@@ -15,6 +15,7 @@ from comity.node.store.rows import DAY_S
 from comity.node.views.node_state import outcome_of
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError
+from comity.protocol.execution import Intent, Permit
 from comity.protocol.records import decode_body
 
 Json: TypeAlias = Any
@@ -102,8 +103,8 @@ def _permits_of(core: Core, day: int) -> Iterator[SignedRecord]:
 
 def _allows_part(core: Core, permit: SignedRecord) -> bool:
     try:
-        body: Any = decode_body(permit)
-        asked: list[Any] = [decode_body(each) for each in core.store.get([body.intent])]
+        body = decode_body(permit, Permit)
+        asked = [decode_body(each, Intent) for each in core.store.get([body.intent])]
     except DecodeError:
         # A body was erased.
         return False

@@ -15,6 +15,7 @@ import trio
 from prometheus_client import generate_latest
 
 from comity.attestation.machines.pursuit import UNDECIDED, Pursuit
+from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import Core
 from comity.node.core.presence import Seen
 from comity.node.core.service import Service
@@ -24,7 +25,6 @@ from comity.node.telemetry.metrics import OTHER, Metrics
 from comity.node.views.credential_ends import credential_ends
 from comity.node.views.member_problems import undecidable, voting_members
 from comity.node.views.wrong_versions import STATES, own_wrong
-from comity.protocol.governance import NodeCertificate
 
 FRESH_S: Final = 1.0
 """Seconds for which one reading answers every request. So frequent scraping costs the node one reading a second."""
@@ -203,7 +203,7 @@ def _standing(service: Service) -> _Standing:
         waiting=dict(Counter(pursuit.standing for pursuit in open_ones)),
         needs=_needs(open_ones),
         oldest_s=max((now - since for since in _waits_since(core, open_ones)), default=0),
-        certificate_expires=_certificate_expires(core),
+        certificate_expires=certificate_end(core) or 0,
         credential_expires=credential_ends(core, now),
     )
 
@@ -220,10 +220,3 @@ def _needs(open_ones: list[Pursuit]) -> dict[str, int]:
     for pursuit in open_ones:
         counted.update({need.code if need.code in NEEDS else OTHER for need in pursuit.needs})
     return dict(counted)
-
-
-def _certificate_expires(core: Core) -> int:
-    """Return when the certificate that this node uses ends; 0 if it is not held. A new one is used after a restart."""
-    authority = core.identity.author.authority
-    held = core.holdings.get(authority, NodeCertificate)
-    return held.body.not_after if held is not None else 0

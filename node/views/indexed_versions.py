@@ -59,7 +59,7 @@ def _version(core: Core, made: VerifiedRecord[Actuation]) -> IndexedVersion:
 
 
 def _named(actuation: bytes, made: VerifiedRecord[Actuation] | None) -> DecisionInput:
-    body = made.body if made is not None and isinstance(made.body, Actuation) else None
+    body = made.body if made is not None else None
     return {
         "actuation": actuation.hex(),
         "asset": body.asset if body else "",

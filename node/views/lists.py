@@ -19,7 +19,7 @@ from comity.node.views import owner_statements, waiting_list
 from comity.node.views.listings import Filter, page_of_records, page_of_rows, place_of
 from comity.node.views.releases import releases as copies_agreed
 from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation, Intent
+from comity.protocol.execution import Actuation, Intent, Permit, Refusal
 from comity.protocol.identifiers import pattern_within, sha256
 from comity.protocol.records import decode_body, decoded
 from comity.protocol.verified import AnyRecord, Decision, VerifiedRecord, is_decision
@@ -66,8 +66,8 @@ def decisions(core: Core, wanted: Selection) -> Listed:
 
     def row(record: SignedRecord) -> object:
         if wanted != only_by_record:
-            body: Any = decode_body(record) if record.body_bytes is not None else None
-            asked = core.store.get([body.intent]) if body is not None else []
+            body = decode_body(record) if record.body_bytes is not None else None
+            asked = core.store.get([body.intent]) if isinstance(body, Permit | Refusal) else []
             if not asked or not _may_be_wanted(asked[0], chosen):
                 return None
         held = core.holdings.get(record.id)

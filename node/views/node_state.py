@@ -11,6 +11,7 @@ from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from comity import __version__
+from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.machines.pursuit import UNDECIDED
 from comity.node.client.governance_forms import GovernedForm
 from comity.node.client.plain_values import plain, plain_output, plain_term, plain_way
@@ -225,7 +226,7 @@ def _nodes(
     nodes: dict[str, tuple[int, CertifiedNode]] = {}
     for record in certificates:
         body = record.body
-        if record.member != member or not isinstance(body, NodeCertificate):
+        if record.member != member:
             continue
         row: CertifiedNode = {
             "node": body.node,
@@ -305,8 +306,6 @@ def credentials(core: Core) -> list[CredentialEntry]:
     known = {each.name for each in governance.taxonomy.classes} if governance is not None else set[str]()
     for record in core.holdings.every(Credential):
         body = record.body
-        if not isinstance(body, Credential):
-            continue
         terms: CredentialTerms = plain(body)
         rows.append(
             {
@@ -486,10 +485,10 @@ def decision(core: Core, decision_id: bytes) -> DecisionDetails:
     governance: PermitGovernance = {}
     if asked is not None and isinstance(body, Permit):
         outputs = [plain_output(output) for output in claimed_outputs(asked.body, body.claims)]
-        states = [
-            {"asset": asked.body.classes[claim.index].asset} | plain(claim.state) for claim in body.claims
-        ]
-        governance = {"governance": states}
+        permitted = permitted_classes(asked.body, body.claims)
+        governance = {
+            "governance": [{"asset": each.group.asset} | plain(each.claim.state) for each in permitted]
+        }
     return {
         **decision_row(core, record),
         "ask": body.ask.hex(),

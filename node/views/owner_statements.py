@@ -21,8 +21,6 @@ def transitions(core: Core) -> list[TransitionEntry]:
     now = core.clock.now()
     for record in core.holdings.every(Transition):
         body = record.body
-        if not isinstance(body, Transition):
-            continue
         state = "not yet" if now < body.not_before else "expired" if now >= body.not_after else "in force"
         state = state_of(core, record) or state
         terms: TransitionTerms = plain(body)

@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from comity.attestation.judgement.case import Case, CompiledPolicy, Fault, Governance
+from comity.attestation.judgement.claims import columns_outside
 from comity.attestation.judgement.judge import judge
 from comity.attestation.machines.releasing import lacking, released
 from comity.attestation.machines.stricter_policies import columns_withheld
@@ -44,13 +45,13 @@ from comity.node.views.vote_workings import case_behind, missing_behind
 from comity.protocol.encoding import Form, decode
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Actuation, Intent, ItemClass, Permit, Refusal, Vote
+from comity.protocol.execution import Actuation, Intent, ItemClass, Vote
 from comity.protocol.governance import Policy, Taxonomy
 from comity.protocol.identifiers import sha256
 from comity.protocol.limits import BODY_BYTES_MAX
-from comity.protocol.outcome import Outcome, indices_of
+from comity.protocol.outcome import Outcome
 from comity.protocol.spelling import column_as_written
-from comity.protocol.verified import VerifiedRecord
+from comity.protocol.verified import VerifiedRecord, is_decision
 
 PAGE_DECISIONS: Final = 10
 """Decisions of one page. Votes wait while a page is judged."""
@@ -153,7 +154,7 @@ def _tried(core: Core, record: SignedRecord, supposed: Core) -> list[OtherDecisi
         supposed: the core as if the draft were in force.
     """
     decision, named = core.holdings.get(record.id), record.id.hex()
-    if decision is None or not isinstance(decision.body, Permit | Refusal):
+    if not is_decision(decision):
         return UnjudgedDecision(named, "records_missing", "the decision does not verify any more")
     vote = _vote(core, decision.body.votes)
     if vote is None or missing_behind(core, vote):
@@ -169,11 +170,7 @@ def _tried(core: Core, record: SignedRecord, supposed: Core) -> list[OtherDecisi
     judgement = judge(case)
     if isinstance(judgement, Fault):
         return UnjudgedDecision(named, judgement.code, judgement.detail)
-    read = [
-        made.body.asset
-        for i in case.intent.body.inputs()
-        if (made := core.holdings.get(i, Actuation)) is not None
-    ]
+    read = [made.body.asset for made in core.holdings.get_all(case.intent.body.inputs(), Actuation)]
     if not any(map(draft.governs, [*read, *(group.asset for group in case.intent.body.classes)])):
         return [
             OtherDecision(
@@ -238,16 +235,15 @@ def _columns_lost(was: Outcome, asked: ItemClass, then: Outcome, group: ItemClas
 
 def _withheld(outcome: Outcome, group: ItemClass) -> set[str]:
     """The declared columns that an outcome withholds. If nothing may be made, its causes name them."""
-    allowed = indices_of(outcome.extent.columns) if outcome.extent.items else range(len(group.columns))
+    outside = columns_outside(outcome.extent, group.columns) if outcome.extent.items else []
     named = {name for cause in outcome.causes for name in str(cause.parameters.get("columns", "")).split(",")}
-    return {name for index, name in enumerate(group.columns) if index not in allowed or name in named}
+    return named.intersection(group.columns).union(outside)
 
 
 def _decides(outcome: Outcome, group: ItemClass) -> tuple[object, ...]:
     """The parts of an outcome that a step notices. Rules with other names can decide the same."""
-    allowed, items = indices_of(outcome.extent.columns), outcome.extent.items
-    withheld = [name for index, name in enumerate(group.columns) if items and index not in allowed]
-    return outcome.mode, items, withheld, outcome.obligations
+    withheld = columns_outside(outcome.extent, group.columns) if outcome.extent.items else []
+    return outcome.mode, outcome.extent.items, withheld, outcome.obligations
 
 
 def _terms(core: Core, one: Outcome, other: Outcome) -> list[TermForm]:

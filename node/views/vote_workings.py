@@ -13,12 +13,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from comity.attestation.authority.credentials import Chain, read_chain, ticket_for
+from comity.attestation.authority.credentials import Chain, links_from, read_chain, ticket_for
 from comity.attestation.authority.findings import Finding
 from comity.attestation.bundles.offline import case_of, differences
 from comity.attestation.judgement.adverse import Adverse, weigh_adverse
 from comity.attestation.judgement.approvals import approvals_for
 from comity.attestation.judgement.case import BundleWorking, Case, ClassWorking, Fault, Judgement
+from comity.attestation.judgement.claims import columns_within
 from comity.attestation.judgement.evidence import appraise
 from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lineage import Certificates, read_input, transitions_for
@@ -32,7 +33,6 @@ from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.node.views.intent_evidence import lines_shown
 from comity.protocol.execution import Ask, Attestation, Intent, ItemClass, LaunchTicket, Observation, Vote
 from comity.protocol.governance import Credential
-from comity.protocol.limits import CHAIN_MAX
 from comity.protocol.outcome import Outcome, indices_of
 from comity.protocol.relied import relied_on
 from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, is_decision, only
@@ -157,7 +157,7 @@ def working_of(core: Core, votes: tuple[bytes, ...]) -> VoteWorking:
     Args:
         votes: the ids of one group of a `Round`.
     """
-    signed = [vote for i in votes if (vote := core.holdings.get(i, Vote)) is not None]
+    signed = core.holdings.get_all(votes, Vote)
     first = signed[0]
     shown: VoteWorking = {
         "ask": first.body.ask.hex(),
@@ -260,23 +260,11 @@ def _authority(case: Case, counted: Mapping[bytes, AnyRecord], adverse: Adverse)
     return {
         "requester": case.intent.body.requester,
         "credentials": [
-            _link(link, adverse.struck) for link in _links(case.intent.body.credential, case.relied)
+            _link(link, adverse.struck) for link in links_from(case.intent.body.credential, case.relied.get)
         ],
         "ticket": _ticket(asked) if isinstance(asked, VerifiedRecord) else None,
         "problem": _found(problem) if problem is not None else None,
     }
-
-
-def _links(credential: bytes, relied: Mapping[bytes, AnyRecord]) -> list[VerifiedRecord[Credential]]:
-    links: list[VerifiedRecord[Credential]] = []
-    wanted: bytes | None = credential
-    while wanted is not None and len(links) < CHAIN_MAX:
-        link = relied.get(wanted)
-        if not is_a(link, Credential):
-            break
-        links.append(link)
-        wanted = link.authority
-    return links
 
 
 def _link(link: VerifiedRecord[Credential], struck: Mapping[bytes, str]) -> CredentialLink:
@@ -420,11 +408,10 @@ def _weight(working: ClassWorking) -> JudgedWeight:
 
 def _outcome(outcome: Outcome, group: ItemClass) -> JudgedOutcome:
     items = [i for i in sorted(indices_of(outcome.extent.items)) if i < len(group.items)]
-    columns = [i for i in sorted(indices_of(outcome.extent.columns)) if i < len(group.columns)]
     return {
         "mode": str(outcome.mode),
         "items": len(items),
-        "columns": [group.columns[i] for i in columns],
+        "columns": columns_within(outcome.extent, group.columns),
         "causes": [plain_term(cause_form(cause)) for cause in outcome.causes],
         "needs": [plain_term(need_form(need)) for need in outcome.needs],
         "obligations": [plain_term(obligation_form(each)) for each in outcome.obligations],

@@ -30,6 +30,7 @@ from comity.node.facts.revocations import marks_of
 from comity.node.facts.standings import newest_decision
 from comity.node.facts.targets import ID_DIGITS_MIN, is_whole_id, named_by_id, partitions_listed, slots_of
 from comity.node.facts.unnamed_runs import usual_realm
+from comity.node.facts.versions import run_behind, verdicts_on
 from comity.node.messages.terms import cause_form
 from comity.node.store.head_names import filed_as
 from comity.node.store.rows import Head
@@ -40,7 +41,7 @@ from comity.node.views.waiting_list import unasked
 from comity.node.views.wrong_versions import wrong_version
 from comity.protocol.column_classes import column_key
 from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation, Intent, Permit, Start, Verification
+from comity.protocol.execution import Actuation, Intent, Permit, Start
 from comity.protocol.records import decoded
 from comity.protocol.spelling import column_spelled
 from comity.protocol.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
@@ -484,7 +485,7 @@ def _work(core: Core, permit: AnyRecord) -> list[WorkRecord]:
                     "partition": body.partition,
                     "last": body.last if isinstance(body, Start) else "",
                     "attempt": body.attempt,
-                    "run": _run_of(core, body),
+                    "run": (body.run if isinstance(body, Start) else run_behind(core, body)).run,
                 }
             )
     # A start and its actuation may have the same second.
@@ -496,18 +497,4 @@ def _why_discarded(core: Core, made: AnyRecord) -> list[Term]:
     """Why a staged result was not promoted, in the words of the program that staged it; empty for another record."""
     if made.header.outcome != "staged":
         return []
-    said = [*core.holdings.about(made.id), *core.holdings.adverse_about({made.id})]
-    checks = [
-        check
-        for record in {each.id: each for each in said}.values()
-        if isinstance(record.body, Verification) and record.member == made.member
-        for check in record.body.checks
-    ]
-    return [plain_term(cause_form(check)) for check in checks]
-
-
-def _run_of(core: Core, body: Start | Actuation) -> str:
-    """The run that did the work; empty if this node does not hold the start."""
-    start = core.holdings.get(body.start) if isinstance(body, Actuation) else None
-    begun = start.body if start is not None else body
-    return begun.run.run if isinstance(begun, Start) else ""
+    return [plain_term(cause_form(check)) for each in verdicts_on(core, made) for check in each.body.checks]

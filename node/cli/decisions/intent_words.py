@@ -162,20 +162,20 @@ def columns_of(output: PermittedPart, asked: Any = None) -> str:
     """
     if not output["columns"]:
         return "all columns" if output["all_columns"] else "all columns but those of a withheld class"
-    withheld = ", ".join(_withheld_from(asked or {}, output))
+    permitted = frozenset(output["columns"])
+    withheld = ", ".join(name for name in declared_for(asked or {}, output) if name not in permitted)
     return f"columns {', '.join(output['columns']) or 'none'}" + (
         f"; withheld: {withheld}" if withheld else ""
     )
 
 
-def _withheld_from(asked: Any, output: PermittedPart) -> list[str]:
-    """Return the declared columns of an output that a decision withholds. `asked` is the intent."""
-    groups = asked.get("body", {}).get("classes", ())
-    declared = [
-        column for group in groups if group["asset"] == output["asset"] for column in group["columns"]
-    ]
-    permitted = frozenset(output["columns"])
-    return [name for name in map(column_as_written, declared) if name not in permitted]
+def declared_for(asked: Any, output: PermittedPart) -> list[str]:
+    """Return the columns that an intent declares for an output. Other partitions of its asset may declare others."""
+    groups = [each for each in asked.get("body", {}).get("classes", ()) if each["asset"] == output["asset"]]
+    for group in groups:
+        if group is groups[-1] or any(item["partition"] == output["partition"] for item in group["items"]):
+            return list(map(column_as_written, group["columns"]))
+    return []
 
 
 def say_intent(out: Console, said: IntentDetails) -> None:

@@ -8,7 +8,14 @@ from typing import TYPE_CHECKING, Annotated, Final
 from comity.node.cli.decisions.cause import plain_page
 from comity.node.cli.decisions.decision_words import say_decided, say_term
 from comity.node.cli.decisions.decision_workings import say_lines
-from comity.node.cli.decisions.intent_words import MODES, VOTES, because_open, say_ways, slots_of
+from comity.node.cli.decisions.intent_words import (
+    MODES,
+    VOTES,
+    because_open,
+    declared_for,
+    say_ways,
+    slots_of,
+)
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import Here, argument, option
 from comity.node.cli.terminal.output import Console, show
@@ -222,8 +229,7 @@ def _say_column(out: Console, found: Reasons, each: ReasonIntent) -> None:
         return
     of_partition = [output for output in decided["outputs"] if output["partition"] == found["partition"]]
     output = (of_partition or decided["outputs"])[0]
-    groups = (group for group in each["intent"]["body"]["classes"] if group["asset"] == output["asset"])
-    declared = [column_as_written(name) for group in groups for name in group["columns"]]
+    declared = declared_for(each["intent"], output)
     alike = (name for name in declared if name.casefold() == found["column"].casefold())
     column = found["column"] if found["column"] in declared else next(alike, found["column"])
     causes = [cause for vote in decided["votes"] for group in vote["classes"] for cause in group["causes"]]

@@ -39,6 +39,7 @@ from comity.node.maintenance.joining import join_coalition
 from comity.node.maintenance.kept_proposals import proposal_file
 from comity.node.signing.hand import Hand, is_prefix, now
 from comity.protocol.errors import ComityError, ConfigError
+from comity.protocol.governance import NodeCertificate
 from comity.protocol.records import decode_body
 
 
@@ -201,8 +202,8 @@ def _renew(hand: Hand, author: Author, days: int) -> dict[str, Any]:
         write_coalition(hand.home.coalition, signed)
         join_coalition(hand, hand.home.coalition, None)
     certificate = certificate_for(signed.records, card.node, card.node_key)
-    body: Any = decode_body(certificate) if certificate is not None else None
-    return {"renewed": signed.records != held.records, "until": body.not_after if body else 0}
+    until = decode_body(certificate, NodeCertificate).not_after if certificate is not None else 0
+    return {"renewed": signed.records != held.records, "until": until}
 
 
 def undo_signature(at: Signer, named: Path, *, yes: bool) -> None:

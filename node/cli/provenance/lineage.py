@@ -362,7 +362,7 @@ def _target_of(bundle: Bundle) -> str:
     from comity.protocol.records import decode_body
 
     (target,) = [record for record in bundle.records if record.id in bundle.targets][:1]
-    body: Any = decode_body(target)
+    body = decode_body(target)
     if isinstance(body, Actuation):
         partition = f" partition {named(body.partition)}" if body.partition else ""
         return f"{body.asset}{partition}, generation {body.generation}"

@@ -6,7 +6,6 @@ Spec: docs/spec/evidence.md sections 2 and 4.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import cast
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.machines.requester_events import Attested
@@ -73,11 +72,9 @@ def replace_evidence(core: Core, intent: bytes, written: SignedRecord, *, lapsed
     pursuit = core.requester.pursuit(intent)
     if pursuit is None:
         return
-    asked = [core.holdings.get(i) for i in pursuit.ask.body.relied] if pursuit.ask is not None else []
-    before = next(
-        (each.body for each in asked if each is not None and isinstance(each.body, Attestation)), None
-    )
-    new = cast("Attestation", decode_body(written))
+    relied = pursuit.ask.body.relied if pursuit.ask is not None else ()
+    before = next((each.body for each in core.holdings.get_all(relied, Attestation)), None)
+    new = decode_body(written, Attestation)
     if before is None or (before.type, before.context) != (new.type, new.context):
         asks = True
     else:

@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from comity.attestation.judgement.case import Case, Fault
+from comity.attestation.judgement.claims import columns_within
 from comity.attestation.judgement.following import labels_of
 from comity.attestation.judgement.judge import judge
 from comity.node.client.forms import StepForm, TermForm
@@ -42,7 +43,7 @@ from comity.protocol.encoding import encode
 from comity.protocol.execution import ClassJudgement, ItemClass
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.limits import NAME_BYTES_MAX
-from comity.protocol.outcome import Mode, Outcome, indices_of, union
+from comity.protocol.outcome import Mode, Outcome, union
 from comity.protocol.spelling import column_as_written
 
 DAYS_KEPT: Final = 90
@@ -268,8 +269,8 @@ def _unclassed(case: Case, group: ItemClass, judged: ClassJudgement) -> list[str
     """The columns of an output that would be written and have no class. None if it is refused or deferred."""
     rules = (bundle.rule_for(group.asset) for bundle in case.governance.bundles)
     listed = {column.name for rule in rules if rule is not None for column in rule.columns}
-    kept = indices_of(judged.outcome.extent.columns)
-    labels = labels_of(case.governance, judged.state.column_classes, (group.columns[i] for i in sorted(kept)))
+    kept = columns_within(judged.outcome.extent, group.columns)
+    labels = labels_of(case.governance, judged.state.column_classes, kept)
     return [column_as_written(name) for name in labels if not labels[name] and name not in listed][
         :COLUMNS_KEPT_MAX
     ]

@@ -33,6 +33,7 @@ from comity.node.facts.permit_use import (
     require_nothing_adverse,
     require_within,
 )
+from comity.node.facts.versions import verdicts_on, work_on
 from comity.node.intents.deciding.decisions import Linked, deciders_of
 from comity.node.intents.work.sidecars import sidecar_for
 from comity.node.messages.misfits import misfit
@@ -95,14 +96,8 @@ def _starts(
     named = first.holdings.get(id_in_form(form.start, "start"), Start)
     if named is None:
         raise Refused("start_unknown", "no such start of this intent", 404)
-    found = [
-        each
-        for permit in only(Permit, core.holdings.about(intent))
-        for each in only(Start, core.holdings.under(permit.id))
-        if each.member == core.identity.member
-        and (each.body.asset, each.body.run.run) == (named.body.asset, named.body.run.run)
-    ]
-    return sorted(found, key=lambda each: (each.header.at, each.body.attempt), reverse=True)
+    starts, wanted = only(Start, reversed(work_on(core, intent))), (named.body.asset, named.body.run.run)
+    return [each for each in starts if (each.body.asset, each.body.run.run) == wanted]
 
 
 def _start_of(started: Sequence[VerifiedRecord[Start]], partition: str) -> str:
@@ -310,11 +305,9 @@ def _discard_records(core: Core, form: DiscardForm, *, repeats: bool) -> tuple[S
     if form.partition in promoted_partitions(core.holdings.under(permit.id), permit.id, asset):
         raise Refused("permit_used", "something was made under this permit already")
     for record in _own(core, core.holdings.under(permit.id), "staged") if repeats else ():
-        if record.body.start == started.id:
-            about = (*core.holdings.about(record.id), *core.holdings.adverse_about({record.id}))
-            said = [r for r in about if r.header.kind == "verification" and r.member == record.member]
-            if _is_same_version(form, record.body) and said:
-                return record.record, said[0].record
+        is_same = record.body.start == started.id and _is_same_version(form, record.body)
+        if is_same and (verdicts := verdicts_on(core, record)):
+            return record.record, verdicts[0].record
     described = form.digest, form.size, form.media_type, form.partition, form.rows
     content = ActuationForm(form.intent, form.start, form.asset, *described)
     staged = _actuation(core, _Version(content, asset, started, permit, intent), "staged")

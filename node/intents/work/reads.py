@@ -14,13 +14,13 @@ from comity.node.core.crossed import crossed_by, together
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import asset_id, governs
 from comity.node.facts.unnamed_runs import usual_realm
-from comity.node.facts.versions import lineage_problem
+from comity.node.facts.versions import lineage_problem, run_behind
 from comity.node.intents.drafting.deciders import newest_heads
 from comity.node.intents.work.sidecars import admit_sidecar, sidecar_for
 from comity.node.messages.escaping import named
 from comity.node.messages.terms import cause_form
 from comity.protocol.errors import DecodeError
-from comity.protocol.execution import Actuation, Intent, RunReference, Start
+from comity.protocol.execution import Actuation, Intent
 from comity.protocol.toml_values import date_of
 from comity.protocol.verified import VerifiedRecord
 
@@ -121,7 +121,7 @@ def _changed(
     parameters: dict[str, int | str] = {"asset": body.asset, "writer": wanted.member}
     if body.partition:
         parameters["partition"] = body.partition
-    parameters |= {"generation": body.generation, "run": _run_of(core, wanted).run}
+    parameters |= {"generation": body.generation, "run": run_behind(core, wanted.body).run}
     message = f"the bytes of {words} are not those that {wanted.member} made: {_version_words(core, wanted)}"
     cause = TermForm("content_changed", parameters, message=message)
     beside = core.holdings.get(pointed, Actuation)
@@ -179,7 +179,7 @@ def _read_by(core: Core, intent: Intent, asset: str, partition: str) -> bytes | 
 
 def _version_words(core: Core, made: VerifiedRecord[Actuation]) -> str:
     """Name a version by its generation, its time and the run that made it. No record says where its file lies."""
-    run = _run_of(core, made)
+    run = run_behind(core, made.body)
     step = f", step {named(run.step)}" if run.step else ""
     by = f"run {named(run.run)} of {named(run.orchestrator)}{step}"
     return f"generation {made.body.generation}, made {date_of(made.header.at)} by {by}"
@@ -194,12 +194,6 @@ def _whereabouts(core: Core, found: VerifiedRecord[Actuation], wanted: VerifiedR
         return ". This node was restored from a backup that is older than these bytes: make the asset again"
     # Two programs may make one asset, each in a folder of its own.
     return ", and lies where that run writes"
-
-
-def _run_of(core: Core, made: VerifiedRecord[Actuation]) -> RunReference:
-    """The run that made a version: the one that began the work. It may continue the run of the intent."""
-    started = core.holdings.get(made.body.start, Start)
-    return started.body.run if started is not None else RunReference(orchestrator="", run="")
 
 
 def _of_another(made: Actuation, asset: str, partition: str) -> ReadAnswer:

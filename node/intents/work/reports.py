@@ -26,7 +26,7 @@ from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.execution import Actuation, Observation, Verification
 from comity.protocol.governance import Revocation
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import AnyRecord, only
 
 if TYPE_CHECKING:
     pass
@@ -121,11 +121,10 @@ def _said_since(
     against, _ = adverse_to({made.id}, core.holdings)
     same = [
         r
-        for r in (*core.holdings.about(made.id), *against.values())
+        for r in only(Observation, (*core.holdings.about(made.id), *against.values()))
         if r.header.at >= since
         and r.header.key == core.identity.author.signer.key_id
         and r.header.outcome == outcome
-        and isinstance(r.body, Observation)
         and (r.body.claim, dict(r.body.parameters)) == (ASSET_CHECK, parameters)
     ]
     return max(same, key=lambda r: (r.header.at, r.id), default=None)
@@ -141,9 +140,8 @@ def _said_otherwise(core: Core, made: AnyRecord, form: CheckForm) -> list[AnyRec
         gone = revoked_by(core.holdings.adverse_about(said))
     return [
         r
-        for r in said.values()
+        for r in only(Observation, said.values())
         if r.header.key == core.identity.author.signer.key_id
-        and isinstance(r.body, Observation)
         and r.body.claim == ASSET_CHECK
         and r.body.parameters.get("check") == form.check
         and r.id not in gone

@@ -5,6 +5,8 @@ from __future__ import annotations
 import base64
 import json
 import re
+from functools import partial
+from operator import methodcaller
 from pathlib import Path
 
 import msgspec
@@ -15,7 +17,8 @@ from api_calls import approver, make, solo, step, submit
 from audited import asked_again, rows_of, run
 from comity.attestation.bundles.offline import read_unpinned
 from comity.attestation.judgement.lineage import actuation_problem
-from comity.node.client import OutputForm
+from comity.node.client import ActuationForm, OutputForm, StartForm
+from comity.node.intents.work.replacements import obligations_of
 from comity.protocol.governance import AssetRule, ColumnClass, Purpose
 from command_line import comity
 from world import policy_body
@@ -27,9 +30,15 @@ RULES = """
 forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
 when { resource.column_class == "personal" }
 unless { context.approvals.contains("data-protection-officer") };
+@id("blurs") @mode("restrict") @reason("personal_values") @obliges("coarser(class=personal, to=year)")
+forbid(principal, action == Action::"materialize", resource in DataClass::"blurred");
 """
 COLUMNS = (ColumnClass("name", "personal"), ColumnClass("days", "plain"))
-ASSETS = (AssetRule("*/patients", "health", columns=COLUMNS), AssetRule("*/export", "outgoing"))
+ASSETS = (
+    AssetRule("*/patients", "health", columns=COLUMNS),
+    AssetRule("*/export", "outgoing"),
+    AssetRule("*/blurred", "blurred"),
+)
 POLICY = policy_body(RULES, assets=ASSETS, purposes=(Purpose("care"),))
 
 
@@ -92,3 +101,26 @@ async def test_all_readers_say_the_same_of_a_version_whose_intent_had_several_pe
     assert readings == dict.fromkeys(readings, (answer.permit, "restrict", ["name"]))
     assert refused_offline(place / "bundle", version) == ["name"]
     assert comity("verify", place / "report", "--json").json["rows_unproved"] == 0
+
+
+async def test_a_partition_is_read_by_its_own_claim(place: Path, services: list) -> None:
+    async with solo(place, policy=POLICY) as house:
+        await make(house, await submit(house, step("patients", purpose="care")), b"patients")
+        outputs = [
+            OutputForm("blurred", "with", ["name", "days"]),
+            OutputForm("blurred", "without", ["days"]),
+        ]
+        answer = await submit(house, step("blurred", "patients", outputs=outputs, purpose="care"))
+        core, obligations = services[0].core, {}
+        for output in answer.outputs:
+            start = StartForm(answer.intent, "blurred", partition=output.partition)
+            started = await house.ask(methodcaller("start", start))
+            form = ActuationForm(
+                answer.intent, started.start, "blurred", "ab" * 32, 1, "text/csv", output.partition
+            )
+            version = bytes.fromhex((await house.ask(methodcaller("actuate", form))).actuation)
+            made = await services[0].call(partial(core.holdings.get, version))
+            terms = await services[0].call(partial(obligations_of, core, made))
+            obligations[output.partition] = [each.code for each in terms]
+        assert obligations == {"with": ["coarser"], "without": []}
+        assert "withheld" not in (await run(house, "why", "blurred@without")).output
