@@ -20,6 +20,8 @@ from comity.node.client.forms import (
     CheckForm,
     DiscardForm,
     ExplainAnswer,
+    FailureAnswer,
+    FailureForm,
     PublishedForm,
     ReadForm,
     RefusalForm,
@@ -28,7 +30,6 @@ from comity.node.client.forms import (
     StepForm,
 )
 from comity.node.client.governance_forms import ReleaseForm
-from comity.node.client.lineage_forms import FailureAnswer, FailureForm
 from comity.node.client.problems import id_in_form
 from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX
 from comity.node.client.value_forms import ValuesForm

@@ -34,7 +34,6 @@ _TYPES: Final = tuple(
         "forms",
         "governance_forms",
         "launch_forms",
-        "lineage_forms",
         "problems",
         "answers",
         "governance_answers",

@@ -14,6 +14,7 @@ from comity.node.client.forms import (
     ActuationForm,
     CheckForm,
     DiscardForm,
+    FailureForm,
     PublishedForm,
     ReadForm,
     RefusalForm,
@@ -22,7 +23,6 @@ from comity.node.client.forms import (
 )
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.launch_forms import EndedRunForm, LaunchForm
-from comity.node.client.lineage_forms import FailureForm
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import Core
 from comity.node.facts.assets import asset_id

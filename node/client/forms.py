@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
 from comity.node.client.evidence_forms import ContextForm as ContextForm  # noqa: PLC0414
-from comity.node.client.lineage_forms import ClassedKeys, DatasetForm
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.column_classes import names_without
 from comity.protocol.ways import Way
@@ -55,6 +54,39 @@ class ColumnNoteForm:
     name: str
     classes: list[str] = field(default_factory=list[str])
     sources: list[str] = field(default_factory=list[str])
+
+
+@dataclass(frozen=True, slots=True)
+class DatasetForm:
+    """The place of a version by OpenLineage's naming rules, such as `postgres://db:5432` and `shop.public.orders`."""
+
+    namespace: str
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class FailureForm:
+    """The work of a run under an intent has failed. `codes` are the causes, if the bridge has stopped the work."""
+
+    intent: str
+    run: str
+    codes: list[str] = field(default_factory=list[str])
+
+
+@dataclass(frozen=True, slots=True)
+class FailureAnswer:
+    """The number of starts that the node will report as failed. It is 0 if the node sends no events."""
+
+    starts: int
+
+
+@dataclass(frozen=True, slots=True)
+class ClassedKeys:
+    """The columns that have one class, by their keys in hex: those of the inputs, and those of the output."""
+
+    column_class: str
+    read: str
+    made: str
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,6 +38,8 @@ from comity.node.client.forms import (
     DiscardAnswer,
     DiscardForm,
     ExplainAnswer,
+    FailureAnswer,
+    FailureForm,
     GovernanceForm,
     PartnerAsset,
     PublishedForm,
@@ -54,7 +56,6 @@ from comity.node.client.forms import (
     WithdrawalAnswer,
     WithdrawalForm,
 )
-from comity.node.client.lineage_forms import FailureAnswer, FailureForm
 from comity.node.client.local_node import LocalNode, local_node_at
 from comity.node.client.node_errors import (
     HINTS,

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from comity.node.home.home import SOCKET_BYTES_MAX, Home
+from comity.node.home.home import SOCKET_BYTES_MAX, Home, Inside
 from comity.node.home.owner_files import translated
 from comity.protocol.errors import ConfigError
 
@@ -113,6 +113,18 @@ class DevFolder:
     kept: bool
     found: bool = False
 
+    site = Inside("site")
+    """Taxonomy, policy and rules, as people write them."""
+    coalition = Inside("coalition.toml")
+    logs = Inside("logs")
+    assets = Inside("assets")
+    """The files that the first member makes."""
+    dagster_home = Inside("dagster")
+    location = Inside("location/comity_dev_location.py")
+    """The generated code location that governs a project. No module of a project has this name."""
+    mark = Inside("dev.json")
+    """Written last. `comity dev --keep` can continue with a folder that has this file."""
+
     @property
     def members(self) -> tuple[DevMember, ...]:
         return tuple(DevMember(name, Home(self.path / name)) for name in NAMES)
@@ -121,38 +133,6 @@ class DevFolder:
     def first(self) -> DevMember:
         """The member whose node Dagster asks."""
         return self.members[0]
-
-    @property
-    def site(self) -> Path:
-        """Taxonomy, policy and rules, as people write them."""
-        return self.path / "site"
-
-    @property
-    def coalition(self) -> Path:
-        return self.path / "coalition.toml"
-
-    @property
-    def logs(self) -> Path:
-        return self.path / "logs"
-
-    @property
-    def assets(self) -> Path:
-        """The files that the first member makes."""
-        return self.path / "assets"
-
-    @property
-    def dagster_home(self) -> Path:
-        return self.path / "dagster"
-
-    @property
-    def location(self) -> Path:
-        """The generated code location that governs a project. No module of a project has this name."""
-        return self.path / "location" / "comity_dev_location.py"
-
-    @property
-    def mark(self) -> Path:
-        """Written last. `comity dev --keep` can continue with a folder that has this file."""
-        return self.path / "dev.json"
 
     def make(self) -> None:
         """Make the folders.

@@ -16,8 +16,7 @@ import msgspec
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.following import EVERY, Classed, inherited, listing, unpacked
 from comity.attestation.judgement.lineage import Input
-from comity.node.client.forms import OutputForm, PermittedOutput
-from comity.node.client.lineage_forms import ClassedKeys
+from comity.node.client.forms import ClassedKeys, OutputForm, PermittedOutput
 from comity.node.core.core import Core
 from comity.protocol.column_classes import column_key
 from comity.protocol.contradictions import Slot

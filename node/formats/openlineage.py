@@ -15,7 +15,7 @@ from typing import Final
 
 from comity import __version__
 from comity.attestation.judgement.claims import PermittedItem, permitted_items
-from comity.node.client.lineage_forms import DatasetForm
+from comity.node.client.forms import DatasetForm
 from comity.node.core.intent_state import decode_state
 from comity.node.formats.facts import URN, Json, Records, governance, told
 from comity.node.store.queries import Store

@@ -10,7 +10,7 @@ import stat
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -36,6 +36,24 @@ _IGNORE: Final = b"*\n"
 """With it, a `.gitignore` leaves out everything in its folder, and itself."""
 
 
+class Inside:
+    """An attribute that is a file or a folder below the `path` of its object."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def __get__(self, owner: Any, _kind: object = None) -> Path:
+        path: Path = owner.path
+        return path / self.name
+
+
+class _OfCoalition(Inside):
+    """An attribute that is a file or a folder in the `folder` of a home's coalition."""
+
+    def __get__(self, owner: Home, _kind: object = None) -> Path:
+        return owner.folder / self.name
+
+
 @dataclass(frozen=True, slots=True)
 class Home:
     """The folder of one node, and the coalition that is meant in it.
@@ -51,6 +69,48 @@ class Home:
     within: str = ""
     undecided: ComityError | None = field(default=None, compare=False)
 
+    further = Inside("coalitions")
+    config = Inside("node.toml")
+    keys = Inside("keys")
+    tokens = Inside("tokens")
+    socket = Inside("node.sock")
+    process_lock = Inside(LOCK_FILE)
+    """Locked as long as the node's process runs, also before it answers."""
+    partner_assets = Inside("assets-of-partners.json")
+    """In a home with several coalitions: the assets of partners, in case a coalition cannot be opened."""
+    card = Inside("card.toml")
+    """The file that others need to take this node into a coalition: names, public keys and addresses."""
+    signed_successors = Inside("signed-successors.json")
+    """Says which successor of each epoch this organization has signed here, so that it never signs two."""
+    governed = Inside("governed.json")
+    """The patterns of assets that signed policy governs, for programs that run while the node does not."""
+    observed = Inside(OBSERVED_FILE)
+    """The patterns of the assets under observation."""
+    given_away = Inside("given-away")
+    """Notes: a file for each asset that a wildcard in `publish` has copied to partners."""
+    workers = Inside("workers")
+    """A file for each worker's token, with its digest and its bounds, and the certificates of their port."""
+    worker_authority = Inside("workers/authority.cert")
+    """The node's own certificate authority for workers: its private key and its certificate."""
+    worker_server = Inside("workers/server.cert")
+    """The certificate that the node shows to workers, and its private key."""
+    agent_requests = Inside("agents.sqlite3")
+    """Everything that agents have asked."""
+    extracts = Inside("extracts")
+    """The extracts that agents are querying."""
+    data_secret = Inside("keys/data.secret")
+    """The secret from which the key of each index of subjects is derived. The first index makes it."""
+    logs = Inside("logs")
+
+    coalition = _OfCoalition(COALITION_FILE)
+    left = _OfCoalition("left")
+    """Exists if the organization has left the coalition without waiting for an epoch."""
+    reach = _OfCoalition("reach.json")
+    """In a home with several coalitions: the assets that this one has a say on, in case it cannot be opened."""
+    roots = _OfCoalition("roots.toml")
+    proposals = _OfCoalition("proposals")
+    """A coalition file for each proposal of the next epoch, to look at and to sign."""
+
     @property
     def folder(self) -> Path:
         """The folder with the files of the coalition.
@@ -61,10 +121,6 @@ class Home:
         if self.undecided is not None:
             raise self.undecided
         return self.further / self.within if self.within else self.path
-
-    @property
-    def further(self) -> Path:
-        return self.path / "coalitions"
 
     @property
     def has_several(self) -> bool:
@@ -93,14 +149,6 @@ class Home:
         """The folder as one word of a command that is shown to people, whatever characters its name has."""
         return word(self.path)
 
-    @property
-    def config(self) -> Path:
-        return self.path / "node.toml"
-
-    @property
-    def keys(self) -> Path:
-        return self.path / "keys"
-
     def key(self, name: str) -> Path:
         """The file of a private key, e.g. of `NODE_KEY`. Its public companion lies beside it."""
         return self.keys / f"{name}.pem"
@@ -108,10 +156,6 @@ class Home:
     def ballot_keys(self) -> list[Path]:
         """The files of the node's earlier private keys."""
         return sorted(self.keys.glob(f"{BALLOT_KEY}*.pem"))
-
-    @property
-    def tokens(self) -> Path:
-        return self.path / "tokens"
 
     def token(self, role: str) -> Path:
         return self.tokens / role
@@ -121,116 +165,20 @@ class Home:
         return self.store_at(Path("store.sqlite3"))
 
     @property
-    def socket(self) -> Path:
-        return self.path / "node.sock"
-
-    @property
-    def process_lock(self) -> Path:
-        """Locked as long as the node's process runs, also before it answers."""
-        return self.path / LOCK_FILE
-
-    @property
-    def coalition(self) -> Path:
-        return self.folder / COALITION_FILE
-
-    @property
-    def left(self) -> Path:
-        """Exists if the organization has left the coalition without waiting for an epoch."""
-        return self.folder / "left"
-
-    @property
     def has_run(self) -> Path:
         """Exists if a node has run in the coalition, so that it may have written records."""
         return self.folder / "has-run" if self.within else self.governed
-
-    @property
-    def reach(self) -> Path:
-        """In a home with several coalitions: the assets that this one has a say on, in case it cannot be opened."""
-        return self.folder / "reach.json"
-
-    @property
-    def partner_assets(self) -> Path:
-        """In a home with several coalitions: the assets of partners, in case a coalition cannot be opened."""
-        return self.path / "assets-of-partners.json"
-
-    @property
-    def card(self) -> Path:
-        """The file that others need to take this node into a coalition: names, public keys and addresses."""
-        return self.path / "card.toml"
-
-    @property
-    def roots(self) -> Path:
-        return self.folder / "roots.toml"
 
     def roots_of(self, epoch: int) -> Path:
         """The roots file of an epoch, the newest one or an earlier one."""
         return self.folder / "roots" / f"epoch-{epoch}.toml"
 
-    @property
-    def signed_successors(self) -> Path:
-        """Says which successor of each epoch this organization has signed here, so that it never signs two."""
-        return self.path / "signed-successors.json"
-
-    @property
-    def proposals(self) -> Path:
-        """A coalition file for each proposal of the next epoch, to look at and to sign."""
-        return self.folder / "proposals"
-
-    @property
-    def governed(self) -> Path:
-        """The patterns of assets that signed policy governs, for programs that run while the node does not."""
-        return self.path / "governed.json"
-
-    @property
-    def observed(self) -> Path:
-        """The patterns of the assets under observation."""
-        return self.path / OBSERVED_FILE
-
-    @property
-    def given_away(self) -> Path:
-        """Notes: a file for each asset that a wildcard in `publish` has copied to partners."""
-        return self.path / "given-away"
-
-    @property
-    def workers(self) -> Path:
-        """A file for each worker's token, with its digest and its bounds, and the certificates of their port."""
-        return self.path / "workers"
-
     def worker(self, name: str) -> Path:
         return self.workers / f"{name}.json"
-
-    @property
-    def worker_authority(self) -> Path:
-        """The node's own certificate authority for workers: its private key and its certificate."""
-        return self.workers / "authority.cert"
-
-    @property
-    def worker_server(self) -> Path:
-        """The certificate that the node shows to workers, and its private key."""
-        return self.workers / "server.cert"
-
-    @property
-    def agent_requests(self) -> Path:
-        """Everything that agents have asked."""
-        return self.path / "agents.sqlite3"
-
-    @property
-    def extracts(self) -> Path:
-        """The extracts that agents are querying."""
-        return self.path / "extracts"
-
-    @property
-    def data_secret(self) -> Path:
-        """The secret from which the key of each index of subjects is derived. The first index makes it."""
-        return self.keys / "data.secret"
 
     def subject_index(self, digest: bytes) -> Path:
         """The index of the people about whom a version holds decisions."""
         return self.path / "subjects" / f"{digest.hex()}.index"
-
-    @property
-    def logs(self) -> Path:
-        return self.path / "logs"
 
     def create(self) -> None:
         """Make the folders that are missing, for the owner alone.

@@ -2,8 +2,8 @@
 
 This module has the order of the checks. The checks are in `doctor_home` (files and their contents), `doctor_machine`
 (clock, port, disk, store, packages), `doctor_workers` (programs that run steps), `doctor_page` (the web page behind a
-proxy), `doctor_node` (answers of a running node) and `doctor_published` (copies that runs have made for partners). If a
-check needs something that is not sound, it is not tried, and its finding says what it needs.
+proxy) and `doctor_node` (answers of a running node). If a check needs something that is not sound, it is not tried, and
+its finding says what it needs.
 """
 
 from __future__ import annotations
@@ -17,14 +17,7 @@ from comity.node.client.coalition_choice import Belonging, label, present
 from comity.node.clock import Clock
 from comity.node.coalition.memberships import belongings, problems
 from comity.node.home.home import Home
-from comity.node.maintenance import (
-    doctor_home,
-    doctor_machine,
-    doctor_node,
-    doctor_page,
-    doctor_published,
-    doctor_workers,
-)
+from comity.node.maintenance import doctor_home, doctor_machine, doctor_node, doctor_page, doctor_workers
 from comity.node.maintenance.doctor_findings import (
     CHECKS,
     Check,
@@ -106,7 +99,7 @@ def _examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[D
         restore_findings,
         doctor_page.page,
         *doctor_node.CHECKS,
-        doctor_published.published,
+        doctor_home.published,
     )
     found += [finding for check in checks for finding in check(examined)]
     return sorted(found, key=lambda finding: CHECKS.index(finding.check))

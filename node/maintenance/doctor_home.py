@@ -6,6 +6,8 @@ import os
 from collections.abc import Iterator
 from typing import Final
 
+import msgspec
+
 from comity.attestation.authority.epochs import quorum_of
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine import ENGINES
@@ -19,8 +21,10 @@ from comity.node.coalition.successors import ballot_key_of
 from comity.node.coalition.verifying import verified
 from comity.node.coalition.view import policies_of
 from comity.node.home.config import Config, read_config
+from comity.node.home.copy_notes import Note
 from comity.node.home.home import NODE_KEY, ORGANIZATION_KEY, TRANSPORT_KEY
 from comity.node.home.keystore import is_encrypted, load_key
+from comity.node.home.owner_files import read_file
 from comity.node.home.tokens import read_tokens
 from comity.node.maintenance.doctor_findings import (
     Check,
@@ -40,6 +44,8 @@ from comity.protocol.toml_values import date_of
 
 CERTIFICATE_DAYS_MIN: Final = 30
 """If fewer days are left, the doctor warns of the certificate: `comity coalition sign` renews it from then on."""
+NOTE_BYTES_MAX: Final = 65_536
+"""A note names one asset, two paths and the data classes."""
 
 
 def home(examined: Examination) -> Iterator[DoctorFinding]:
@@ -340,3 +346,29 @@ def observation(examined: Examination) -> Iterator[DoctorFinding]:
 
 CHECKS_OF_FILES: Final[tuple[Check, ...]] = (settings, keys, organization_key, tokens, card, observation)
 CHECKS_OF_COALITION: Final[tuple[Check, ...]] = (coalition, membership, certificate, engine, policies)
+
+
+def published(examined: Examination) -> Iterator[DoctorFinding]:
+    """Warn of assets that partners can read only because a wildcard in `publish` matches them."""
+    found = False
+    for path in sorted(examined.home.given_away.glob("*.json")):
+        try:
+            note = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=Note)
+        except (ConfigError, msgspec.DecodeError) as exc:
+            found = True
+            yield warning("published", f"a note of what partners can read is damaged: {path}: {exc}")
+            continue
+        if note.removed:
+            continue
+        found = True
+        classes = f"data class {', '.join(note.data_classes)}: " if note.data_classes else ""
+        said = (
+            f"{classes}partners can read {note.copy}, because `publish` has the wildcard {note.wildcard!r}."
+            " If they may, name the asset in `publish` and materialize it again."
+            " If they may not, take the wildcard out of `publish` and remove the copy"
+        )
+        if note.is_elsewhere:
+            said += f". This check cannot look there: when the copy is removed, delete {path}"
+        yield warning("published", said, about=note.asset)
+    if not found:
+        yield ok("published", "no wildcard in `publish` has given an asset to partners")

@@ -11,8 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from comity.node.client.forms import ActuationAnswer, ActuationForm
-from comity.node.client.lineage_forms import DatasetForm, FailureAnswer, FailureForm
+from comity.node.client.forms import ActuationAnswer, ActuationForm, DatasetForm, FailureAnswer, FailureForm
 from comity.node.client.problems import id_in_form
 from comity.node.core.core import Core
 from comity.node.core.crossed import together

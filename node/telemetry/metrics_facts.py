@@ -20,7 +20,7 @@ from comity.node.core.core import Core
 from comity.node.core.presence import Seen
 from comity.node.core.service import Service
 from comity.node.facts.held_runs import held_runs
-from comity.node.telemetry.log_bound import lines_dropped
+from comity.node.telemetry.log_lines import lines_dropped
 from comity.node.telemetry.metrics import OTHER, Metrics
 from comity.node.views.credential_ends import credential_ends
 from comity.node.views.member_problems import undecidable, voting_members

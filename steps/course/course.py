@@ -18,7 +18,7 @@ from comity.node.client import (
     StepForm,
     TermForm,
 )
-from comity.node.client.lineage_forms import FailureForm
+from comity.node.client.forms import FailureForm
 from comity.protocol.spelling import asset_spelled
 from comity.steps.course import versions
 from comity.steps.course.asking import say_refused

@@ -16,7 +16,7 @@ from inspect import signature
 from string import ascii_lowercase, ascii_uppercase
 from typing import Any, Final, Protocol
 
-from comity.node.client.lineage_forms import DatasetForm
+from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.dataset_names import table_dataset
 

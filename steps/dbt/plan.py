@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.lineage_forms import DatasetForm
+from comity.node.client.forms import DatasetForm
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.errors import ConfigError
 

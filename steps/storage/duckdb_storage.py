@@ -11,7 +11,7 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.client.lineage_forms import DatasetForm
+from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ConfigError
 from comity.steps.permits.checking import Result, require_within, result_in
 from comity.steps.permits.obligations import as_met, withholds

@@ -11,15 +11,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, cast
 
-from comity.node.client.lineage_forms import DatasetForm
+from comity.node.client.forms import DatasetForm
 from comity.steps.permits.checking import Result, require_within, result_in
 from comity.steps.permits.names import replaced_names
-from comity.steps.permits.obligations import (
-    all_obliged,
-    as_met,
-    changes_values,
-    withholds,
-)
+from comity.steps.permits.obligations import all_obliged, as_met, changes_values, withholds
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.declared import Declared, require_declared
 from comity.steps.storage.files import AssetFolder, FileError, holds, read_file, read_own

@@ -8,15 +8,12 @@ from pathlib import Path
 from typing import ClassVar
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.node.client.lineage_forms import DatasetForm
+from comity.node.client.forms import DatasetForm
 from comity.steps.permits.obligations import limits
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.declared import Declared
 from comity.steps.storage.exchange import FolderExchange
-from comity.steps.storage.files import (
-    FILE_BYTES_MAX,
-    AssetFolder,
-)
+from comity.steps.storage.files import FILE_BYTES_MAX, AssetFolder
 from comity.steps.storage.files_input import FileInput, PartnerInput
 from comity.steps.storage.files_storage import FilesStorage, PreparedFile, StagedFile
 from comity.steps.storage.files_store import Files

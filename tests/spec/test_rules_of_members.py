@@ -16,6 +16,7 @@ import pytest
 from comity.attestation.authority.signing import add_signature
 from comity.attestation.machines.holdings import Holdings
 from comity.dagster_bridge import govern
+from comity.node.cli.membership import coalition_sign
 from comity.node.coalition import coalition_file, signed_successors
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
 from comity.node.coalition.founding import certify
@@ -150,7 +151,8 @@ def test_the_note_is_on_disk_before_a_signature_leaves(
         written.append(file)
         write_coalition(file, value, replace=replace)
 
-    monkeypatch.setattr(coalition_file, "write_coalition", write)
+    for module in (coalition_file, coalition_sign):
+        monkeypatch.setattr(module, "write_coalition", write)
     south.signed_successors.mkdir()
     refused = comity(*arguments, "--home", south.path, "--out", out, "--json", status=2)
     assert "signed-successors.json" in refused.json["error"]["message"]

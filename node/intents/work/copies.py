@@ -1,7 +1,7 @@
 """Copies of versions for partners: whether policy allows them, and notes of those that only a wildcard makes.
 
 The node keeps a note of each such asset in its home until the asset is published by its name. `comity node doctor`
-reads the notes (`node/maintenance/doctor_published.py`).
+reads the notes (`node/maintenance/doctor_home.py`).
 """
 
 from __future__ import annotations

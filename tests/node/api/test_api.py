@@ -18,15 +18,7 @@ import structlog
 import trio
 
 from api_calls import CODE, solo, step, submit
-from comity.node.api.access import (
-    BODY_BYTES_MAX,
-    DRAINED_BYTES_MAX,
-    ApiAccess,
-    Message,
-    Receive,
-    Scope,
-    Send,
-)
+from comity.node.api.access import BODY_BYTES_MAX, DRAINED_BYTES_MAX, ApiAccess, Message, Receive, Scope, Send
 from comity.node.client import (
     ActuationForm,
     CheckForm,
@@ -49,6 +41,7 @@ from comity.node.client import (
     VerificationForm,
     WithdrawalForm,
 )
+from comity.node.client.forms import FailureForm
 from comity.node.client.governance_forms import (
     DecisionTrialForm,
     DeclineForm,
@@ -56,7 +49,6 @@ from comity.node.client.governance_forms import (
     ProposalForm,
     StepTrialForm,
 )
-from comity.node.client.lineage_forms import FailureForm
 from comity.node.home.home import Home
 from comity.node.telemetry.log_lines import configure_log
 

@@ -38,9 +38,8 @@ from comity.node.client import (
     WorkerAccess,
     worker_access,
 )
-from comity.node.client.forms import InputRead, RefusalForm
+from comity.node.client.forms import FailureForm, InputRead, RefusalForm
 from comity.node.client.governance_forms import ReleaseForm
-from comity.node.client.lineage_forms import FailureForm
 from comity.node.home.config import read_config
 from comity.node.home.home import Home
 from comity.node.home.worker_certificates import server_files, trusted_by_workers

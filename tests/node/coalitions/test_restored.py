@@ -11,10 +11,9 @@ import pytest
 
 from agents import Holder, officer
 from comity.node.client import NodeError, OutputForm, ReadForm, StartForm
-from comity.node.client.forms import CheckForm
+from comity.node.client.forms import CheckForm, FailureForm
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm
-from comity.node.client.lineage_forms import FailureForm
 from comity.node.core import service
 from comity.node.home.home import Home
 from comity.node.home.restores import undone

@@ -13,7 +13,7 @@ import trio
 
 from api_calls import CODE, equip, make, released, step, submit
 from comity.node.client import ActuationForm, DiscardForm, OutputForm, StartForm, TermForm
-from comity.node.client.lineage_forms import DatasetForm, FailureForm
+from comity.node.client.forms import DatasetForm, FailureForm
 from comity.node.home.config import read_config
 from comity.node.home.home import Home
 from comity.node.maintenance.backup import unpack_backup, write_backup

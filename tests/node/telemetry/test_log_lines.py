@@ -20,15 +20,19 @@ from api_calls import solo, step, submit
 from comity import __version__
 from comity.node.core.answering import answer_peer
 from comity.node.home.config import LogFormat
-from comity.node.telemetry.log_bound import (
+from comity.node.telemetry.log_lines import (
     EVENT_LINES,
+    LEFT_OUT_MAX,
+    LINE_BYTES_MAX,
     PEER_LINE_EVERY_S,
     PEER_LINES,
     SEEN_MAX,
+    TEXT_MAX,
     LineBound,
+    RotatedFile,
+    configure_log,
     lines_dropped,
 )
-from comity.node.telemetry.log_lines import LEFT_OUT_MAX, LINE_BYTES_MAX, TEXT_MAX, RotatedFile, configure_log
 from comity.node.telemetry.metrics import Metrics
 from comity.node.telemetry.watched_core import WatchedCore
 from comity.protocol.execution import Ask
