@@ -25,8 +25,7 @@ from comity.dagster_bridge.dagster_facts.internals import gate_of, ops_of
 from comity.dagster_bridge.dagster_facts.project_managers import ValuesThrough
 from comity.dagster_bridge.dev_selection import ProjectError, selections_of
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
-from comity.dagster_bridge.gate.kept_content import kept_by, place_of
-from comity.dagster_bridge.gate.output_stores import BindsContent
+from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
 from comity.dagster_bridge.project_program import definitions_in
 from comity.node.client import (
     NodeClient,

@@ -15,8 +15,7 @@ from comity.dagster_bridge.dagster_facts.instance import project_instance
 from comity.dagster_bridge.dagster_facts.internals import gate_of, ops_of, variables_in
 from comity.dagster_bridge.dagster_facts.project_managers import ValuesThrough, for_partition
 from comity.dagster_bridge.gate.gate import Gate
-from comity.dagster_bridge.gate.kept_content import kept_by, place_of
-from comity.dagster_bridge.gate.output_stores import BindsContent
+from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
 from comity.dagster_bridge.project_program import definitions_in
 from comity.protocol.spelling import asset_spelled
 from comity.steps.agent_queries.sources import Wanted, table_in

@@ -6,7 +6,7 @@ the outermost graph node, so Comity's node sees one intent.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -24,7 +24,7 @@ from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, location_of
 from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY
 from comity.dagster_bridge.dagster_facts.stores import NO_STORES, Stores
-from comity.node.client import InputForm, OutputForm
+from comity.node.client import OutputForm, StepForm
 from comity.node.client.ticket_tags import ticket_in
 from comity.protocol.identifiers import sha256
 
@@ -41,36 +41,20 @@ _ROOT_TAG: Final = "dagster/root_run_id"
 class StepFacts:
     """Facts of one unit of work in one run. Assets are named by id; the organization's own ids omit the member."""
 
-    run: str
-    job: str
-    unit: str
-    location: str
-    outputs: tuple[OutputForm, ...]
-    inputs: tuple[InputForm, ...]
-    checks: tuple[str, ...]
+    form: StepForm
+    """The part of the intent that Dagster knows. The tag with its ticket proves nothing; the signed ticket does."""
     origins: frozenset[str]
     """Every asset that the outputs come from, however far up."""
     run_assets: tuple[str, ...]
     """What the whole run is to make."""
-    ticket: str
-    """The launch ticket in the run's tags, base64. The tag itself proves nothing; the signed ticket in it does."""
-    continues: str
-    """The run that this run replaces; empty if it replaces none."""
-    resumes: tuple[str, ...]
-    """The runs that are over and that this one executes again."""
-    configuration: str
-    """The digest of the run's configuration."""
-    together: bool
-    """Whether the step makes all of its outputs or none. dbt can leave models out."""
-    purpose: str
-    """The purpose that a tag of the run names; empty if there is none."""
-    goes_on: tuple[str, ...]
-    """The runs in which earlier steps of the same unit have run, if the unit is a graph of several steps."""
 
     @property
-    def concerned(self) -> frozenset[str]:
-        """Every asset that could make this step governed."""
-        return self.origins | {output.asset for output in self.outputs} | {each.asset for each in self.inputs}
+    def made(self) -> frozenset[str]:
+        return frozenset(output.asset for output in self.form.outputs)
+
+    @property
+    def read(self) -> frozenset[str]:
+        return frozenset(each.asset for each in self.form.inputs)
 
 
 def step_facts(
@@ -93,35 +77,33 @@ def step_facts(
     read = _read(context, made)
     assets_def = context.assets_def
     resumes = resumed_runs(context.instance, context.dagster_run)
-    return StepFacts(
+    outputs = list(_outputs(context, made, partitions, stores, unseen))
+    names = {key: name_in(context, key) for key in read}
+    inputs = inputs_read(f"step {context.step.key}", graph, context.instance, made, names, partitions)
+    checks = assets_def.check_keys if assets_def is not None else ()
+    form = StepForm(
+        orchestrator="dagster",
         run=context.run_id,
+        step=context.node_handle.root.name if assets_def is not None else context.step.key,
         job=context.job_def.name,
-        unit=context.node_handle.root.name if assets_def is not None else context.step.key,
+        code="",
+        outputs=outputs,
+        inputs=list(inputs),
+        checks=sorted(f"{name_in(context, check.asset_key)}:{check.name}" for check in checks),
         location=location_of(context.dagster_run),
-        outputs=tuple(_outputs(context, made, partitions, stores, unseen)),
-        inputs=inputs_read(
-            f"step {context.step.key}",
-            graph,
-            context.instance,
-            made,
-            {key: _name(context, key) for key in read},
-            partitions,
-        ),
-        checks=tuple(
-            sorted(
-                f"{_name(context, check.asset_key)}:{check.name}"
-                for check in (assets_def.check_keys if assets_def is not None else ())
-            )
-        ),
-        origins=frozenset(_name(context, key) for key in origins | read),
-        run_assets=tuple(sorted(_name(context, key) for key in _run_assets(context))),
+        purpose=context.dagster_run.tags.get(PURPOSE_KEY, ""),
         ticket=ticket_in(context.dagster_run.tags),
         continues=continued_run(context.dagster_run),
-        resumes=resumes,
+        resumes=list(resumes),
         configuration=configuration_of(context.dagster_run),
+        goes_on=list(_goes_on(context, resumes)),
+        # dbt can leave models out.
         together=not any(DBT_ID in graph.get(key).metadata for key in made),
-        purpose=context.dagster_run.tags.get(PURPOSE_KEY, ""),
-        goes_on=_goes_on(context, resumes),
+    )
+    return StepFacts(
+        form,
+        origins=frozenset(name_in(context, key) for key in origins | read),
+        run_assets=tuple(sorted(name_in(context, key) for key in _run_assets(context))),
     )
 
 
@@ -134,8 +116,8 @@ def assets_concerned(context: StepExecutionContext) -> tuple[frozenset[str], fro
     made = _made(context)
     graph = context.job_def.asset_layer.asset_graph
     origins = {origin for key in made for origin in graph.get_ancestor_asset_keys(key)}
-    names = frozenset(_name(context, key) for key in made)
-    return names, names | {_name(context, key) for key in origins | _read(context, made)}
+    names = frozenset(name_in(context, key) for key in made)
+    return names, names | {name_in(context, key) for key in origins | _read(context, made)}
 
 
 def _goes_on(context: StepExecutionContext, resumes: Iterable[str]) -> tuple[str, ...]:
@@ -222,7 +204,13 @@ def input_key(context: StepExecutionContext, input_name: str) -> dg.AssetKey | N
 
 def name_in(context: StepExecutionContext, key: dg.AssetKey) -> str:
     """The id of an asset of this step's job."""
-    return _name(context, key)
+    return asset_name(key, metadata_in(context, key))
+
+
+def metadata_in(context: StepExecutionContext, key: dg.AssetKey) -> Mapping[str, Any]:
+    """The metadata of an asset's definition; empty if this step's job does not know the asset."""
+    layer = context.job_def.asset_layer
+    return layer.get(key).metadata if layer.has(key) else {}
 
 
 def _made(context: StepExecutionContext) -> tuple[dg.AssetKey, ...]:
@@ -258,13 +246,8 @@ def _outputs(
     unseen: Collection[str],
 ) -> Iterator[OutputForm]:
     graph = context.job_def.asset_layer.asset_graph
-    return outputs_made(assets_made(graph, made, partial(_name, context)), partitions, stores, unseen)
+    return outputs_made(assets_made(graph, made, partial(name_in, context)), partitions, stores, unseen)
 
 
 def _run_assets(context: StepExecutionContext) -> Iterable[dg.AssetKey]:
     return context.dagster_run.asset_selection or context.job_def.asset_layer.selected_asset_keys
-
-
-def _name(context: StepExecutionContext, key: dg.AssetKey) -> str:
-    layer = context.job_def.asset_layer
-    return asset_name(key, layer.get(key).metadata if layer.has(key) else {})

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import dagster as dg
@@ -13,25 +13,12 @@ from comity.dagster_bridge.dagster_facts.internals import (
     check_found,
 )
 from comity.dagster_bridge.dagster_facts.step_facts import name_in
-from comity.node.client import CheckForm, NodeClient, NodeError, TermForm
-from comity.steps.course.errors import (
-    unavailable,
-)
-from comity.steps.tables.formats import UnwritableError
+from comity.node.client import CheckForm, NodeClient, NodeError
+from comity.steps.course.errors import unavailable
+from comity.steps.tables.formats import unwritable
 
 CHECK_NAME_MAX: Final = 255
 """Characters of a check's name in a record."""
-
-
-@dataclass(frozen=True, slots=True)
-class CheckResult:
-    """The result of one check of an asset. `bars`: a blocking check failed with severity `ERROR`."""
-
-    asset: str
-    check: str
-    passed: bool
-    warns: bool
-    bars: bool
 
 
 @dataclass(slots=True)
@@ -43,11 +30,13 @@ class CheckReports:
     """
 
     client: NodeClient
-    step: str
     reads: dict[tuple[str, str], str]
     makes: frozenset[str] = frozenset()
     made: dict[tuple[str, str], str] = field(default_factory=dict[tuple[str, str], str])
-    _waiting: list[CheckResult] = field(default_factory=list[CheckResult])
+    _waiting: list[CheckForm] = field(default_factory=list[CheckForm])
+    """Results for versions that are not made yet."""
+    _barring: dict[str, str] = field(default_factory=dict[str, str])
+    """By asset: the first of these that is of a blocking check, and failed with severity `ERROR`."""
 
     def look(self, context: StepExecutionContext, result: object) -> None:
         """Take the check results from a result of the step's function.
@@ -63,20 +52,17 @@ class CheckReports:
             except DagsterInvariantViolationError:
                 # The check was not selected. Dagster raises an error, or only logs it.
                 continue
-            failed = not each.passed
-            warns = each.severity == dg.AssetCheckSeverity.WARN
-            found = CheckResult(
-                name_in(context, key),
-                check[:CHECK_NAME_MAX],
-                each.passed,
-                warns,
-                bars and failed and not warns,
+            warns, asset = each.severity == dg.AssetCheckSeverity.WARN, name_in(context, key)
+            form = CheckForm(
+                asset, "", check[:CHECK_NAME_MAX], each.passed, severity="warn" if warns else "error"
             )
-            versions = self._versions(found.asset)
+            versions = self._versions(asset)
             if not versions:
-                self._waiting.append(found)
+                self._waiting.append(form)
+                if bars and not each.passed and not warns:
+                    self._barring.setdefault(asset, form.check)
             for partition, actuation in versions:
-                self._say(context, found, partition, actuation)
+                self._say(context, replace(form, partition=partition, actuation=actuation))
 
     def require_none_bars(self, asset: str) -> None:
         """Check that no blocking check failed for a version that is about to be promoted.
@@ -84,10 +70,8 @@ class CheckReports:
         Raises:
             UnwritableError: one has.
         """
-        for found in self._waiting:
-            if found.asset == asset and found.bars:
-                message = f"its check {found.check} has failed, and blocks"
-                raise UnwritableError(TermForm("check_failed", {"check": found.check}, message=message))
+        if (check := self._barring.get(asset)) is not None:
+            raise unwritable("check_failed", f"its check {check} has failed, and blocks", check=check)
 
     def promoted(self, asset: str, partition: str, actuation: str) -> None:
         """Report the results that waited for a version, which is now promoted.
@@ -96,34 +80,24 @@ class CheckReports:
             NodeUnavailable: a failure could not be recorded.
         """
         self.made[asset, partition] = actuation
-        for found in self._waiting:
-            if found.asset == asset:
-                self._say(None, found, partition, actuation)
+        for form in self._waiting:
+            if form.asset == asset:
+                self._say(None, replace(form, partition=partition, actuation=actuation))
 
     def _versions(self, asset: str) -> list[tuple[str, str]]:
         known = self.made if asset in self.makes else {**self.reads, **self.made}
         return sorted((partition, made) for (name, partition), made in known.items() if name == asset)
 
-    def _say(
-        self, context: StepExecutionContext | None, found: CheckResult, partition: str, actuation: str
-    ) -> None:
-        form = CheckForm(
-            asset=found.asset,
-            actuation=actuation,
-            check=found.check,
-            passed=found.passed,
-            partition=partition,
-            severity="warn" if found.warns else "error",
-        )
+    def _say(self, context: StepExecutionContext | None, form: CheckForm) -> None:
         try:
             self.client.check(form)
         except NodeError as exc:
-            if not found.passed:
-                what = f"that {found.check} failed in {found.asset} is not recorded"
+            if not form.passed:
+                what = f"that {form.check} failed in {form.asset} is not recorded"
                 raise unavailable(what, exc) from exc
             if context is not None:
                 # The run can go on: a check that passed bars nobody.
-                context.log.warning("Comity: that %s passed is not recorded: %s", found.check, exc)
+                context.log.warning("Comity: that %s passed is not recorded: %s", form.check, exc)
 
 
 def _results_in(result: object) -> tuple[dg.AssetCheckResult, ...]:

@@ -10,7 +10,7 @@ import secrets
 import shutil
 import sys
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import mkdtemp
@@ -19,12 +19,13 @@ from typing import TYPE_CHECKING, Any, Final
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, gate_of
-from comity.dagster_bridge.dagster_facts.step_facts import name_in
+from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
+from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
 from comity.node.client import LeftOut, PermittedOutput, StepAnswer, TermForm, WithheldForm
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.values import CONDITIONS, Change
 from comity.steps.dbt.plan import Built, Plan, Results, write_plan
+from comity.steps.permits.obligations import Obliged, all_obliged, changes_in
 from comity.steps.storage.loaded_content import UNBOUND
 from comity.steps.storage.port import Measured
 
@@ -36,15 +37,10 @@ LEFT_OUT_SAID_MAX: Final = 50
 
 
 class DbtModels:
-    """The models of one step by the name of their asset, each with its id in dbt.
+    """The models of one step by the name of their asset, each with its id in dbt."""
 
-    Args:
-        values: gives the keys and lists of the permit. The step has them once its work has begun.
-    """
-
-    def __init__(self, ids: Mapping[str, str], values: Callable[[], PermitValues | None]) -> None:
+    def __init__(self, ids: Mapping[str, str]) -> None:
         self.ids = ids
-        self._values = values
         self._folder = Path(mkdtemp(prefix="comity-dbt-"))
         weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
         self._results = Results(self._folder / "results.jsonl")
@@ -57,11 +53,11 @@ class DbtModels:
         left_out = sorted(set(self.ids.values()) - models.keys())
         self._plan = replace(self._plan, models=models, left_out=left_out)
 
-    def held(self, command: Sequence[str]) -> list[str]:
+    def held(self, command: Sequence[str], values: PermitValues | None) -> list[str]:
         """A command of dbt, held to the plan. Each command gets a file of its own, because it removes one with keys."""
         path = self._folder / f"plan-{secrets.token_hex(8)}.json"
         # The bridge also asks without arguments, to learn whether dbt is held. That command never runs.
-        write_plan(path, replace(self._plan, values=self._values() if command[1:] else None))
+        write_plan(path, replace(self._plan, values=values if command[1:] else None))
         return [sys.executable, "-P", "-m", "comity.steps.dbt", str(path), *command[1:]]
 
     def built(self, name: str) -> Built | None:
@@ -80,19 +76,9 @@ class DbtModels:
 
 def dbt_models(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> DbtModels | None:
     """The models among the assets that a step makes; None if it makes none with dbt."""
-    layer = context.job_def.asset_layer
-    ids: dict[str, str] = {}
-    for key in keys:
-        metadata: Mapping[str, Any] = layer.get(key).metadata if layer.has(key) else {}
-        if DBT_ID in metadata:
-            ids[name_in(context, key)] = str(metadata[DBT_ID])
-
-    def values() -> PermitValues | None:
-        gate: Any = gate_of(context.op_def)
-        answer: StepAnswer = gate.step(context).answer
-        return next((each.values for each in answer.outputs), None)
-
-    return DbtModels(ids, values) if ids else None
+    declared = ((key, metadata_in(context, key)) for key in keys)
+    ids = {name_in(context, key): str(metadata[DBT_ID]) for key, metadata in declared if DBT_ID in metadata}
+    return DbtModels(ids) if ids else None
 
 
 def content_of(built: Built, partition: str) -> Measured:
@@ -110,7 +96,6 @@ def restriction_of(built: Built, permitted: PermittedOutput) -> Restricted:
 
     The database counts the rows for all obligations together, so one entry names all of them.
     """
-    from comity.steps.permits.obligations import Obliged, all_obliged, changes_in
     from comity.steps.permits.restriction import Restricted
 
     withheld: tuple[WithheldForm, ...] = ()

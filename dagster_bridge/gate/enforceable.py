@@ -12,13 +12,10 @@ from comity.dagster_bridge.dagster_facts.asset_facts import asset_name, declared
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, assets_defs_of
 from comity.dagster_bridge.dagster_facts.project_managers import fixed_columns
 from comity.dagster_bridge.dagster_facts.returned_values import origins_in, origins_of
-from comity.dagster_bridge.gate.kept_content import place_of
-from comity.dagster_bridge.gate.output_stores import BindsContent
+from comity.dagster_bridge.gate.output_stores import BindsContent, place_of
 from comity.node.client import TermForm
 from comity.protocol.errors import ConfigError
-from comity.steps.course.errors import (
-    WriteRefused,
-)
+from comity.steps.course.errors import WriteRefused
 from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE
 from comity.steps.project_stores.enforceable import NO_ROWS, Held
 from comity.steps.project_stores.kept_content import DataPlace

@@ -18,9 +18,7 @@ from typing import Any, Final, TypeAlias
 import dagster as dg
 import msgspec
 
-from comity.node.client import (
-    TermForm,
-)
+from comity.node.client import TermForm
 from comity.protocol.errors import ComityError
 from comity.steps.course import errors
 

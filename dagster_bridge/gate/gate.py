@@ -12,17 +12,13 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from comity.dagster_bridge.dagster_facts.instance import RETRY_ON_FAILURE_TAG, no_retry_tags
-from comity.dagster_bridge.dagster_facts.internals import (
-    ComputeWatch,
-    StepExecutionContext,
-    current_step,
-)
+from comity.dagster_bridge.dagster_facts.internals import ComputeWatch, StepExecutionContext, current_step
 from comity.dagster_bridge.dagster_facts.purposes import Purposes
 from comity.dagster_bridge.dagster_facts.step_facts import StepFacts, assets_concerned, step_facts
 from comity.dagster_bridge.dagster_facts.stores import NO_STORES, Stores
@@ -34,10 +30,9 @@ from comity.dagster_bridge.gate.failures import (
     shorten_trace,
 )
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.dagster_bridge.gate.local_step import begin_locally
 from comity.dagster_bridge.gate.output_stores import Unbound
-from comity.dagster_bridge.gate.preview_writes import written_in_place
-from comity.dagster_bridge.gate.watched_results import UngovernedStep, WatchedResults
+from comity.dagster_bridge.gate.preview_writes import begin_locally, written_in_place
+from comity.dagster_bridge.gate.watched_results import WatchedResults
 from comity.dagster_bridge.gate.written import columns_withheld
 from comity.dagster_bridge.ungoverned_tests import in_test, say_ungoverned
 from comity.node.client import (
@@ -62,20 +57,12 @@ from comity.steps.course.asking import (
     require_wait,
     say_refused,
 )
-from comity.steps.course.errors import (
-    DENIED,
-    StepRefused,
-    unavailable,
-)
+from comity.steps.course.errors import DENIED, StepRefused, unavailable
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import NO_NODE, NodePlace, client_of
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.node_access.preview_choice import (
-    PREVIEW,
-    authority,
-    is_branch_deployment,
-)
+from comity.steps.node_access.preview_choice import PREVIEW, authority, is_branch_deployment
 from comity.steps.node_access.requester import Requester, TicketFacts, encoded_ticket
 from comity.steps.project_stores.kept_content import DataPlace
 
@@ -154,14 +141,11 @@ class Gate:
         if context is None:
             return None
         step = self.step(context)
-        if step is None:
-            if in_test():
-                say_ungoverned(context)
-            return UngovernedStep(context, self.names)
-        step.begin(context)
-        if step.judged:
-            return WatchedResults(step, context)
-        return UngovernedStep(context, self.names, step.answer, step.checks)
+        if step is not None:
+            step.begin(context)
+        elif in_test():
+            say_ungoverned(context)
+        return WatchedResults(context, step, self.names)
 
     def reported(self, context: StepExecutionContext, event: object) -> object:
         """The part of an event that Dagster may see. A step's function reported the event through its context.
@@ -169,17 +153,14 @@ class Gate:
         Raises:
             GovernanceFailure: Dagster may see none of it.
         """
-        step = self.step(context)
-        if step is not None and step.judged:
-            return WatchedResults(step, context).look(event)
-        return UngovernedStep(context, self.names, step.answer if step is not None else None).look(event)
+        return WatchedResults(context, self.step(context), self.names).look(event)
 
     def runs_dbt(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
         """The command that runs dbt for a step, held to the step's permit."""
         step = self.step(context)
         if step is None or not step.judged or step.dbt is None:
             return command
-        return step.dbt.held(command)
+        return step.dbt.held(command, next((each.values for each in step.answer.outputs), None))
 
     def failed(self, context: StepExecutionContext, error: BaseException) -> None:
         """Tell the node what was refused or has failed here, for `comity why`, and correct the tag of the run."""
@@ -229,7 +210,7 @@ class Gate:
                     begin_locally(context, self.options.home, self.options.unbound.previews)
                 facts = self._facts(context)
                 if facts is not None:
-                    entry.stated = frozenset(each.asset for each in facts.inputs)
+                    entry.stated = facts.read
                     entry.step = self._ask(context, facts)
                 if entry.step is None or not entry.step.judged:
                     self._require_no_preview(context, entry.step)
@@ -324,7 +305,7 @@ class Gate:
 
         def tell(answer: StepAnswer, needs: str, left_s: float) -> None:
             text = "Comity: step %s waits %.0f s at most for %s (intent %s)"
-            context.log.info(text, facts.unit, left_s, needs, answer.intent[:INTENT_SHOWN])
+            context.log.info(text, facts.form.step, left_s, needs, answer.intent[:INTENT_SHOWN])
 
         try:
             client = PatientClient(
@@ -335,8 +316,7 @@ class Gate:
         except (NodeUnreachableError, ConfigError) as exc:
             # A worker has no list of its own. It has waited for the node already, so it does not ask for the list.
             waited = isinstance(exc, NodeUnreachableError) and isinstance(self.options.home, WorkerAccess)
-            made = frozenset(each.asset for each in facts.outputs)
-            if not waited and not self._may_govern(facts.concerned, made):
+            if not waited and not self._may_govern(facts.origins | facts.made | facts.read, facts.made):
                 return None
             what = f"step {where} may be governed and cannot be decided"
             raise unavailable(what, exc) from exc
@@ -356,7 +336,7 @@ class Gate:
                 form,
                 answer,
                 own.code,
-                facts=facts,
+                origins=facts.origins,
                 unbound=own.unbound,
                 may_govern=self._may_govern,
                 data=own.data,
@@ -378,50 +358,39 @@ class Gate:
         """Whether everything that a step makes is under observation, so that a fault of the node must not stop it."""
         with contextlib.suppress(ConfigError):
             governed = read_governed_assets(self.options.home)
-            return governed is not None and governed.observes(each.asset for each in facts.outputs)
+            return governed is not None and governed.observes(facts.made)
         return False
 
     def _form(self, facts: StepFacts) -> StepForm:
-        options = self.options
+        options, form = self.options, facts.form
         requester = options.requester
-        purpose = options.purpose.nearest((output.asset for output in facts.outputs), facts.purpose)
+        purpose = options.purpose.nearest((output.asset for output in form.outputs), form.purpose)
         if requester is not None:
             credential, ticket = requester.credential, self._ticket(requester, facts, purpose)
         else:
-            credential, ticket = authority(options.credential, facts.ticket)
-        return StepForm(
-            orchestrator="dagster",
-            run=facts.run,
-            step=facts.unit,
-            job=facts.job,
+            credential, ticket = authority(options.credential, form.ticket)
+        return replace(
+            form,
             code=options.code.digest,
-            outputs=list(facts.outputs),
-            inputs=list(facts.inputs),
-            checks=list(facts.checks),
-            location=options.location or facts.location,
+            location=options.location or form.location,
             revision=options.revision,
             purpose=purpose,
             credential=credential,
             ticket=ticket,
-            continues=facts.continues,
-            resumes=list(facts.resumes),
-            configuration=facts.configuration,
-            goes_on=list(facts.goes_on),
             context=measure_context(options.code),
             wait_s=min(options.wait_max_s, WAIT_SLICE_S),
-            together=facts.together,
         )
 
     def _ticket(self, requester: Requester, facts: StepFacts, purpose: str) -> str:
         """The launch ticket of the run for a purpose. It covers all assets that the run is to make."""
-        named = facts.run, purpose
+        named = facts.form.run, purpose
         with self._lock:
             if named not in self._tickets:
-                partitions = sorted({output.partition for output in facts.outputs} - {""})
+                partitions = sorted({output.partition for output in facts.form.outputs} - {""})
                 ticket = requester.sign_ticket(
                     TicketFacts(
-                        run=facts.run,
-                        job=facts.job,
+                        run=facts.form.run,
+                        job=facts.form.job,
                         assets=facts.run_assets,
                         partitions=tuple(partitions),
                         purpose=purpose,

@@ -9,49 +9,22 @@ from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.internals import (
-    StepExecutionContext,
-    reports_values,
-)
+from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, reports_values
 from comity.dagster_bridge.dagster_facts.project_managers import newest_value, place_of_output
-from comity.dagster_bridge.dagster_facts.step_facts import (
-    StepFacts,
-    name_in,
-    named_inputs,
-    partitions_of,
-)
+from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in, named_inputs, partitions_of
 from comity.dagster_bridge.gate.check_reports import CheckReports
 from comity.dagster_bridge.gate.dbt_models import DbtModels, dbt_models, say_left_out
 from comity.dagster_bridge.gate.enforceable import require_enforceable
-from comity.dagster_bridge.gate.failures import (
-    INTENT,
-    OUTCOME,
-    Metadata,
-    term_values,
-)
-from comity.dagster_bridge.gate.kept_content import place_of
-from comity.dagster_bridge.gate.output_stores import (
-    BindsContent,
-    Unbound,
-    manager_of,
-    writer_of,
-)
+from comity.dagster_bridge.gate.failures import INTENT, OUTCOME, Metadata, term_values
+from comity.dagster_bridge.gate.output_stores import BindsContent, Unbound, manager_of, place_of, writer_of
 from comity.dagster_bridge.gate.preview_writes import written_in_place
 from comity.dagster_bridge.gate.subject_columns import require_tables
 from comity.dagster_bridge.gate.withheld_metadata import without_metadata
-from comity.node.client import (
-    PermittedOutput,
-    TermForm,
-)
+from comity.node.client import PermittedOutput, TermForm
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import asset_spelled
 from comity.steps.course.course import PERMITTED, Course
-from comity.steps.course.errors import (
-    ReadRefused,
-    StepRefused,
-    WriteRefused,
-    missing,
-)
+from comity.steps.course.errors import ReadRefused, StepRefused, WriteRefused, missing
 from comity.steps.course.versions import NewVersion
 from comity.steps.permits.obligations import withholds
 from comity.steps.project_stores.enforceable import Held
@@ -83,7 +56,8 @@ METADATA_WITHHELD: Final = "comity/metadata_withheld"
 class GovernedStep(Course):
     """A step of Dagster that a policy covers, with the node's answer."""
 
-    facts: StepFacts
+    origins: frozenset[str]
+    """Every asset that the outputs come from, however far up."""
     unbound: Unbound
     may_govern: Callable[[frozenset[str]], bool]
     """Whether a policy may cover any of these assets."""
@@ -106,10 +80,8 @@ class GovernedStep(Course):
     """The inputs that each output names."""
 
     def __post_init__(self) -> None:
-        self.checks = CheckReports(
-            self.client, self.name, self.reads, frozenset(each.asset for each in self.facts.outputs)
-        )
-        self._made_from = {each.asset: each.reads for each in self.facts.outputs}
+        self._made_from = {each.asset: each.reads for each in self.form.outputs}
+        self.checks = CheckReports(self.client, self.reads, frozenset(self._made_from))
 
     @property
     def withholds(self) -> bool:
@@ -162,7 +134,7 @@ class GovernedStep(Course):
         outputs, name = self._permitted_of(context, key), name_in(context, key)
         if not outputs:
             return None
-        declared = next((each.columns for each in self.facts.outputs if each.asset == name), None) or ()
+        declared = next((each.columns for each in self.form.outputs if each.asset == name), None) or ()
         return Held(self.answer, max(outputs, key=withholds), declared, self.data_place(context, key))
 
     def _require_in_place(self, asset: str, writer: str) -> None:
@@ -209,7 +181,7 @@ class GovernedStep(Course):
         writes = self.unbound.writes
         if writes == "allow" or (writes == "recorded" and self.answer.records_unbound):
             return
-        if self.may_govern(self.facts.origins | {output.asset.partition("/")[2]}):
+        if self.may_govern(self.origins | {output.asset.partition("/")[2]}):
             raise WriteRefused(
                 f"{output.asset} is governed, and {writer_of(context, output_name)} does not say where the data lie, so"
                 f" nobody could verify them: name the place in the asset's metadata ({DATA}), or allow it with"
@@ -224,10 +196,8 @@ class GovernedStep(Course):
         Raises:
             StepRefused: the declaration cannot be understood.
         """
-        layer = context.job_def.asset_layer
-        metadata: Mapping[str, Any] = layer.get(key).metadata if layer.has(key) else {}
         try:
-            return place_of("/".join(key.path), metadata, self.data)
+            return place_of("/".join(key.path), metadata_in(context, key), self.data)
         except ConfigError as exc:
             cause = TermForm("facts_invalid", message=str(exc))
             raise StepRefused(str(exc), [cause], self.answer) from exc
@@ -332,10 +302,10 @@ class GovernedStep(Course):
         if self.dbt is not None:
             begins = self._permitted_models(context, [key for _, key in own])
             self.dbt.plan(begins)
-        elif self.answer.apart and self.unbound.previews == "refuse":
-            for name, writer in written_in_place(context):
-                self.require_apart(name, writer)
-        if self.dbt is None:
+        else:
+            if self.answer.apart and self.unbound.previews == "refuse":
+                for name, writer in written_in_place(context):
+                    self.require_apart(name, writer)
             require_enforceable(context, partial(self.held, context))
         for output_name, key in own if self.dbt is None else ():
             manager = manager_of(context, output_name)
@@ -354,7 +324,7 @@ class GovernedStep(Course):
             self.permitted(name_in(context, key), partitions_of(context, key)[0])
         # The ops of a graph are steps with one intent, and may run in separate processes.
         goes_on = context.node_handle.parent is not None and context.previous_attempt_count == 0
-        has_read = any(self.verifies(each.asset) for each in self.facts.inputs)
+        has_read = any(self.verifies(each.asset) for each in self.form.inputs)
         self.start(begins, has_read=has_read, goes_on=goes_on)
 
     def _note_place(
@@ -404,7 +374,7 @@ class GovernedStep(Course):
                 allow that.
         """
         read = {asset for asset, _ in self.reads}
-        asked = {each.asset for each in self.facts.inputs}
+        asked = {each.asset for each in self.form.inputs}
         named = {
             name: key for key in named_inputs(context) if (name := name_in(context, key)) in asked - read
         }
@@ -413,7 +383,7 @@ class GovernedStep(Course):
             if place is not None and self.unbound.reads != "allow":
                 try:
                     for partition in sorted(
-                        each.partition for each in self.facts.inputs if each.asset == name
+                        each.partition for each in self.form.inputs if each.asset == name
                     ):
                         self.read(KeptInput(name, partial(declared_content, place)), partition)
                 except FileNotFoundError as exc:

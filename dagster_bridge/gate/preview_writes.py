@@ -1,6 +1,7 @@
-"""Which results of a step would lie where production's lie, if the step runs in a preview. It is known before the work.
+"""Which results of a step would lie where production's lie, in a preview or under the local node of a developer.
 
-Comity's IO managers keep the tables of previews apart. Values between ops that are stored by run are apart as well.
+It is known before the work. Comity's IO managers keep the tables of previews apart. Values between ops that are stored
+by run are apart as well.
 """
 
 from __future__ import annotations
@@ -12,8 +13,12 @@ from collections.abc import Iterator
 from typing import Any, Final, get_origin
 
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, function_of, keeps_by_run
+from comity.dagster_bridge.dagster_facts.project_managers import folder_of_values
 from comity.dagster_bridge.dagster_facts.step_facts import name_in
-from comity.dagster_bridge.gate.output_stores import BindsContent, manager_of, writer_of
+from comity.dagster_bridge.gate.output_stores import BindsContent, PreviewWrites, manager_of, writer_of
+from comity.node.client import TermForm
+from comity.node.client.local_node import REALM, LocalNode, answers
+from comity.steps.course.errors import StepRefused
 
 _RESULT: Final = "MaterializeResult"
 _SAID: Final = frozenset(
@@ -26,7 +31,7 @@ _NO_TABLES: Final = frozenset({bool, bytes, float, int, list, set, str})
 
 def written_in_place(context: StepExecutionContext) -> Iterator[tuple[str, str]]:
     """Yield the results of a step that are not kept apart: the result and its writer, in words."""
-    by_itself = stores_by_itself(function_of(context.op_def))
+    by_itself = _stores_by_itself(function_of(context.op_def))
     for output in context.step.step_outputs:
         if output.properties.asset_check_key is not None:
             continue
@@ -44,7 +49,7 @@ def written_in_place(context: StepExecutionContext) -> Iterator[tuple[str, str]]
                 yield name, f"the IO manager of values that are no tables ({beside})"
 
 
-def stores_by_itself(function: object) -> bool:
+def _stores_by_itself(function: object) -> bool:
     """Whether the source of a function shows that it returns no value, so that it stores its data by itself."""
     try:
         (top,) = ast.parse(textwrap.dedent(inspect.getsource(function))).body  # type: ignore[arg-type]
@@ -84,3 +89,41 @@ def _has_value(call: Any) -> bool:
 def _named(node: ast.expr | None) -> str:
     """The last part of a name such as `dg.MaterializeResult`."""
     return node.attr if isinstance(node, ast.Attribute) else node.id if isinstance(node, ast.Name) else ""
+
+
+def begin_locally(context: StepExecutionContext, node: LocalNode, writes: PreviewWrites) -> None:
+    """Say in the log which rules there are, and check that the step leaves production's data alone.
+
+    Raises:
+        StepRefused: it may write where production does, and the definitions do not say that previews have their own
+            stores.
+    """
+    if not answers(node.home):
+        context.log.info("Comity: %s%s", node.in_words(), "" if node.ruled else f" --dagster {node.project}")
+    if not node.ruled or writes == "allow":
+        return
+    writer = _writer_elsewhere(context, node)
+    if writer:
+        raise StepRefused(
+            f"step {context.step.key} runs on a developer's machine, and {writer} could replace production's data: give"
+            " previews stores of their own, and say so with govern(defs, preview_writes='allow')",
+            [TermForm("preview_not_apart", {"realm": REALM})],
+        )
+
+
+def _writer_elsewhere(context: StepExecutionContext, node: LocalNode) -> str:
+    """The part of a step that may write where production does, in words; empty if there is none."""
+    made = [each for each in context.step.step_outputs if each.properties.asset_check_key is None]
+    checks = bool(context.step.step_outputs) and not made
+    observes = context.assets_def is not None and not context.assets_def.is_materializable
+    if checks or observes:
+        return ""
+    # `dg.materialize` takes other IO managers than the definitions have. Its default keeps values in the instance.
+    apart = {"", str(node.data), context.instance.storage_directory()}
+    for output in made:
+        manager = manager_of(context, output.name)
+        is_apart = output.properties.asset_key is None or folder_of_values(manager) in apart
+        if manager is not None and not (keeps_by_run(manager) and is_apart):
+            return f"its IO manager ({type(manager).__name__})"
+    by_itself = _stores_by_itself(function_of(context.op_def))
+    return "its function" if by_itself or any(manager_of(context, each.name) is None for each in made) else ""

@@ -34,22 +34,15 @@ from comity.dagster_bridge.dagster_facts.project_managers import (
 from comity.dagster_bridge.dagster_facts.step_facts import input_key, name_in, partitions_of
 from comity.dagster_bridge.gate.dbt_models import content_of, restriction_of, say_set_aside
 from comity.dagster_bridge.gate.enforceable import refused_late
-from comity.dagster_bridge.gate.failures import (
-    Metadata,
-    as_failures,
-)
+from comity.dagster_bridge.gate.failures import Metadata, as_failures
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import CONTENT, NOT_BOUND, GovernedStep
-from comity.dagster_bridge.gate.kept_content import kept_by
-from comity.dagster_bridge.gate.output_stores import BindsContent, manager_of
+from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, manager_of
 from comity.dagster_bridge.gate.subject_columns import require_no_subjects, say_not_indexed, subjects_of
 from comity.dagster_bridge.gate.watched_results import RESERVED
 from comity.dagster_bridge.gate.withheld_metadata import bare_output
 from comity.dagster_bridge.gate.written import say_left_out, written_metadata
-from comity.steps.course.errors import (
-    ReadRefused,
-    WriteRefused,
-)
+from comity.steps.course.errors import ReadRefused, WriteRefused
 from comity.steps.permits.obligations import NOT_ENFORCEABLE
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput, data_at, declared_content
@@ -237,7 +230,7 @@ class ProjectStores:
             if given is not None and given.is_counted and found.rows and len(partitions) == 1:
                 return with_older_rows(found, kept=found.rows > given.rows)
             return with_older_rows(
-                found, kept=bool(step.facts.inputs) and _may_add(manager, one, given, output.value)
+                found, kept=bool(step.form.inputs) and _may_add(manager, one, given, output.value)
             )
 
         try:

@@ -20,13 +20,12 @@ from comity.dagster_bridge.dagster_facts.project_managers import (
     table_kept,
     to_load,
 )
-from comity.dagster_bridge.gate.kept_content import kept_by
+from comity.dagster_bridge.gate.output_stores import kept_by
 from comity.node.client import PermittedOutput
 from comity.steps.permits.obligations import NOT_ENFORCEABLE, limits
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import UNREAD, KeptTable, shaped
-from comity.steps.project_stores.narrowed_value import narrowed
-from comity.steps.project_stores.stored_table import Given, within_permit
+from comity.steps.project_stores.stored_table import Given, narrowed, within_permit
 from comity.steps.storage.loaded_content import UNBOUND
 from comity.steps.storage.port import Measured
 from comity.steps.tables.arrow import is_table

@@ -13,19 +13,12 @@ import dagster as dg
 from comity.dagster_bridge.dagster_facts.asset_facts import SUBJECT, declared_of, subject_column
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
-from comity.dagster_bridge.dagster_facts.step_facts import name_in, partitions_of
+from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in, partitions_of
 from comity.dagster_bridge.gate.output_stores import manager_of
 from comity.node.client import StepAnswer, TermForm
 from comity.node.client.subject_index import Subjects
-from comity.steps.course.errors import (
-    WriteRefused,
-)
-from comity.steps.tables.formats import is_spark
-
-
-def _metadata(context: StepExecutionContext, key: dg.AssetKey) -> Mapping[str, Any]:
-    layer = context.job_def.asset_layer
-    return layer.get(key).metadata if layer.has(key) else {}
+from comity.steps.course.errors import WriteRefused
+from comity.steps.tables.formats import is_spark, unwritable
 
 
 def require_tables(
@@ -37,7 +30,7 @@ def require_tables(
         WriteRefused: dbt builds such an asset, or its function returns no value.
     """
     for output_name, key in outputs:
-        if DBT_ID in _metadata(context, key) or manager_of(context, output_name) is None:
+        if DBT_ID in metadata_in(context, key) or manager_of(context, output_name) is None:
             require_no_subjects(context, key, answer)
 
 
@@ -47,7 +40,7 @@ def require_no_subjects(context: StepExecutionContext, key: dg.AssetKey, answer:
     Raises:
         WriteRefused: it names a column of subjects.
     """
-    if subject_column(_metadata(context, key)):
+    if subject_column(metadata_in(context, key)):
         text = (
             f"{name_in(context, key)} names a column of subjects, and Comity does not see its rows: name the column"
             " in an asset whose function returns the table"
@@ -59,7 +52,7 @@ def say_not_indexed(context: StepExecutionContext, output_name: str) -> None:
     """Warn if an output that is made without a permit names a column of subjects."""
     keys = (each.properties.asset_key for each in context.step.step_outputs if each.name == output_name)
     for key in keys:
-        if key is not None and SUBJECT in _metadata(context, key):
+        if key is not None and SUBJECT in metadata_in(context, key):
             context.log.warning(
                 "Comity: %s gets no index of subjects, because no policy is enforced for it.",
                 key.to_user_string(),
@@ -77,14 +70,13 @@ def subjects_of(
     Raises:
         UnwritableError: the value is not a table, cannot be split into its partitions, or has no subjects.
     """
-    column, partitions = subject_column(_metadata(context, key)), partitions_of(context, key)
+    column, partitions = subject_column(metadata_in(context, key)), partitions_of(context, key)
     if not column:
         return value, {}
     from comity.steps.tables.arrow import arrow_table, gives_table, is_query, is_reader
     from comity.steps.tables.columns import split
     from comity.steps.tables.data_frames import READER, in_kind, kind_of
     from comity.steps.tables.duckdb_types import is_relation
-    from comity.steps.tables.formats import unwritable
     from comity.steps.tables.subjects import NOT_INDEXED
 
     if not gives_table(value):

@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
 from comity.dagster_bridge.dagster_facts.step_facts import name_in
-from comity.dagster_bridge.gate.check_reports import CheckReports
-from comity.dagster_bridge.gate.failures import (
-    as_failures,
-)
+from comity.dagster_bridge.gate.failures import as_failures
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.node.client import StepAnswer, TermForm
+from comity.node.client import TermForm
 from comity.protocol.errors import ConfigError
-from comity.steps.course.errors import (
-    WriteRefused,
-)
+from comity.steps.course.errors import WriteRefused
 
 RESERVED: Final = "comity/"
 """Prefix of the metadata by which a materialization names its decision. Only the bridge may set them."""
@@ -27,100 +23,65 @@ RESERVED: Final = "comity/"
 
 @dataclass(frozen=True, slots=True)
 class WatchedResults:
-    """Inspects the results of a governed step's function. Implements `ComputeWatch`."""
+    """Inspects the results of a step's function. Implements `ComputeWatch`.
 
-    step: GovernedStep
-    context: StepExecutionContext
-
-    @as_failures()
-    def look(self, result: object) -> object:
-        """The part of a result that Dagster may see.
-
-        Raises:
-            WriteRefused: no IO manager that keeps to the permit would receive the result, and the permit is
-                restricted or does not list it.
-            NodeUnavailable: a check that failed could not be recorded.
-        """
-        given: Any = result
-        _require_no_claim(self.context, given, self.step.answer)
-        self.step.checks.look(self.context, given)
-        if isinstance(given, dg.AssetMaterialization):
-            self._look_at_materialization(given)
-        return self.step.passed_on(result)
-
-    def _look_at_materialization(self, event: dg.AssetMaterialization) -> None:
-        keys = {key for _, key in self.step.outputs_of(self.context)}
-        name = name_in(self.context, event.asset_key)
-        raise WriteRefused(
-            f"step {self.step.name} reports a materialization of {name} by itself;"
-            + (
-                " return its value, or a MaterializeResult"
-                if event.asset_key in keys
-                else " it is not its output"
-            ),
-            [TermForm("materialization_not_an_output", {"asset": name})],
-            self.step.answer,
-        )
-
-
-@dataclass(frozen=True, slots=True)
-class UngovernedStep:
-    """Inspects the results of a step that no policy covers, or of which only the reads are governed.
-
-    `names` says whether the node's list of governed assets names any of these; None if there is no list.
+    Attributes:
+        step: None if no policy covers the step.
+        names: says whether the node's list of governed assets names any of these; None if there is no list.
     """
 
     context: StepExecutionContext
+    step: GovernedStep | None
     names: Callable[[frozenset[str]], bool | None]
-    answer: StepAnswer | None = None
-    checks: CheckReports | None = None
-    """Reports the results of its checks, if the step reads governed assets."""
 
     @as_failures()
     def look(self, result: object) -> object:
         """The part of a result that Dagster may see.
 
         Raises:
-            WriteRefused: it claims that a governed asset was made, or claims a decision.
+            WriteRefused: it claims a decision, or that an asset was made which only a permit lets a step make.
             NodeUnavailable: a check that failed could not be recorded.
         """
-        _require_no_claim(self.context, result, self.answer)
-        if self.checks is not None:
-            self.checks.look(self.context, result)
+        self._require_no_claim(result)
+        step = self.step
+        if step is not None:
+            step.checks.look(self.context, result)
         if isinstance(result, dg.AssetMaterialization):
-            name = name_in(self.context, result.asset_key)
-            if self._is_governed(name):
-                raise WriteRefused(
-                    f"step {self.context.step.key} reports a materialization of {name}, which is governed and"
-                    " not its output: an asset's own step makes it, under a permit",
-                    [TermForm("materialization_not_an_output", {"asset": name})],
-                    self.answer,
-                )
-        return result
+            self._require_ungoverned(result.asset_key)
+        return step.passed_on(result) if step is not None and step.judged else result
 
-    def _is_governed(self, name: str) -> bool:
-        try:
-            return self.names(frozenset({name})) is True
-        except ConfigError:
+    def _require_no_claim(self, result: object) -> None:
+        """Refuse a result with metadata that only the bridge may set."""
+        given: Any = result
+        if not isinstance(
+            result, (dg.Output, dg.MaterializeResult, dg.AssetMaterialization, dg.AssetObservation)
+        ):
+            return
+        metadata: Mapping[str, object] = given.metadata or {}
+        if claimed := sorted(key for key in metadata if key.startswith(RESERVED)):
+            text = (
+                f"step {self.context.step.key} sets the metadata {claimed[0]} by itself: what begins with {RESERVED} is"
+                " said by the bridge alone. Use another name"
+            )
+            raise self._refused(text, TermForm("metadata_reserved", {"key": claimed[0]}))
+
+    def _require_ungoverned(self, key: dg.AssetKey) -> None:
+        """Refuse a materialization that a function reports by itself under a permit, or of a governed asset."""
+        step, name = self.step, name_in(self.context, key)
+        if step is not None and step.judged:
+            is_output = key in dict(step.outputs_of(self.context)).values()
+            cure = "return its value, or a MaterializeResult" if is_output else "it is not its output"
+            text = f"step {step.name} reports a materialization of {name} by itself; {cure}"
+        else:
             # An unreadable list rules nothing out.
-            return True
+            with contextlib.suppress(ConfigError):
+                if not self.names(frozenset({name})):
+                    return
+            text = (
+                f"step {self.context.step.key} reports a materialization of {name}, which is governed and"
+                " not its output: an asset's own step makes it, under a permit"
+            )
+        raise self._refused(text, TermForm("materialization_not_an_output", {"asset": name}))
 
-
-def _require_no_claim(context: StepExecutionContext, result: object, answer: StepAnswer | None) -> None:
-    """Refuse a result with metadata that only the bridge may set.
-
-    Raises:
-        WriteRefused: it has such metadata.
-    """
-    given: Any = result
-    if not isinstance(given, (dg.Output, dg.MaterializeResult, dg.AssetMaterialization, dg.AssetObservation)):
-        return
-    metadata = cast("Mapping[str, object]", cast("Any", given).metadata or {})
-    claimed = sorted(key for key in metadata if key.startswith(RESERVED))
-    if claimed:
-        raise WriteRefused(
-            f"step {context.step.key} sets the metadata {claimed[0]} by itself: what begins with {RESERVED} is"
-            " said by the bridge alone. Use another name",
-            [TermForm("metadata_reserved", {"key": claimed[0]})],
-            answer,
-        )
+    def _refused(self, text: str, cause: TermForm) -> WriteRefused:
+        return WriteRefused(text, [cause], self.step.answer if self.step is not None else None)

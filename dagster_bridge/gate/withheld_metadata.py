@@ -7,8 +7,8 @@ An IO manager still gets the metadata of its output, because they may tell it ho
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, Final, TypeAlias, cast
+from collections.abc import Sequence
+from typing import Any, TypeAlias, cast
 
 import dagster as dg
 
@@ -22,9 +22,35 @@ def without_metadata(result: object) -> Bare:
     A data version stays, for without it Dagster cannot tell what is stale; so does a check's verdict. The metadata
     of an output stay until `bare_output`.
     """
-    for kind, bare in _KINDS:
-        if isinstance(result, kind):
-            return bare(result)
+    given: Any = result
+    if isinstance(result, dg.MaterializeResult):
+        checks, taken = _checks(given.check_results)
+        bare: object = dg.MaterializeResult(
+            given.asset_key, given.metadata, checks, given.data_version, given.tags, value=given.value
+        )
+        return bare, taken
+    if isinstance(result, dg.ObserveResult):
+        checks, taken = _checks(given.check_results)
+        bare = dg.ObserveResult(given.asset_key, check_results=checks, data_version=given.data_version)
+        return bare, taken + _entries(given.metadata, given.tags)
+    if isinstance(result, dg.AssetObservation):
+        bare = dg.AssetObservation(given.asset_key, partition=given.partition)
+        return bare, _entries(given.metadata, given.tags, given.description)
+    if isinstance(result, dg.AssetCheckResult):
+        return _check_result(given)
+    if isinstance(result, dg.AssetCheckEvaluation):
+        bare = dg.AssetCheckEvaluation(
+            asset_key=given.asset_key,
+            check_name=given.check_name,
+            passed=given.passed,
+            metadata={},
+            target_materialization_data=given.target_materialization_data,
+            severity=given.severity,
+            blocking=given.blocking,
+        )
+        return bare, _entries(given.metadata, given.description)
+    if isinstance(result, dg.ExpectationResult):
+        return dg.ExpectationResult(given.success, given.label), _entries(given.metadata, given.description)
     return result, 0
 
 
@@ -38,25 +64,6 @@ def bare_output(output: Any) -> Bare:
     return bare, _entries(output.metadata, output.tags)
 
 
-def _materialize_result(result: Any) -> Bare:
-    checks, taken = _checks(result.check_results)
-    bare: object = dg.MaterializeResult(
-        result.asset_key, result.metadata, checks, result.data_version, result.tags, value=result.value
-    )
-    return bare, taken
-
-
-def _observe_result(result: Any) -> Bare:
-    checks, taken = _checks(result.check_results)
-    bare = dg.ObserveResult(result.asset_key, check_results=checks, data_version=result.data_version)
-    return bare, taken + _entries(result.metadata, result.tags)
-
-
-def _observation(event: Any) -> Bare:
-    bare = dg.AssetObservation(event.asset_key, partition=event.partition)
-    return bare, _entries(event.metadata, event.tags, event.description)
-
-
 def _check_result(result: Any) -> tuple[dg.AssetCheckResult, int]:
     bare = dg.AssetCheckResult(
         passed=result.passed,
@@ -67,23 +74,6 @@ def _check_result(result: Any) -> tuple[dg.AssetCheckResult, int]:
     return bare, _entries(result.metadata, result.description)
 
 
-def _check_evaluation(event: Any) -> Bare:
-    bare = dg.AssetCheckEvaluation(
-        asset_key=event.asset_key,
-        check_name=event.check_name,
-        passed=event.passed,
-        metadata={},
-        target_materialization_data=event.target_materialization_data,
-        severity=event.severity,
-        blocking=event.blocking,
-    )
-    return bare, _entries(event.metadata, event.description)
-
-
-def _expectation(result: Any) -> Bare:
-    return dg.ExpectationResult(result.success, result.label), _entries(result.metadata, result.description)
-
-
 def _checks(results: Sequence[Any] | None) -> tuple[list[dg.AssetCheckResult], int]:
     bare = [_check_result(each) for each in results or ()]
     return [result for result, _ in bare], sum(taken for _, taken in bare)
@@ -92,13 +82,3 @@ def _checks(results: Sequence[Any] | None) -> tuple[list[dg.AssetCheckResult], i
 def _entries(*attached: Any) -> int:
     """Entries of mappings, and one for each text."""
     return sum(1 if isinstance(each, str) else len(each) for each in attached if each)
-
-
-_KINDS: Final[tuple[tuple[type[Any], Callable[[Any], Bare]], ...]] = (
-    (dg.MaterializeResult, _materialize_result),
-    (dg.ObserveResult, _observe_result),
-    (dg.AssetObservation, _observation),
-    (dg.AssetCheckResult, _check_result),
-    (dg.AssetCheckEvaluation, _check_evaluation),
-    (dg.ExpectationResult, _expectation),
-)

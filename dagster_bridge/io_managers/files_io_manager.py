@@ -11,8 +11,7 @@ from typing import Any, ClassVar
 
 from pydantic import Field, field_validator
 
-from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager
-from comity.dagster_bridge.io_managers.reader import Reader
+from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager, Reader
 from comity.dagster_bridge.ungoverned_tests import place_of
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.storage.files_store import PARTNER_BYTES_MAX, Files

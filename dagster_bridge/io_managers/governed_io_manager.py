@@ -8,8 +8,9 @@ it. It parses exactly the content that was hashed.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar, Final, cast
+from typing import Any, ClassVar, Final, TypeVar, cast
 
 import dagster as dg
 from pydantic import Field
@@ -29,38 +30,29 @@ from comity.dagster_bridge.dagster_facts.internals import (
     values_in,
 )
 from comity.dagster_bridge.dagster_facts.project_managers import PickledValues, instance_of, partitions_in
-from comity.dagster_bridge.gate.failures import (
-    as_failures,
-)
+from comity.dagster_bridge.gate.failures import as_failures
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.gate.written import copies_metadata, records_of, say_left_out, written_metadata
-from comity.dagster_bridge.io_managers.reader import Reader
 from comity.dagster_bridge.ungoverned_tests import in_test
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import NodeClient, PermittedOutput, TermForm
 from comity.node.client.connections import HOME_VARIABLE
 from comity.protocol.errors import ConfigError
 from comity.steps.course.course import Course
-from comity.steps.course.errors import (
-    ReadRefused,
-    WriteRefused,
-    missing,
-    unusable,
-)
+from comity.steps.course.errors import ReadRefused, WriteRefused, missing, unusable
+from comity.steps.course.reading import verified
 from comity.steps.node_access.governed_assets import read_governed_assets
-from comity.steps.node_access.node_place import NodePlace, node_place
+from comity.steps.node_access.node_place import NodePlace, client_of, node_place
 from comity.steps.permits.obligations import changes_values, withheld_groups
 from comity.steps.storage.file_system import make_private
 from comity.steps.storage.files import FileError, FileMissingError
 from comity.steps.storage.input_asset import Found, InputAsset
 from comity.steps.storage.partner_copies import CopyFailedError
-from comity.steps.storage.port import (
-    Measured,
-    Reversibility,
-    Slot,
-)
+from comity.steps.storage.port import Measured, Reversibility, Slot
 from comity.steps.storage.store import VERSIONS_KEPT, VERSIONS_MAX, Store
 from comity.steps.tables.formats import UnwritableError
+
+C = TypeVar("C")
 
 COLUMNS: Final = "columns"
 """Metadata of an input, as Dagster's IO managers for databases have it: the columns that the step reads."""
@@ -70,6 +62,50 @@ MISSING_ALLOWED: Final = "allow_missing_partitions"
 _INTERMEDIATE: Final = ".intermediate"
 """Folder below the store's own folder, for values that pass between the ops of a graph. They are no assets, and
 Dagster's IO manager keeps them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Reader:
+    """The reader of an asset: a step of a run or, without a gate, something outside of any run.
+
+    `stated` are the inputs that the node was told about when the step asked for its permit.
+    """
+
+    gate: Gate | None
+    step: GovernedStep | None
+    home: NodePlace | None
+    stated: frozenset[str] = frozenset()
+
+    def verifies(self, asset: InputAsset[Any]) -> bool:
+        """Whether the bytes are verified before use.
+
+        A partner's bytes are always verified. For the stated inputs of a step, the node has said whether to verify.
+        Other inputs that a function loads, and reads outside of a run, are verified unless the node's list of governed
+        assets rules the asset out.
+        """
+        if in_test():
+            return False
+        if asset.partners:
+            return True
+        if self.gate is not None and asset.name in self.stated:
+            return self.step is not None and self.step.verifies(asset.name)
+        home = self.gate.options.home if self.gate is not None else None
+        governed = read_governed_assets(home or self.home)
+        return governed is None or governed.name([asset.name])
+
+    def admitted(self, asset: InputAsset[C], partition: str) -> Found[C]:
+        """The version of one partition that the node admits. Raises as `verified`."""
+        if self.step is not None:
+            return self.step.read(asset, partition)
+        return verified(self.client, asset, partition)
+
+    def client(self) -> NodeClient:
+        """Raises: ConfigError: no node is named."""
+        if self.step is not None:
+            return self.step.client
+        if self.gate is not None:
+            return self.gate.client()
+        return client_of(self.home)
 
 
 class GovernedIOManager(dg.ConfigurableIOManager):
@@ -148,8 +184,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             return
         asset = context.asset_key.path
         name = "/".join(asset)
-        partitioned = context.has_asset_partitions
-        partitions = tuple(str(key) for key in context.asset_partition_keys) if partitioned else ()
+        partitions = partitions_in(context) if context.has_asset_partitions else ()
         step = self._step(context.step_context, name)
         judged = step if step is not None and step.judged else None
         pickled = PickledValues(context.step_context.instance)
@@ -237,9 +272,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         store = self._store()
         asset = _input(store, context)
         reader = self._reader(step_context, asset.name)
-        partitions = (
-            [str(each) for each in context.asset_partition_keys] if context.has_asset_partitions else [""]
-        )
+        partitions = partitions_in(context)
         if not partitions:
             # A first partition that reads the one before it has no input. Dagster's own IO managers return None, too.
             return None

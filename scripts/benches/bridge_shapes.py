@@ -31,9 +31,9 @@ ROWS: Final = 100
 """Rows of each day."""
 AT_FIRST_USE: Final = (
     "duckdb",
-    "comity.steps.project_stores.narrowed_value",
+    "comity.steps.project_stores.stored_table",
     "comity.steps.tables.columns",
-    "comity.steps.tables.content_digest",
+    "comity.steps.storage.content_digest",
     "comity.steps.tables.kept_types",
 )
 """Modules that the bridge imports within the first step. An ungoverned run has imported all of its modules before."""

@@ -18,15 +18,10 @@ from typing import Any, Final, TypeAlias
 
 from comity.node.client import PermittedOutput
 from comity.steps.agent_queries.sql_types import RESULT_TYPES, literal, nested_type, quoted, selection_file
-from comity.steps.tables.arrow import Table, arrow_table, pa, pc, pd, shows_no_value
+from comity.steps.tables.arrow import Table, arrow_table, inner_fields, pa, pc, pd, shows_no_value
 from comity.steps.tables.batches import Batches
 from comity.steps.tables.data_frames import PANDAS, of_pandas
-from comity.steps.tables.formats import unwritable
-from comity.steps.tables.leaves import inner_fields, leaf_types, mapped, nesting_of
-from comity.steps.tables.pandas_types import KIND, schema_metadata
-from comity.steps.tables.parquet_batches import ParquetTable, reader_of
-from comity.steps.tables.python_values import ARROW_ERRORS
-from comity.steps.tables.type_marks import (
+from comity.steps.tables.duckdb_types import (
     AS_TEXT,
     ENUM,
     MARKS,
@@ -36,6 +31,10 @@ from comity.steps.tables.type_marks import (
     marks_in,
     with_marks,
 )
+from comity.steps.tables.formats import unwritable
+from comity.steps.tables.leaves import leaf_types, mapped, nesting_of
+from comity.steps.tables.pandas_types import ARROW_ERRORS, KIND, schema_metadata
+from comity.steps.tables.parquet_batches import ParquetTable, reader_of
 
 CATEGORIES_MAX: Final = 100_000
 """Most categories of an ENUM. The definition of a view lists them."""

@@ -17,6 +17,7 @@ from comity.node.client import ReadAnswer
 from comity.node.client.runner_forms import Opened
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import assets_as_written
+from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.duckdb_connection import opened
 from comity.steps.storage.duckdb_storage import DuckDBStorage
 from comity.steps.storage.duckdb_versions import rows_of
@@ -31,18 +32,16 @@ from comity.steps.storage.files import (
 )
 from comity.steps.storage.generations import made_in
 from comity.steps.storage.large_files import LargeFile, ReadFile
-from comity.steps.storage.loaded_content import value_content
 from comity.steps.storage.port import Slot
 from comity.steps.storage.unpromoted import is_kept_apart
 from comity.steps.tables.arrow import ReadBounds, Table, pa, parse_table, written_table
-from comity.steps.tables.csv_cells import quoted_in
-from comity.steps.tables.csv_types import as_moments
+from comity.steps.tables.csv_cells import as_moments, quoted_in
 from comity.steps.tables.data_frames import of_pandas
 from comity.steps.tables.duckdb_types import marked_as, quoted
 from comity.steps.tables.formats import FORMATS, UnhashableError
 from comity.steps.tables.kept_types import typed
+from comity.steps.tables.pandas_types import ARROW_ERRORS
 from comity.steps.tables.parquet_batches import ParquetTable
-from comity.steps.tables.python_values import ARROW_ERRORS
 
 PARTNER_BYTES_MAX: Final = 2 * 1_024**3
 """One partition of a partner's table in memory: a few compressed bytes may stand for any number of values."""
@@ -188,7 +187,7 @@ class _Database:
 
 def _is_admitted(wanted: Wanted, table: Table) -> bool:
     try:
-        content = value_content(table)
+        content = content_digest(table)
     except UnhashableError:
         return False
     return wanted.check(content.digest, content.size).admitted

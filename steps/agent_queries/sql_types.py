@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from comity.steps.tables.type_marks import (
+from comity.steps.tables.duckdb_types import (
     NESTED,
     OPAQUE,
     WHOLE,

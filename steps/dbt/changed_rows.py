@@ -17,9 +17,11 @@ from typing import Any, Final
 
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.values import CONDITIONS, FIXED, Change
+from comity.steps.permits.obligations import NOT_ENFORCEABLE, unfit
 from comity.steps.permits.replacing import fixed_value, meets, replaced, row_test
 from comity.steps.tables.arrow import pa
 from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.pandas_types import TEXTS
 
 _IN_ARROW: Final = {
     "bool": pa.bool_(),
@@ -140,7 +142,7 @@ class Changer:
             new = pa.repeat(fixed_value(found.type, change), len(keys))
         else:
             new = replaced(found, change, self._values)
-        if pa.types.is_string(new.type) or pa.types.is_large_string(new.type):
+        if new.type in TEXTS:
             example = "cast(null as text)"
         else:
             example = "cast(null as bigint)" if change.how == "to" else self._original(change.column)
@@ -175,10 +177,7 @@ class Changer:
         )
         ((name, is_text),) = self._cursor.fetchall()
         if not is_text and name not in (*_IN_ARROW, "numeric"):
-            said = (
-                f"the permit asks for {change.code} of the column {change.column!r}, but its type is {name}"
-            )
-            raise unwritable("obligation_column_invalid", said, column=change.column)
+            raise unfit(change, f"its type is {name}")
         self._cursor.execute(query)
         pairs = self._cursor.fetchall()
         values: list[Any] = [value for _, value in pairs]
@@ -232,6 +231,6 @@ def _shielded(change: Change | None = None) -> Generator[None]:
     except Exception as exc:  # noqa: BLE001  # each driver has errors of its own
         why = f"failed with {type(exc).__name__}. The error is not shown, because it may quote a value"
         if change is None:
-            raise unwritable("restriction_not_enforceable", f"its query {why}") from None
+            raise unwritable(NOT_ENFORCEABLE, f"its query {why}") from None
         said = f"{change.code} of the column {change.column!r} {why}"
         raise unwritable("obligation_column_invalid", said, column=change.column) from None

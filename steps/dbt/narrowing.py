@@ -144,14 +144,10 @@ def _without_enums(model: Model, rows: str, names: list[str]) -> dict[str, str]:
 
 def _column(quoted: str, kind: str, *, empty: bool) -> str:
     value = f"cast({quoted} as {kind})" if kind else quoted
-    # A missing value of the same type. The database never computes the column.
-    return (
-        f"case when false then {value} end as {quoted}"
-        if empty
-        else f"{value} as {quoted}"
-        if kind
-        else quoted
-    )
+    if empty:
+        # A missing value of the same type. The database never computes the column.
+        return f"case when false then {value} end as {quoted}"
+    return f"{value} as {quoted}" if kind else quoted
 
 
 def without_small_groups(

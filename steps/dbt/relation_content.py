@@ -5,8 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.steps.storage.loaded_content import UNBOUND, value_content
+from comity.steps.storage.content_digest import content_digest
+from comity.steps.storage.loaded_content import UNBOUND
 from comity.steps.storage.port import Measured
+from comity.steps.tables.arrow import pa, pd
 from comity.steps.tables.duckdb_types import reader_of
 from comity.steps.tables.formats import UnhashableError
 
@@ -28,7 +30,7 @@ def relation_content(model: Model) -> Measured:
     columns, value = _arrow(cursor, query) if hasattr(cursor, "sql") else _data_frame(connection, query)
     if value is not None:
         try:
-            return value_content(value)
+            return content_digest(value)
         except UnhashableError:
             pass
     (rows,) = model.count_rows(model.name)
@@ -37,8 +39,6 @@ def relation_content(model: Model) -> Measured:
 
 def _arrow(connection: Any, query: str) -> tuple[list[str], Any]:
     """The columns of a query to DuckDB, and its rows, or None if they are too many."""
-    from comity.steps.tables.arrow import pa
-
     reader = reader_of(connection.sql(query), READ_ROWS)
     batches: list[Any] = []
     rows = size = 0
@@ -52,8 +52,6 @@ def _arrow(connection: Any, query: str) -> tuple[list[str], Any]:
 
 def _data_frame(connection: Any, query: str) -> tuple[list[str], Any]:
     """The columns of a query to PostgreSQL, and its rows as `pandas.read_sql` returns them, or None if too many."""
-    from comity.steps.tables.arrow import pd
-
     rows: list[tuple[Any, ...]] = []
     size = 0
     # A cursor with a name is read in parts. dbt leaves no transaction open, so the cursor has to hold without one.

@@ -30,17 +30,7 @@ from comity.steps.permits.obligations import (
     withholds,
 )
 from comity.steps.permits.replacing import Changing
-from comity.steps.tables.arrow import (
-    Table,
-    arrow_table,
-    check_names,
-    fields_of,
-    is_query,
-    pa,
-    pc,
-    pd,
-    shows_no_value,
-)
+from comity.steps.tables.arrow import Table, arrow_table, check_names, is_query, pa, pc, pd, shows_no_value
 from comity.steps.tables.batches import Batches, begun, source_of
 from comity.steps.tables.formats import unwritable
 from comity.steps.tables.pandas_types import decoded, without_attributes
@@ -98,9 +88,7 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
         return _restricted_whole(pa.concat_tables(first) if lazy and first else value, permitted)
     obligations = all_obliged(permitted.obligations)
     changing = Changing(permitted, first[0].column_names, (each.column for each in obligations))
-    counting = sorted(
-        {*(each.column for each in obligations), *(each.column for each in changing.conditions)}
-    )
+    counting = sorted({each.column for each in obligations} | {each.column for each in changing.conditions})
     if any(map(_is_ordered, first[0].schema)) or (counting and not source.again):
         # The categories of an ordered column are only known from all rows, and a reader gives its rows once.
         return _restricted_whole(pa.concat_tables(chain(first, rest)), permitted)
@@ -116,22 +104,16 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
 @shows_no_value
 def _restricted_whole(value: object, permitted: PermittedOutput) -> Restricted:
     """Restrict a table in memory. Rows go first, because obligations may use withheld columns."""
-    obligations, names = all_obliged(permitted.obligations), None
+    obligations, names, dropped = all_obliged(permitted.obligations), None, list[str]()
     if isinstance(value, pd.DataFrame) and (permitted.columns or not permitted.all_columns):
         # Drop withheld columns first. If Arrow cannot write such a column, that is no reason to refuse.
         frame: Any = value
         check_names(list(frame.columns), recorded=False)
         names = list(frame.columns)
-        tested = (each for each in changes_of_columns(names, permitted) if each.code in CONDITIONS)
-        wanted = {
-            *permitted.allowed(names),
-            *(each.column for each in obligations),
-            *(each.column for each in tested),
-        }
+        tested = (each.column for each in changes_of_columns(names, permitted) if each.code in CONDITIONS)
+        wanted = {*permitted.allowed(names), *(each.column for each in obligations), *tested}
         dropped = [name for name in names if name not in wanted]
         value = frame.drop(columns=dropped)
-    else:
-        dropped = []
     table = arrow_table(value)
     require_columns(table.column_names, obligations)
     changing = Changing(permitted, names or table.column_names, (each.column for each in obligations))
@@ -220,13 +202,11 @@ class Groups:
     """The rows of each group of a table, and the groups that may stay. A large table comes in several batches.
 
     Attributes:
-        rows: the number of all rows.
         withheld: a report of the rows that each obligation removes.
     """
 
     def __init__(self, obligations: Sequence[Obliged]) -> None:
         self.obligations = obligations
-        self.rows = 0
         self.withheld: list[WithheldForm] = []
         self._low: dict[str, WithheldForm] = {}
         self._counts: list[Table] = []
@@ -237,7 +217,6 @@ class Groups:
     @shows_no_value
     def add(self, table: Table) -> None:
         """Count the rows of a batch."""
-        self.rows += table.num_rows
         for each in self._of(MIN_COUNT):
             low, named = _too_low(table, each)
             if low.any():
@@ -275,15 +254,11 @@ class Groups:
     @shows_no_value
     def kept(self, table: Table) -> Table:
         """The rows of a batch that may stay."""
-        table = self._high_enough(table)
-        for column, values in self._allowed.items():
-            table = table.filter(pc.is_in(_group_values(table.column(column)), value_set=values))
-        return table
-
-    def _high_enough(self, table: Table) -> Table:
         for each in self._of(MIN_COUNT):
             low, _ = _too_low(table, each)
             table = table.filter(pa.array(~low)) if low.any() else table
+        for column, values in self._allowed.items():
+            table = table.filter(pc.is_in(_group_values(table.column(column)), value_set=values))
         return table
 
     @property
@@ -449,5 +424,7 @@ def _check_flat(table: Table) -> None:
 
 def _nests(kind: Any, test: Callable[[Any], bool]) -> bool:
     """Whether a type passes a test, or a type inside of it does."""
-    inner = [kind.value_type] if pa.types.is_dictionary(kind) else [field.type for field in fields_of(kind)]
+    stored = kind.storage_type if isinstance(kind, pa.BaseExtensionType) else kind
+    fields = (stored.field(index).type for index in range(stored.num_fields))
+    inner = [kind.value_type] if pa.types.is_dictionary(kind) else fields
     return test(kind) or any(_nests(each, test) for each in inner)

@@ -16,7 +16,7 @@ from comity.protocol.values import REPLACEMENTS
 from comity.steps.permits.names import replaced_names
 from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE, withholds
 from comity.steps.tables.arrow import Table, check_names, is_query, is_reader, pa, pd, shows_no_value
-from comity.steps.tables.data_frames import POLARS, RELATION, Wanted, in_kind
+from comity.steps.tables.data_frames import POLARS, RELATION, in_kind, kind_of_class
 from comity.steps.tables.duckdb_types import is_relation, quoted
 from comity.steps.tables.formats import is_spark, unwritable
 from comity.steps.tables.pandas_types import check_index, pandas_frame
@@ -28,12 +28,12 @@ _ROW: Final = "comity_row_number"
 
 def can_keep(kind: type, permitted: PermittedOutput) -> bool:
     """Whether values of a class are tables that can be restricted and stay in their class."""
-    return Wanted.of(kind, None).kind is not None and not no_restriction_of(kind, permitted)
+    return kind_of_class(kind) is not None and not no_restriction_of(kind, permitted)
 
 
 def no_restriction_of(kind: type, permitted: PermittedOutput) -> str:
     """Why a table of this class cannot be restricted and stay in its class; empty if it can, or is no table."""
-    known = Wanted.of(kind, None).kind
+    known = kind_of_class(kind)
     if known == RELATION and permitted.obligations:
         return (
             "Comity cannot replace values or leave out rows in a relation of DuckDB, which belongs to its connection:"
@@ -76,9 +76,8 @@ def as_whole(value: Any, permitted: PermittedOutput) -> tuple[Any, PermittedOutp
     if is_relation(value):
         return value.limit(0), permitted
     if not isinstance(value, pd.DataFrame):
-        return value.collect() if is_query(value) else value.read_all() if is_reader(
-            value
-        ) else value, permitted
+        whole = value.collect() if is_query(value) else value.read_all() if is_reader(value) else value
+        return whole, permitted
     frame = pd.DataFrame(value)
     if all(isinstance(name, str) and name not in frame.columns for name in frame.index.names):
         # The levels of a named index count as columns.

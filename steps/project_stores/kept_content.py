@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 from comity.protocol.encoding import pack
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.input_asset import Found, words_of
-from comity.steps.storage.loaded_content import UNBOUND, value_content
+from comity.steps.storage.loaded_content import UNBOUND
 from comity.steps.storage.port import Measured
-from comity.steps.tables.formats import FORMATS, is_spark
+from comity.steps.tables.formats import FORMATS, is_spark, unwritable
 from comity.steps.tables.open_file import AnyPath, files_below
 
 if TYPE_CHECKING:
@@ -87,6 +87,7 @@ def loaded_content(value: object) -> tuple[Measured, object]:
 
     A query is executed here, once: the step gets the rows that were hashed.
     """
+    from comity.steps.storage.content_digest import content_digest
     from comity.steps.tables.arrow import is_query, is_reader
 
     given: Any = value
@@ -94,14 +95,14 @@ def loaded_content(value: object) -> tuple[Measured, object]:
         return UNBOUND, value
     if is_query(value):
         frame = given.collect()
-        return value_content(frame), frame.lazy()
+        return content_digest(frame), frame.lazy()
     if is_reader(value):
         table = given.read_all()
-        return value_content(table), table.to_reader()
+        return content_digest(table), table.to_reader()
     # A value's own class may raise anything.
     with contextlib.suppress(Exception):
         if not leads_elsewhere(value):
-            return value_content(value), value
+            return content_digest(value), value
     return UNBOUND, value
 
 
@@ -123,7 +124,7 @@ def leads_elsewhere(value: object) -> bool:
             return True
         parts = _parts_of(part)
         if not parts and kind not in _PLAIN and not hasattr(kind, "dtype"):
-            # A value without a pickled form has no digest either, so `value_content` finds it.
+            # A value without a pickled form has no digest either, so `content_digest` finds it.
             with contextlib.suppress(Exception):
                 parts = part.__reduce_ex__(4)[1:3]
         pending += [each for each in parts if type(each) not in _PLAIN]
@@ -158,7 +159,6 @@ def shaped(found: Measured, value: object, restricted: Restricted | None) -> Mea
         UnwritableError: a column has no name.
     """
     from comity.steps.tables.arrow import column_names, is_table, pd
-    from comity.steps.tables.formats import unwritable
 
     if not is_table(value) or is_spark(type(value)):
         # A store that pickles keeps a value as it is. Others write the data to which it leads.

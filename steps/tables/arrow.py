@@ -11,21 +11,23 @@ import importlib
 import io
 import re
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
 
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
 from comity.protocol.spelling import column_spelled
-from comity.steps.tables import csv_cells, csv_types
+from comity.steps.tables import csv_cells
 from comity.steps.tables.duckdb_types import is_relation, marked_as, require_whole_in_arrow
 from comity.steps.tables.formats import Format, UnwritableError, unwritable
 from comity.steps.tables.pandas_types import (
+    ARROW_ERRORS,
     check_index,
     kept_metadata,
     pandas_frame,
+    whole_table_of,
 )
-from comity.steps.tables.python_values import ARROW_ERRORS, whole_table_of
 
 # pyarrow comes without types. Here it is untyped, and nothing of it leaves this module but whole tables.
 pa: Any = importlib.import_module("pyarrow")
@@ -132,7 +134,7 @@ def arrow_table(value: object) -> Table:
         return whole_table_of(frame)
     if isinstance(value, pa.Table):
         table: Table = value
-        check_names(list(table.column_names), recorded=False)
+        check_names(table.column_names, recorded=False)
         return without_views(table)
     if is_query(value):
         query: Any = value
@@ -142,7 +144,7 @@ def arrow_table(value: object) -> Table:
             require_whole_in_arrow(value)
         _require_known_to_arrow(value)
         streamed: Table = pa.table(value)
-        check_names(list(streamed.column_names), recorded=False)
+        check_names(streamed.column_names, recorded=False)
         return without_views(marked_as(streamed, value) if is_relation(value) else streamed)
     if value is None:
         raise unwritable(
@@ -203,19 +205,23 @@ def table_bytes(table: Table, form: Format) -> bytes:
     types = kept_metadata(table.schema)
     try:
         if form == "csv":
-            if csv_cells.holds_cells(table):
-                return csv_types.with_quotes(
-                    csv_cells.csv_bytes(pandas_frame(table)), csv_cells.quoted_in(table)
-                )
-            return csv_types.csv_bytes(table)
-        schema = pa.schema(bare_fields(table.schema), metadata=types)
-        columns = [column.cast(field.type) for column, field in zip(table.columns, schema, strict=True)]
-        plain = pa.Table.from_arrays(columns, schema=schema).combine_chunks()
+            return csv_cells.table_csv(table)
+        plain = in_schema(table, pa.schema(bare_fields(table.schema), metadata=types))
         pq.write_table(plain, sink, compression="zstd", version="2.6", row_group_size=ROW_GROUP_ROWS)
     except ARROW_ERRORS:
-        kinds = ", ".join(f"{field.name} {field.type}" for field in table.schema)
-        raise unwritable("column_not_writable", f"no {form} file can hold all of {kinds}") from None
+        raise not_held(table.schema, form) from None
     return sink.getvalue()
+
+
+def in_schema(table: Table, schema: Any) -> Table:
+    """A table with the types and the metadata of a schema, in one chunk."""
+    columns = [column.cast(field.type) for column, field in zip(table.columns, schema, strict=True)]
+    return pa.Table.from_arrays(columns, schema=schema).combine_chunks()
+
+
+def not_held(schema: Any, form: Format) -> UnwritableError:
+    kinds = ", ".join(f"{field.name} {field.type}" for field in schema)
+    return unwritable("column_not_writable", f"no {form} file can hold all of {kinds}")
 
 
 @shows_no_value
@@ -228,17 +234,15 @@ def parse_table(data: bytes, form: Format, *, as_arrow: bool, bounds: ReadBounds
     Raises:
         UnwritableError: the bytes are no such table, or it is larger than it may be.
     """
-    try:
+    with parsing(form):
         if form == "csv":
             if bounds is not None:
                 _check_csv(data, bounds)
-            frame = csv_types.data_frame(data)
+            frame = csv_cells.data_frame(data)
             return pa.Table.from_pandas(frame, preserve_index=False) if as_arrow else frame
         file = pq.ParquetFile(pa.BufferReader(data))
         table = file.read() if bounds is None else _read_within(file, bounds)
         return table if as_arrow else pandas_frame(table)
-    except (pa.ArrowException, ValueError, OSError):
-        raise no_table(form) from None
 
 
 @shows_no_value
@@ -248,17 +252,14 @@ def written_table(data: bytes, form: Format) -> Table:
     Raises:
         UnwritableError: the bytes are no such table, or two columns have one name.
     """
-    try:
+    with parsing(form):
         if form == "csv":
             names = csv_cells.column_names(data)
             check_names(names)
-            cells = csv_cells.cells(data, names, names, empty_is_none=True)
-            return csv_cells.with_quoted(cells, csv_types.quoted_columns(data))
+            return csv_cells.written_cells(data, names)
         table = pq.ParquetFile(pa.BufferReader(data)).read()
         check_names(column_names(table))
         return table
-    except (pa.ArrowException, ValueError, OSError):
-        raise no_table(form) from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -282,17 +283,12 @@ def described(data: bytes, columns: Iterable[str], *, adopted: bool = False) -> 
     Raises:
         UnwritableError: the bytes are no such table, or two columns have one name.
     """
-    try:
+    with parsing("csv"):
         names = csv_cells.column_names(data)
         check_names(names)
         wanted = sorted(set(columns) & set(names))
         table = csv_cells.cells(data, names, names if adopted else wanted, empty_is_none=adopted)
-        if adopted and len(wanted) == len(names):
-            # The table may be written again.
-            table = csv_cells.with_quoted(table, csv_types.quoted_columns(data))
         return Described(tuple(names), table.num_rows, table.select(wanted))
-    except (pa.ArrowException, ValueError, OSError):
-        raise no_table("csv") from None
 
 
 def _read_within(file: Any, bounds: ReadBounds) -> Table:
@@ -334,12 +330,17 @@ def column_names(table: Any) -> list[str]:
     return [str(name) for name in (table.column_names if isinstance(table, pa.Table) else table.columns)]
 
 
-def no_table(form: Format) -> UnwritableError:
+@contextmanager
+def parsing(form: Format) -> Generator[None]:
+    """A context in which bytes are parsed. The errors of a reader become an `UnwritableError` that shows no value."""
     hints: dict[Format, str] = {
         "csv": ": UTF-8, with as many cells in each row as the header has names",
         "parquet": ': for a CSV file, set `format = "csv"`',
     }
-    return unwritable("not_a_table", f"the bytes are no {form} table{hints[form]}")
+    try:
+        yield
+    except (pa.ArrowException, ValueError, OSError):
+        raise unwritable("not_a_table", f"the bytes are no {form} table{hints[form]}") from None
 
 
 def check_names(names: Sequence[object], *, recorded: bool = True) -> None:
@@ -382,10 +383,10 @@ def _name_problem(name: object, *, recorded: bool) -> str:
     return ""
 
 
-def fields_of(kind: Any) -> list[Any]:
-    """The fields inside of a type: one for a list, several for a structure."""
-    if isinstance(kind, pa.BaseExtensionType):
-        kind = kind.storage_type
+def inner_fields(kind: Any) -> list[Any]:
+    """The fields inside of a nested type. Those of a map are its key and its value."""
+    if pa.types.is_map(kind):
+        return [kind.key_field, kind.item_field]
     return [kind.field(index) for index in range(kind.num_fields)]
 
 
@@ -397,7 +398,7 @@ def bare_fields(schema: Any) -> list[Any]:
 def _bare(field: Any) -> Any:
     """A field without metadata and views, however deep: Parquet keeps Arrow's schema whole."""
     kind = field.type
-    inner = [] if isinstance(kind, pa.BaseExtensionType) else [_bare(each) for each in fields_of(kind)]
+    inner = [] if isinstance(kind, pa.BaseExtensionType) else bare_fields(inner_fields(kind))
     if pa.types.is_struct(kind):
         kind = pa.struct(inner)
     elif pa.types.is_large_list(kind):
@@ -407,8 +408,7 @@ def _bare(field: Any) -> Any:
     elif pa.types.is_fixed_size_list(kind):
         kind = pa.list_(inner[0], kind.list_size)
     elif pa.types.is_map(kind):
-        key, item = _bare(kind.key_field), _bare(kind.item_field)
-        kind = pa.map_(key, item, keys_sorted=kind.keys_sorted)
+        kind = pa.map_(*inner, keys_sorted=kind.keys_sorted)
     elif pa.types.is_dictionary(kind):
         kind = pa.dictionary(kind.index_type, _bare(pa.field("", kind.value_type)).type, ordered=kind.ordered)
     elif pa.types.is_string_view(kind):

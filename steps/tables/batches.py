@@ -24,6 +24,7 @@ from comity.steps.tables.arrow import (
     without_views,
 )
 from comity.steps.tables.duckdb_types import is_relation, marked_as, quoted, require_whole_in_arrow
+from comity.steps.tables.pandas_types import TEXTS
 
 LARGE_BYTES: Final = 64 * 1_048_576
 """Size from which on a table is handled in batches. Handling a table as a whole takes several times its size."""
@@ -181,15 +182,10 @@ def bytes_of(table: Table) -> int:
 
 
 def _bytes_of(column: Any) -> int:
-    kind, types = column.type, pa.types
-    if types.is_dictionary(kind):
+    kind = column.type
+    if pa.types.is_dictionary(kind):
         return len(column) * int(kind.index_type.bit_width) // _BITS
-    if (
-        types.is_string(kind)
-        or types.is_large_string(kind)
-        or types.is_binary(kind)
-        or types.is_large_binary(kind)
-    ):
+    if kind in (*TEXTS, pa.binary(), pa.large_binary()):
         return len(column) * _REFERENCE_BYTES + int(pc.sum(pc.binary_length(column)).as_py() or 0)
     try:
         return len(column) * int(kind.bit_width) // _BITS

@@ -17,7 +17,7 @@ import numpy as np
 from comity.steps.tables.arrow import Table, arrow_table, pa, pc, pd, shows_no_value
 from comity.steps.tables.data_frames import in_kind, kind_of
 from comity.steps.tables.formats import unwritable
-from comity.steps.tables.pandas_types import decoded
+from comity.steps.tables.pandas_types import TEXTS, decoded
 
 Window: TypeAlias = tuple[datetime, datetime]
 """A time from the first to before the second."""
@@ -195,7 +195,7 @@ def _equals(values: Any, wanted: str, *, typed: bool) -> Any:
 
 
 def _within(values: Any, start: datetime, end: datetime) -> Any:
-    if pa.types.is_string(values.type) or pa.types.is_large_string(values.type):
+    if values.type in TEXTS:
         values = pa.chunked_array(
             [pa.Array.from_pandas(pd.to_datetime(values.to_pandas(), format="ISO8601"))]
         )

@@ -1,8 +1,16 @@
 """Read and write CSV without guesses: each cell is its text, and each row has as many cells as the header.
 
 Table libraries guess when they read a CSV file. pandas takes cells beyond the header for an index, `007` for 7, and the
-text `NA` for a missing value. No such guess may decide whether a table is within its permit. `csv_types` has the types
-that quotes tell. Importing this module imports pandas and pyarrow.
+text `NA` for a missing value. No such guess may decide whether a table is within its permit.
+
+CSV has no types. Here quotes tell text from other values, and readers of CSV do not mind them:
+
+    code,"seen",n
+    "01067",2026-01-02 08:30:00.000000,7
+
+A quoted cell is text. A name in quotes that needs none stands above times or exact decimals. The types of all other
+columns are guessed, and so are all types if a file quotes everything, unless the guess would make one number of two
+texts. Importing this module imports pandas and pyarrow.
 """
 
 from __future__ import annotations
@@ -14,7 +22,7 @@ import io
 import json
 import re
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from decimal import Decimal, InvalidOperation
 from itertools import takewhile
 from typing import Any, Final
@@ -22,7 +30,7 @@ from typing import Any, Final
 import numpy as np
 
 from comity.steps.tables.formats import unwritable
-from comity.steps.tables.pandas_types import pa, pandas_frame, pc, pd
+from comity.steps.tables.pandas_types import TEXTS, decoded, pa, pandas_frame, pc, pd
 
 arrow_csv: Any = importlib.import_module("pyarrow.csv")
 
@@ -51,8 +59,23 @@ _TRUTHS: Final = ["True", "False", "TRUE", "FALSE", "true", "false"]
 _CELL: Final = re.compile(rb'(?:\xef\xbb\xbf)?(?:"((?:[^"]|"")*)"|[^,\r\n]*)(,|\r\n|\r|\n|\Z)')
 
 _AS_WRITTEN: Final = b"comity: cells of a CSV file"
-"""Marks a table whose texts are the cells of a file, in its metadata. The entry can list the quoted columns."""
+"""Marks a table whose texts are the cells of a file, in its metadata. The entry lists the quoted columns."""
 _PARSING: Final = arrow_csv.ParseOptions(newlines_in_values=True)
+
+_SEARCHED_BYTES: Final = 16 * 1_048_576
+"""Bytes that are searched for quotes at once."""
+_NEEDS_QUOTES: Final = re.compile(r'[",\r\n]')
+_QUOTE, _COMMA, _LINE, _RETURN = b'",\n\r'
+_NOTHING: Final = "NA"
+"""A missing cell in a table of one column, in which an empty line would be no row."""
+_ZONE: Final = r"([+-]\d\d)(\d\d)$"
+_MOMENT: Final = r"^(\d{4}-\d\d-\d\d($|[T ]\d\d:\d\d)|\d\d:\d\d:\d\d)"
+_WHOLE_END: Final = 2**64
+"""pandas reads whole numbers from here on as text."""
+_MOMENTS: Final = (
+    pa.date32(),
+    *(pa.timestamp(unit, tz=zone) for zone in (None, "UTC") for unit in ("us", "ns")),
+)
 
 
 def column_names(data: bytes) -> list[str]:
@@ -89,36 +112,16 @@ def cells(
     wanted = set(columns)
     # By position, because two columns may have the same name.
     read = [position for position, name in enumerate(names) if name in wanted] or [0]
-    keys = [str(position) for position in read]
+    table = _read(data, len(names), read, null_values=[""], strings_can_be_null=empty_is_none)
+    return table.rename_columns([names[position] for position in read])
+
+
+def _read(data: bytes, width: int, positions: Iterable[int], **missing: Any) -> Any:
+    """Some columns of a CSV file as text. `missing` are Arrow's options about the cells that count as missing."""
+    keys, wanted = list(map(str, range(width))), list(map(str, positions))
     converting = arrow_csv.ConvertOptions(
-        include_columns=keys,
-        column_types=dict.fromkeys(keys, pa.string()),
-        null_values=[""],
-        strings_can_be_null=empty_is_none,
+        include_columns=wanted, column_types=dict.fromkeys(wanted, pa.string()), **missing
     )
-    table = converted(data, len(names), converting).rename_columns([names[position] for position in read])
-    return table.replace_schema_metadata({_AS_WRITTEN: "[]"})
-
-
-def holds_cells(table: Any) -> bool:
-    """Whether a table comes from `cells`. Then its texts may stand for numbers, too."""
-    return _AS_WRITTEN in (table.schema.metadata or {})
-
-
-def with_quoted(table: Any, columns: Sequence[str]) -> Any:
-    """A table from `cells` that knows which of its columns the quotes of the file tell to be text."""
-    return table.replace_schema_metadata({_AS_WRITTEN: json.dumps(columns)})
-
-
-def quoted_in(table: Any) -> list[str]:
-    """The columns that `with_quoted` has named."""
-    columns: list[str] = json.loads(table.schema.metadata[_AS_WRITTEN])
-    return columns
-
-
-def converted(data: bytes, width: int, converting: Any) -> Any:
-    """Columns of a CSV file as an Arrow table. They are named by their positions."""
-    keys = [str(position) for position in range(width)]
 
     def parse(block_bytes: int) -> Any:
         # Threads cost more than they save in a file of one block.
@@ -135,18 +138,11 @@ def converted(data: bytes, width: int, converting: Any) -> Any:
         return parse(ROW_BYTES_MAX)
 
 
-def data_frame(data: bytes) -> Any:
-    """A CSV file as a pandas data frame. Texts stay texts, whole numbers stay whole, and pandas guesses other types.
-
-    Raises:
-        ValueError: it is no table, see `cells`.
-    """
-    names = column_names(data)
-    keys = [str(position) for position in range(len(names))]
+def _guessed_frame(data: bytes, names: Sequence[str]) -> Any:
+    """A CSV file as a pandas data frame. Texts stay texts, whole numbers stay whole, and pandas guesses other types."""
     # All cells are read, because each row has to fit the header.
-    converting = arrow_csv.ConvertOptions(column_types=dict.fromkeys(keys, pa.string()), null_values=[])
-    columns = converted(data, len(names), converting).columns
-    others = {place: column for place, column in enumerate(columns) if not _holds_texts(column, MISSING)}
+    columns = _read(data, len(names), range(len(names)), null_values=[]).columns
+    others = {place: column for place, column in enumerate(columns) if seems_typed(column)}
     # If all names are in quotes, as R writes them, a text `NA` is in quotes as well. Otherwise it is no missing value.
     absent = MISSING if _quotes_all_names(data) else [""]
     frame = pd.read_csv(
@@ -209,28 +205,21 @@ def _rows(data: bytes) -> Any:
     return rows if rows.size else pa.py_buffer(b"\n")
 
 
-def _holds_texts(column: Any, missing: Sequence[str]) -> bool:
-    """Whether the cells of a column are texts, although no quotes say so: `01067` is a code, and `NA` may be a country.
-
-    They are texts if they are not all numbers or truth values, or if a number would lose digits.
-
-    Args:
-        missing: cells that are missing values in a column of numbers or truth values.
-    """
-    return (
-        _is_text(column.slice(0, _HEAD_ROWS), missing)
-        or (len(column) > _HEAD_ROWS and _is_text(column, missing))
-        or (_has(column, _DIALLED) and not _has(column, _SIGNED))
-    )
-
-
 def _has(column: Any, form: str) -> bool:
     return bool(pc.any(pc.match_substring_regex(column, form)).as_py())
 
 
 def seems_typed(column: Any) -> bool:
-    """Whether readers take cells without quotes for numbers or truth values."""
-    return not _holds_texts(column, MISSING)
+    """Whether readers take cells without quotes for numbers or truth values.
+
+    They are texts if they are not all numbers or truth values, or if a number would lose digits: `01067` is a code, and
+    `NA` may be a country.
+    """
+    return not (
+        _is_text(column.slice(0, _HEAD_ROWS))
+        or (len(column) > _HEAD_ROWS and _is_text(column))
+        or (_has(column, _DIALLED) and not _has(column, _SIGNED))
+    )
 
 
 def would_merge(column: Any) -> bool:
@@ -245,8 +234,8 @@ def would_merge(column: Any) -> bool:
         return False
 
 
-def _is_text(column: Any, missing: Sequence[str]) -> bool:
-    absent = pc.is_in(column, value_set=pa.array([*missing, None], pa.string()))
+def _is_text(column: Any) -> bool:
+    absent = pc.is_in(column, value_set=pa.array([*MISSING, None], pa.string()))
     numbers = pc.fill_null(pc.match_substring_regex(column, _NUMBER), fill_value=True)
     truths = pc.is_in(column, value_set=pa.array(_TRUTHS))
     return not any(pc.all(pc.or_(kind, absent), min_count=0).as_py() for kind in (numbers, truths))
@@ -262,3 +251,214 @@ def _quotes_all_names(data: bytes) -> bool:
     end = _header_bytes(data)
     names = takewhile(lambda cell: cell.start() < end, _CELL.finditer(data))
     return all(name[1] is not None for name in names)
+
+
+def table_csv(table: Any) -> bytes:
+    """An Arrow table as CSV.
+
+    Raises:
+        UnwritableError: a column has an empty name.
+    """
+    if _AS_WRITTEN in (table.schema.metadata or {}):
+        # Its texts may stand for numbers, too.
+        return with_quotes(csv_bytes(pandas_frame(table)), quoted_in(table))
+    names = [str(name) for name in table.column_names]
+    plain = csv_bytes(pandas_frame(table.replace_schema_metadata(None)))
+    if not table.num_rows:
+        return plain
+    texts = cells(plain, names, names)
+    pairs = zip(table.columns, texts.columns, strict=True)
+    header = [
+        _quoted(name) if _is_exact(field.type) or _NEEDS_QUOTES.search(name) else name
+        for name, field in zip(names, table.schema, strict=True)
+    ]
+    return _file(header, [_cells(column.combine_chunks(), text.combine_chunks()) for column, text in pairs])
+
+
+def data_frame(data: bytes) -> Any:
+    """A CSV file as a pandas data frame, with the types that its quotes tell. The others are guessed.
+
+    Raises:
+        ValueError: it is no table, see `cells`.
+    """
+    names = column_names(data)
+    frame = _guessed_frame(data, names)
+    quoted, bare = _counted(data, len(names))
+    columns = _quoted_texts(data, quoted, bare)
+    plain = np.array([not _NEEDS_QUOTES.search(name) for name in names])
+    exact = np.flatnonzero(bare[1].astype(bool) & quoted[0].astype(bool) & plain).tolist()
+    for position, texts in _texts(data, len(names), [each for each in exact if each not in columns]).items():
+        columns[position] = _exact(texts, surely=bool(bare[0].any()))
+    found = {str(position): column for position, column in columns.items() if column is not None}
+    for position, column in pandas_frame(pa.table(found)).items():
+        frame.isetitem(int(position), column)
+    return frame
+
+
+def written_cells(data: bytes, names: Sequence[str]) -> Any:
+    """All cells of a file that the work has written. An empty one is missing. `table_csv` keeps the quotes of texts."""
+    table = cells(data, names, names, empty_is_none=True)
+    quoted = [names[position] for position in _quoted_texts(data, *_counted(data, len(names)))]
+    return table.replace_schema_metadata({_AS_WRITTEN: json.dumps(quoted)})
+
+
+def quoted_in(table: Any) -> list[str]:
+    """The columns of a table from `written_cells` whose quotes say that they are text."""
+    columns: list[str] = json.loads(table.schema.metadata[_AS_WRITTEN])
+    return columns
+
+
+def with_quotes(data: bytes, columns: Collection[str]) -> bytes:
+    """A CSV file with quotes around the cells of these columns, if readers would take them for numbers without."""
+    if not columns:
+        return data
+    names = column_names(data)
+    texts = cells(data, names, names)
+    wanted = [name in columns and seems_typed(texts.column(place)) for place, name in enumerate(names)]
+    if not any(wanted):
+        return data
+    written: list[Any] = []
+    for column, is_wanted in zip(texts.columns, wanted, strict=True):
+        text = column.combine_chunks().cast(pa.large_string())
+        is_missing = pc.is_in(text, value_set=pa.array(MISSING, text.type))
+        needs = pc.invert(is_missing) if is_wanted else pc.match_substring_regex(text, _NEEDS_QUOTES.pattern)
+        written.append(pc.if_else(needs, _quoted_cells(text), text))
+    return _file([_quoted(name) if _NEEDS_QUOTES.search(name) else name for name in names], written)
+
+
+def as_moments(column: Any) -> Any:
+    """A column of texts as dates or times, if each text is one as ISO 8601 writes it. Any other column as it is."""
+    if column.type not in TEXTS:
+        return column
+    if not pc.all(pc.match_substring_regex(column, _MOMENT)).as_py():
+        return column
+    found = _moments(column)
+    return column if found is None else found
+
+
+def _counted(data: bytes, width: int) -> tuple[Any, Any]:
+    """As `_quotes`. All counts are 0 if nothing is quoted, or if empty lines stand between the rows."""
+    if _QUOTE in data:
+        quoted, bare = _quotes(data, width)
+        if int((quoted + bare)[0].sum()) >= width - data.startswith(b","):
+            return quoted, bare
+    return np.zeros((2, width), dtype=np.int64), np.zeros((2, width), dtype=np.int64)
+
+
+def _quoted_texts(data: bytes, quoted: Any, bare: Any) -> dict[int, Any]:
+    """The columns that quotes tell to be text, by position. R writes a missing text as `NA` without quotes."""
+    width, positions = len(quoted[1]), np.flatnonzero(quoted[1]).tolist()
+    columns = _texts(data, width, positions, MISSING)
+    if not bare.any():
+        return {place: column for place, column in columns.items() if would_merge(column)}
+    return {place: each for place, each in columns.items() if len(each) - each.null_count == quoted[1][place]}
+
+
+def _file(header: Sequence[str], cells: Sequence[Any]) -> bytes:
+    """A CSV file from its names and the cells of each column, which have their quotes."""
+    missing = "" if len(header) > 1 else _NOTHING
+    filled = (each.cast(pa.large_string()).fill_null("") for each in cells)
+    columns = [pc.if_else(pc.equal(each, ""), missing, each) for each in filled]
+    lines = _joined(_joined(*columns, between=","), "", between="\n")
+    _, ends, data = lines.buffers()
+    size = int(np.frombuffer(ends, dtype="<i8")[len(lines)])
+    return b"".join([f"{','.join(header)}\n".encode(), memoryview(data)[:size]])
+
+
+def _is_exact(kind: Any) -> bool:
+    """Whether a type is one of times or decimals, which readers would take for text or floats."""
+    kind = kind.value_type if pa.types.is_dictionary(kind) else kind
+    return bool(pa.types.is_temporal(kind) or pa.types.is_decimal(kind))
+
+
+def _cells(column: Any, texts: Any) -> Any:
+    """The cells of a column. Values of other types than numbers and times are text, as pandas shows them."""
+    column = decoded(column)
+    kind = column.type
+    if kind in TEXTS:
+        return _quoted_cells(column)
+    if pa.types.is_date(kind) or pa.types.is_timestamp(kind) or pa.types.is_decimal(kind):
+        return pc.replace_substring_regex(column.cast(pa.string()), _ZONE, r"\1:\2")
+    if _is_exact(kind) or pa.types.is_primitive(kind) or pa.types.is_null(kind):
+        return texts
+    return _quoted_cells(pc.if_else(column.is_valid(), texts, None))
+
+
+def _quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def _quoted_cells(texts: Any) -> Any:
+    doubled = pc.replace_substring(texts.cast(pa.large_string()), '"', '""')
+    return _joined('"', doubled, '"', between="")
+
+
+def _joined(*parts: Any, between: str) -> Any:
+    """Join texts row by row."""
+    large = pa.large_string()
+    some = [pa.scalar(each, large) if isinstance(each, str) else each.cast(large) for each in parts]
+    return pc.binary_join_element_wise(*some, pa.scalar(between, large))
+
+
+def _quotes(data: bytes, width: int) -> tuple[Any, Any]:
+    """Count the cells in quotes, and the other cells that are not empty: for each column, in the header and below."""
+    raw = np.frombuffer(data, dtype=np.uint8)
+    counts = np.zeros((2, 2, width), dtype=np.int64)
+    cell, inside = 0, False
+    firsts = np.array([0])
+    for start in range(0, len(raw), _SEARCHED_BYTES):
+        block = raw[start : start + _SEARCHED_BYTES]
+        within = np.logical_xor.accumulate(block == _QUOTE) ^ inside
+        inside = bool(within[-1])
+        ends = np.flatnonzero(((block == _COMMA) | (block == _LINE)) & ~within) + start + 1
+        firsts = np.concatenate([firsts, ends])
+        here, firsts = firsts[firsts < len(raw)], np.array([], dtype=np.int64)
+        letters = raw[here]
+        numbers = np.arange(cell, cell + len(here))
+        cell += len(here)
+        kinds = (letters == _QUOTE, ~np.isin(letters, (_QUOTE, _COMMA, _LINE, _RETURN)))
+        places = np.minimum(numbers // width, 1) * width + numbers % width
+        for kind, chosen in enumerate(kinds):
+            counts[kind] += np.bincount(places[chosen], minlength=2 * width).reshape(2, width)
+    return counts[0], counts[1]
+
+
+def _texts(data: bytes, width: int, positions: Sequence[int], missing: Sequence[str] = ()) -> dict[int, Any]:
+    """Some columns as text. Cells without quotes are missing if they are empty, or one of `missing`."""
+    if not positions:
+        return {}
+    absent = ["", *missing, *([_NOTHING] if width == 1 else [])]
+    table = _read(
+        data, width, positions, null_values=absent, strings_can_be_null=True, quoted_strings_can_be_null=False
+    )
+    return dict(zip(positions, table.columns, strict=True))
+
+
+def _exact(texts: Any, *, surely: bool) -> Any:
+    """A column of decimals or times from its texts; None if they are neither.
+
+    Args:
+        surely: numbers are decimals. Otherwise they are decimals only if floats would round them.
+    """
+    with contextlib.suppress(InvalidOperation):
+        numbers = [None if each is None else Decimal(each) for each in texts.to_pylist()]
+        known = [each for each in numbers if each is not None]
+        rounded = any(each != Decimal(repr(float(each))) or abs(each) >= _WHOLE_END for each in known)
+        return pa.chunked_array([pa.array(numbers)]) if surely or rounded else None
+    if (found := _moments(texts)) is not None:
+        return found
+    with contextlib.suppress(ValueError):
+        return pa.chunked_array([pa.Array.from_pandas(pd.to_timedelta(texts.to_pandas()))])
+    return None
+
+
+def _moments(texts: Any) -> Any:
+    """A column of dates or times from its texts; None if they are neither."""
+    for kind in _MOMENTS:
+        with contextlib.suppress(pa.ArrowInvalid):
+            return texts.cast(kind)
+    for unit in ("us", "ns"):
+        with contextlib.suppress(pa.ArrowInvalid):
+            moments = _joined("1970-01-01", texts, between=" ").cast(pa.timestamp(unit))
+            return moments.cast(pa.time64(unit))
+    return None

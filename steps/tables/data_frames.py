@@ -15,18 +15,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar, cast
 
-from comity.steps.tables import pandas_types
-from comity.steps.tables.arrow import (
-    Table,
-    arrow_table,
-    is_query,
-    is_reader,
-    pd,
-    shows_no_value,
-    streams_itself,
-)
+from comity.steps.tables.arrow import Table, arrow_table, gives_table, pd, shows_no_value
 from comity.steps.tables.formats import unwritable
-from comity.steps.tables.pandas_types import KIND, pa, schema_metadata
+from comity.steps.tables.pandas_types import KIND, pa, pandas_frame, schema_metadata
 from comity.steps.tables.parquet_batches import ParquetTable, query_of, reader_of, relation_of
 
 PANDAS: Final = "pandas.DataFrame"
@@ -38,17 +29,9 @@ READER: Final = "pyarrow.RecordBatchReader"
 AS_STORED: Final = "comity/as_stored"
 """Metadata of an input that asks for the table as it is stored. pandas would lose types that an agent's SQL needs."""
 
-_CLASSES: Final = (
-    ("polars", "DataFrame", POLARS),
-    ("polars", "LazyFrame", POLARS_QUERY),
-    ("duckdb", "DuckDBPyRelation", RELATION),
-)
-"""Classes of libraries that a step may have imported, with the kinds of their tables."""
-_ON_DEMAND: Final = {
-    POLARS_QUERY: query_of,
-    RELATION: relation_of,
-    READER: reader_of,
-}
+_KINDS: Final = (PANDAS, ARROW, READER, POLARS, POLARS_QUERY, RELATION)
+"""Each kind is the name of its class, in a library that a step may have imported."""
+_ON_DEMAND: Final = {POLARS_QUERY: query_of, RELATION: relation_of, READER: reader_of}
 """Kinds whose rows are read from the file when they are needed."""
 
 T = TypeVar("T")
@@ -56,9 +39,7 @@ T = TypeVar("T")
 
 def is_lazy(value: object) -> bool:
     """Whether a table may compute its rows only when it is read, as DuckDB's relations do."""
-    if is_query(value) or is_reader(value):
-        return True
-    return streams_itself(value) and not isinstance(value, (pd.DataFrame, pa.Table))
+    return gives_table(value) and not isinstance(value, (pd.DataFrame, pa.Table))
 
 
 def kind_of(value: object) -> str:
@@ -66,7 +47,7 @@ def kind_of(value: object) -> str:
 
     A relation of DuckDB ends with its connection, so the next step gets a pandas data frame.
     """
-    kind = _kind(type(value))
+    kind = kind_of_class(type(value))
     if kind == READER:
         # A reader gives its rows once, and the next step may need them twice.
         return ARROW
@@ -105,7 +86,7 @@ class Wanted:
     def of(cls, annotation: object, columns: Sequence[str] | None) -> Wanted:
         """The tables that a type asks for."""
         named = list(_named(annotation))
-        kind = next((kind for each in named if (kind := _kind(each)) is not None), None)
+        kind = next((kind for each in named if (kind := kind_of_class(each)) is not None), None)
         by_partition = any(isinstance(each, type) and issubclass(each, Mapping) for each in named)
         return cls(kind, by_partition, columns)
 
@@ -152,7 +133,7 @@ def in_kind(table: object, kind: str) -> object:
             return lazy
         table = table.whole()
     if kind == PANDAS:
-        return table if isinstance(table, pd.DataFrame) else pandas_types.pandas_frame(table)
+        return table if isinstance(table, pd.DataFrame) else pandas_frame(table)
     if isinstance(table, pd.DataFrame):
         table = pa.Table.from_pandas(table, preserve_index=False)
     table = marked(table, PANDAS)
@@ -241,11 +222,10 @@ def _named(annotation: object) -> Iterator[object]:
         yield from _named(each)
 
 
-def _kind(kind: object) -> str | None:
-    if not isinstance(kind, type):
-        return None
-    classes = [(pd.DataFrame, PANDAS), (pa.Table, ARROW), (pa.RecordBatchReader, READER)]
-    classes += [
-        (getattr(sys.modules[each], name), said) for each, name, said in _CLASSES if each in sys.modules
-    ]
-    return next((said for each, said in classes if issubclass(kind, each)), None)
+def kind_of_class(given: object) -> str | None:
+    """The kind of the tables of a class; None for any other class or value."""
+    for kind in _KINDS if isinstance(given, type) else ():
+        library, _, name = kind.partition(".")
+        if library in sys.modules and issubclass(cast("type", given), getattr(sys.modules[library], name)):
+            return kind
+    return None

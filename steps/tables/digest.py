@@ -36,7 +36,6 @@ _THREADS: Final = 2
 _WAITING_MAX: Final = 4
 """Most groups that wait to be hashed. They are in memory meanwhile."""
 
-DECIMAL_BYTES: Final = 16
 _WORDS: Final = 2
 """Words of eight bytes in a decimal."""
 _MICROSECONDS: Final = "us"

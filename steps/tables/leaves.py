@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from comity.steps.tables.arrow import pa, pc
+from comity.steps.tables.arrow import inner_fields, pa, pc
 
 
 def nesting_of(kind: Any) -> str:
@@ -25,13 +25,6 @@ def nesting_of(kind: Any) -> str:
         return "array"
     lists = (types.is_list, types.is_large_list, types.is_list_view, types.is_large_list_view)
     return "list" if any(is_one(kind) for is_one in lists) else ""
-
-
-def inner_fields(kind: Any) -> list[Any]:
-    """The fields inside of a nested type. Those of a map are its key and its value."""
-    if pa.types.is_map(kind):
-        return [kind.key_field, kind.item_field]
-    return [kind.field(index) for index in range(kind.num_fields)]
 
 
 def leaf_types(kind: Any) -> list[Any]:

@@ -1,4 +1,4 @@
-"""Facts about a table that pandas knows and Arrow does not: the pandas types of its columns, and its index.
+"""Data frames of pandas in Arrow and back, with what Arrow does not know: pandas' types, the index, Python's objects.
 
 Arrow says that a column holds whole numbers. The metadata that pandas and Arrow share (`pandas` in the schema) say
 whether a step returned them as `int64`, `Int64` or `object`. A file gets only the types that would otherwise be lost
@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import importlib
 import json
-from collections.abc import Mapping
-from typing import Any, Final
+from collections.abc import Iterable, Mapping
+from datetime import date, datetime, time
+from itertools import accumulate
+from typing import Any, Final, cast
 
+from comity.steps.tables.duckdb_types import ENUM, MARKS, marks_in, with_marks
 from comity.steps.tables.formats import UnwritableError, unwritable
-from comity.steps.tables.type_marks import ENUM, MARKS, marks_in, with_marks
 
 # pyarrow comes without types. Nothing of it leaves this module but whole tables.
 pa: Any = importlib.import_module("pyarrow")
@@ -23,6 +25,7 @@ pd: Any = importlib.import_module("pandas")
 # Arrow reads periods and intervals as numbers unless pandas has told it of them.
 pa.array(pd.PeriodIndex([], freq="D"))
 
+TEXTS: Final = (pa.string(), pa.large_string())
 _NULLABLE: Final = {
     **{f"{sign}int{bits}": f"{sign.upper()}Int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64)},
     "float": "Float32",
@@ -39,6 +42,16 @@ _ARROWS: Final = b"comity.arrow_columns"
 _ROWS_MAX: Final = 1_000_000_000
 """No data frame has more rows, so a larger number in an index is not a row number."""
 
+ARROW_ERRORS: Final = (pa.ArrowException, TypeError, ValueError, OverflowError)
+"""Errors that Arrow and pandas raise if they cannot convert. Their text holds values, so it is not repeated: a
+withheld value would reach Dagster's event log."""
+_FITTED: Final = ("date", "time", "duration", "binary")
+"""Words in the names of the types into which Arrow fits other values."""
+_DAYS: Final = {"date", "datetime", "datetime64", "Timestamp"}
+_CONTAINERS: Final = {"list", "tuple", "set", "dict", "ndarray"}
+_KINDS_SHOWN: Final = 8
+"""Most types of values that an error names."""
+
 
 def check_index(index: Any) -> None:
     """Check that the index of a data frame holds only row numbers, which are not kept.
@@ -49,20 +62,18 @@ def check_index(index: Any) -> None:
         UnwritableError: the index has names, or holds anything else.
     """
     if any(name is not None for name in index.names):
-        raise _index_lost("has names")
-    kind = pd.api.types.infer_dtype(index)
-    if kind not in ("integer", "empty"):
-        raise _index_lost(f"holds values ({kind})")
-    if len(index) and not 0 <= index.min() <= index.max() < _ROWS_MAX:
-        raise _index_lost("holds numbers that are no row numbers")
-
-
-def _index_lost(why: str) -> UnwritableError:
+        why = "has names"
+    elif (kind := pd.api.types.infer_dtype(index)) not in ("integer", "empty"):
+        why = f"holds values ({kind})"
+    elif len(index) and not 0 <= index.min() <= index.max() < _ROWS_MAX:
+        why = "holds numbers that are no row numbers"
+    else:
+        return
     message = (
         f"the index of the table {why}, and only columns are kept: call reset_index() on it, or"
         " reset_index(drop=True) where the index is not needed"
     )
-    return unwritable("index_named", message)
+    raise unwritable("index_named", message)
 
 
 def without_row_numbers(table: Any) -> Any:
@@ -75,9 +86,9 @@ def without_row_numbers(table: Any) -> Any:
     )
 
 
-def table_of(frame: Any) -> Any:
+def _table_of(frame: Any) -> Any:
     """A data frame as an Arrow table without its index. The metadata list the columns of Arrow's own types."""
-    table = pa.Table.from_pandas(dense(frame), preserve_index=False)
+    table = pa.Table.from_pandas(_dense(frame), preserve_index=False)
     arrows = [name for name, kind in frame.dtypes.items() if isinstance(kind, pd.ArrowDtype)]
     table = table.replace_schema_metadata({**table.schema.metadata, _ARROWS: json.dumps(arrows)})
     return with_marks(table, {name: [ENUM] for name, kind in frame.dtypes.items() if _has_own_order(kind)})
@@ -90,7 +101,7 @@ def _has_own_order(kind: Any) -> bool:
     return bool(kind.categories.inferred_type == "string" and not kind.categories.is_monotonic_increasing)
 
 
-def dense(frame: Any) -> Any:
+def _dense(frame: Any) -> Any:
     """The data frame without sparse columns. Arrow has no sparse columns; the values stay the same."""
     sparse = [name for name, kind in frame.dtypes.items() if isinstance(kind, pd.SparseDtype)]
     return frame.astype({name: frame[name].dtype.subtype for name in sparse}) if sparse else frame
@@ -191,3 +202,146 @@ def without_attributes(table: Any) -> Any:
 def decoded(column: Any) -> Any:
     """A column with its values in the place of a dictionary."""
     return column.cast(column.type.value_type) if pa.types.is_dictionary(column.type) else column
+
+
+def whole_table_of(frame: Any) -> Any:
+    """A data frame as an Arrow table without its index. Each value arrives as it is.
+
+    In a column of Python objects, Arrow takes the type of the first values, and fits the others into it. If the first
+    value is a date, it cuts the time of day off the others. So each value that could change is compared.
+
+    Raises:
+        UnwritableError: a column holds values that Arrow cannot write, or would change.
+    """
+    try:
+        table = _table_of(frame)
+    except ARROW_ERRORS:
+        table = _with_maps(_dense(frame))
+    for name, column in zip(table.column_names, table.columns, strict=True):
+        if (
+            frame[name].dtype == object
+            and not pa.types.is_map(column.type)
+            and any(word in str(column.type) for word in _FITTED)
+            and not all(map(_is_kept, frame[name], column.to_pylist()))
+        ):
+            raise _mixed(name, frame[name])
+    return table
+
+
+def _with_maps(frame: Any) -> Any:
+    """A data frame that Arrow cannot convert by itself. pandas reads a map as a list of pairs, which is a map again.
+
+    Raises:
+        UnwritableError: a column that Arrow cannot convert is no map.
+    """
+    maps: dict[str, Any] = {}
+    for name in frame.columns:
+        if (problem := _problem(name, frame[name])) is not None:
+            try:
+                maps[name] = _maps(name, frame[name].tolist())
+            except ARROW_ERRORS:
+                raise problem from None
+    try:
+        table = _table_of(frame.assign(**dict.fromkeys(maps)))
+    except ARROW_ERRORS:
+        raise unwritable("column_not_writable", "a column cannot be written") from None
+    for name, column in maps.items():
+        table = table.set_column(table.column_names.index(name), name, column)
+    return table
+
+
+def _maps(name: str, cells: list[Any]) -> Any:
+    """Lists of pairs as maps.
+
+    Raises:
+        TypeError: the cells are something else.
+        UnwritableError: the keys, or the values, have no type in common.
+    """
+    rows: list[Any] = [None if pd.api.types.is_scalar(cell) and pd.isna(cell) else cell for cell in cells]
+    if not all(row is None or (type(row) is list and all(map(_is_pair, row))) for row in rows):
+        raise TypeError
+    pairs = [pair for row in rows if row for pair in row]
+    try:
+        keys, items = (
+            whole_table_of(pd.DataFrame({name: pd.Series(each, dtype=object)})).column(0).combine_chunks()
+            for each in zip(*pairs, strict=True)
+        )
+    except UnwritableError:
+        keys = items = None
+    if (
+        keys is None
+        or keys.null_count
+        or any(len(row) > len({repr(key) for key, _ in row}) for row in rows if row)
+    ):
+        raise _unwritable(
+            name,
+            f"column {name!r} cannot be written: its lists hold pairs, as pandas reads a map. The keys need one type"
+            " and have to differ in each list, and the values need one type. Otherwise give each pair a row:"
+            f" df.explode({name!r})",
+        )
+    starts = accumulate((len(row or ()) for row in rows), initial=0)
+    offsets = [None if row is None else start for row, start in zip([*rows, ()], starts, strict=True)]
+    return pa.MapArray.from_arrays(pa.array(offsets, pa.int32()), keys, items)
+
+
+def _is_pair(value: Any) -> bool:
+    return type(value) is tuple and len(cast("tuple[object, ...]", value)) == len(("key", "value"))
+
+
+def _is_kept(given: object, kept: object) -> bool:
+    """Whether Arrow has kept a value. A missing value is kept as None."""
+    if isinstance(kept, dict):
+        fields = cast("Mapping[object, object]", given)
+        return all(
+            _is_kept(fields.get(name), each) for name, each in cast("dict[object, object]", kept).items()
+        )
+    if isinstance(kept, list):
+        return all(map(_is_kept, cast("Iterable[object]", given), cast("list[object]", kept)))
+    # A time at midnight is a date.
+    return kept is None or bool(
+        given == kept or (type(kept) is date and given == datetime.combine(kept, time()))
+    )
+
+
+def _problem(name: str, column: Any) -> UnwritableError | None:
+    """The error for a column that Arrow cannot convert; None if it can."""
+    try:
+        pa.Array.from_pandas(column)
+    except UnicodeError:
+        return _unwritable(
+            name,
+            f"column {name!r} cannot be written: a text has a character that UTF-8 cannot hold, such as half of an"
+            f" emoji that was cut off. Replace it: df[{name!r}].str.encode('utf-8', 'replace').str.decode('utf-8')",
+        )
+    except ARROW_ERRORS:
+        return _mixed(name, column)
+    return None
+
+
+def _mixed(name: str, column: Any) -> UnwritableError:
+    """The error for a column whose values have no type in common. It shows none of them."""
+    kinds = sorted(set(map(_kind, column)) - {"NoneType", "NaTType"})
+    if any(kind.endswith("zone") for kind in kinds):
+        cure = "give all of its times a zone, or none"
+    elif {kind.partition(" ")[0] for kind in kinds} <= _DAYS:
+        cure = f"convert it to one type: pd.to_datetime(df[{name!r}])"
+    elif kinds == ["int"]:
+        # Whole numbers have a common type, unless they are too large for it.
+        cure = f"convert it to the type UInt64, or to text: df[{name!r}].astype(str)"
+    elif set(kinds) <= _CONTAINERS:
+        cure = f"the values inside of them need one type, or convert it to text: df[{name!r}].astype(str)"
+    else:
+        cure = f"convert it to one type, for example to text: df[{name!r}].astype(str)"
+    held = ", ".join(kinds[:_KINDS_SHOWN])
+    return _unwritable(name, f"column {name!r} cannot be written: it holds values of types {held}; {cure}")
+
+
+def _kind(value: object) -> str:
+    """The type of a value, with the parts that Arrow could lose."""
+    zone = " with a zone" if getattr(value, "tzinfo", None) is not None else ""
+    return type(value).__name__ + (zone or (" with nanoseconds" if getattr(value, "nanosecond", 0) else ""))
+
+
+def _unwritable(name: str, message: str) -> UnwritableError:
+    parameters: dict[str, Any] = {"column": name} if name else {}
+    return unwritable("column_not_writable", message, **parameters)

@@ -15,9 +15,18 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Any, BinaryIO, Final
 
-from comity.steps.tables.arrow import ROW_GROUP_ROWS, Table, bare_fields, no_table, pa, pq, shows_no_value
+from comity.steps.tables.arrow import (
+    ROW_GROUP_ROWS,
+    Table,
+    bare_fields,
+    in_schema,
+    not_held,
+    pa,
+    parsing,
+    pq,
+    shows_no_value,
+)
 from comity.steps.tables.batches import BATCH_ROWS, Batches, following, groups
-from comity.steps.tables.formats import unwritable
 from comity.steps.tables.open_file import OpenFile
 from comity.steps.tables.pandas_types import kept_metadata
 
@@ -36,15 +45,15 @@ def write_parquet(table: Batches, file: BinaryIO) -> None:
         OSError: the disk refuses.
     """
     schema = pa.schema(bare_fields(table.schema), metadata=kept_metadata(table.schema))
+    plain = shows_no_value(in_schema)
     try:
         with pq.ParquetWriter(file, schema, compression="zstd", version="2.6") as writer:
             # A table without rows has one group, too.
             first = next(found := groups(table.tables, ROW_GROUP_ROWS, GROUP_BYTES), schema.empty_table())
             for group in chain([first], found):
-                writer.write_table(_plain(group, schema), row_group_size=ROW_GROUP_ROWS)
+                writer.write_table(plain(group, schema), row_group_size=ROW_GROUP_ROWS)
     except pa.ArrowException:
-        kinds = ", ".join(f"{field.name} {field.type}" for field in table.schema)
-        raise unwritable("column_not_writable", f"no parquet file can hold all of {kinds}") from None
+        raise not_held(table.schema, "parquet") from None
 
 
 def write_copy(table: Batches, file: BinaryIO) -> None:
@@ -56,12 +65,6 @@ def write_copy(table: Batches, file: BinaryIO) -> None:
     with pq.ParquetWriter(file, table.schema, compression="none", use_dictionary=False) as writer:
         for group in groups(table.tables, COPY_ROWS, COPY_BYTES):
             writer.write_table(group)
-
-
-@shows_no_value
-def _plain(group: Table, schema: Any) -> Table:
-    columns = [column.cast(field.type) for column, field in zip(group.columns, schema, strict=True)]
-    return pa.Table.from_arrays(columns, schema=schema).combine_chunks()
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,10 +123,8 @@ class ParquetTable:
         return table if self.chosen is None else table.select(list(self.chosen))
 
     def _parquet(self) -> Any:
-        try:
+        with parsing("parquet"):
             return pq.ParquetFile(self.view(), pre_buffer=False)
-        except (pa.ArrowException, OSError, ValueError):
-            raise no_table("parquet") from None
 
 
 def reader_of(table: ParquetTable) -> Any:

@@ -14,7 +14,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from comity.dagster_bridge.io_managers.reader import Reader
+from comity.dagster_bridge.io_managers.governed_io_manager import Reader
 from comity.steps.storage import duckdb_connection
 from comity.steps.storage.duckdb_input import TableInput
 from duckdb_tables import Own, consumed

@@ -16,7 +16,7 @@ import pandas as pd
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile
-from comity.dagster_bridge.io_managers.reader import Reader
+from comity.dagster_bridge.io_managers.governed_io_manager import Reader
 from comity.node.client import TermForm
 from comity.steps.storage.files import NEXT_FOLDER, AssetFolder, sidecar_of
 from comity.steps.storage.files_input import FileInput

@@ -22,8 +22,8 @@ from comity.steps.agent_queries.column_types import ColumnTypes, result_in
 from comity.steps.agent_queries.sandbox import RESULT, Sandbox
 from comity.steps.agent_queries.sources import Wanted, sources_at, table_in
 from comity.steps.permits.restriction import restricted
+from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.files import read_file
-from comity.steps.storage.loaded_content import value_content
 from comity.steps.tables.arrow import arrow_table, table_bytes
 from comity.steps.tables.data_frames import kind_of, marked
 from comity.steps.tables.formats import UnwritableError
@@ -250,7 +250,7 @@ def test_a_table_of_duckdb_is_found_under_an_alias_and_keeps_its_types(tmp_path:
             "CREATE TABLE its_alias AS SELECT 30::HUGEINT AS n, '1'::BIT AS bits,"
             " unnest(['low', 'high'])::ENUM('low', 'high') AS risk"
         )
-        recorded = value_content(database.table("its_alias")).digest
+        recorded = content_digest(database.table("its_alias")).digest
     asset = Opened("a.example/model", "model", True, [""], [], ["n", "bits", "risk"])
     wanted = Wanted(asset, "", "staged", lambda digest, _: ReadAnswer(digest == recorded))
     extract = Extract(tmp_path, sources_at([str(tmp_path / "dbt.duckdb")])[0].read(wanted))

@@ -13,7 +13,7 @@ import psycopg2
 import pytest
 
 from comity.node.client import PermittedOutput, TermForm
-from comity.steps.storage.loaded_content import value_content
+from comity.steps.storage.content_digest import content_digest
 from dbt_projects import GovernedRun, write_project
 from permits import permit_of
 from postgresql import postgresql
@@ -204,7 +204,7 @@ def test_a_model_that_is_permitted_whole_has_the_digest_that_pandas_loads(wareho
     cursor.execute("select * from main.visits")
     names = [column[0] for column in cursor.description]
     frame = pd.DataFrame.from_records(cursor.fetchall(), columns=names, coerce_float=True)
-    expected = value_content(frame)
+    expected = content_digest(frame)
     assert (built.digest, built.rows, built.bound_by) == (expected.digest, 12, "table")
     assert built.columns == ["id", "region", "name", "amount"]
     assert built.problem is None

@@ -12,7 +12,7 @@ import polars as pl
 import pyarrow as pa
 import pytest
 
-from comity.steps.tables.content_digest import content_digest
+from comity.steps.storage.content_digest import content_digest
 from comity.steps.tables.formats import UnhashableError
 
 SAME: list[list[Any]] = [

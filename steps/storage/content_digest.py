@@ -11,10 +11,10 @@ import hashlib
 import numbers
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass
 from decimal import Decimal
-from typing import Any, Final, Literal, cast
+from typing import Any, Final, cast
 
+from comity.steps.storage.port import Measured
 from comity.steps.tables.arrow import Table, is_table, pa, pc, pd
 from comity.steps.tables.digest import np, table_digest
 from comity.steps.tables.formats import UnhashableError
@@ -33,20 +33,8 @@ PARTS_MAX: Final = 1_000_000
 """Most parts of a value that is no table, for example the entries of its dictionaries. Their digest takes seconds."""
 
 
-@dataclass(frozen=True, slots=True)
-class ContentDigest:
-    """SHA-256 (hex) of what a value means, and the number of bytes that were hashed."""
-
-    digest: str
-    size: int
-    bound_by: Literal["table", "value"]
-    media_type: str
-    rows: int = 0
-    columns: tuple[str, ...] = ()
-
-
-def content_digest(value: object) -> ContentDigest:
-    """The digest of a value as a store returned it.
+def content_digest(value: object) -> Measured:
+    """SHA-256 (hex) of what a value means, as a store returned it, and the number of bytes that were hashed.
 
     Raises:
         UnhashableError: the value has too many parts, or parts without a lasting form, such as an open file.
@@ -56,19 +44,19 @@ def content_digest(value: object) -> ContentDigest:
             return _table_content(value)
         hashing = _Hashing()
         hashing.take(value)
-        return ContentDigest(hashing.digest.hexdigest(), hashing.size, "value", VALUE_CONTENT)
+        return Measured(hashing.digest.hexdigest(), hashing.size, VALUE_CONTENT, bound_by="value")
     except UnhashableError:
         raise
     except Exception as exc:  # a value's own class may raise anything
         raise UnhashableError(f"a {type(value).__name__} cannot be hashed: {type(exc).__name__}") from exc
 
 
-def _table_content(value: object) -> ContentDigest:
+def _table_content(value: object) -> Measured:
     # An index that holds data is kept by some stores. Row numbers are not data.
     table = pa.Table.from_pandas(value) if isinstance(value, pd.DataFrame) else pa.table(value)
     found = table_digest(canonical_table(table))
-    return ContentDigest(
-        found.digest, found.size, "table", TABLE_CONTENT, table.num_rows, tuple(map(str, table.column_names))
+    return Measured(
+        found.digest, found.size, TABLE_CONTENT, table.num_rows, tuple(table.column_names), "table"
     )
 
 
