@@ -7,7 +7,6 @@ other. The records name no inputs, because nobody knows how the data came about.
 from __future__ import annotations
 
 import os
-import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -21,27 +20,17 @@ import msgspec
 from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, asset_name
 from comity.dagster_bridge.dagster_facts.column_facts import column_notes
 from comity.dagster_bridge.dagster_facts.instance import project_instance
-from comity.dagster_bridge.dagster_facts.internals import gate_of, ops_of
 from comity.dagster_bridge.dagster_facts.project_managers import ValuesThrough
 from comity.dagster_bridge.dev_selection import ProjectError, selections_of
-from comity.dagster_bridge.gate.gate import Gate, GateOptions
+from comity.dagster_bridge.gate.gate import GateOptions, options_of
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
 from comity.dagster_bridge.project_program import definitions_in
-from comity.node.client import (
-    NodeClient,
-    OutputForm,
-    PermittedOutput,
-    ReadForm,
-    StepAnswer,
-    StepForm,
-    TermForm,
-)
-from comity.node.client.answers import Term
+from comity.node.client import NodeClient, OutputForm, PermittedOutput, ReadForm, StepAnswer, StepForm
 from comity.node.client.forms import ColumnNoteForm, StepOutcome
 from comity.node.client.version_answers import AdoptedAsset, AdoptionReport, NotAdopted
 from comity.protocol.limits import ITEMS_MAX
-from comity.steps.course.asking import decided, listed
-from comity.steps.course.course import PERMITTED, Course
+from comity.steps.course.asking import PERMITTED, decided, listed
+from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError
 from comity.steps.evidence.measurement import measure_code, measure_context
 from comity.steps.node_access.governed_assets import GovernedAssets, read_governed_assets
@@ -84,26 +73,13 @@ class _Version:
     notes: Sequence[ColumnNoteForm] = ()
 
 
-def term_values(term: TermForm) -> Term:
-    """A cause or a need as the report has it."""
-    return cast("Term", msgspec.to_builtins(term))
-
-
-class _Finding(dg.IOManager):
-    """An IO manager that returns the content of an input instead of its value."""
-
-    def __init__(self, manager: dg.IOManager) -> None:
-        self.manager = manager
-
-    def handle_output(self, context: dg.OutputContext, obj: object) -> None:
-        raise NotImplementedError
-
-    def load_input(self, context: dg.InputContext) -> Measured:
-        if isinstance(self.manager, BindsContent):
-            return self.manager.kept(context)
-        found, value = kept_by(self.manager, context)
-        # The bytes of a file do not say which columns a table has. The permit may withhold some of them.
-        return shaped(found, self.manager.load_input(context) if value is UNREAD else value, None)
+def _content_of(manager: dg.IOManager, context: dg.InputContext) -> Measured:
+    """The content of an input, instead of its value."""
+    if isinstance(manager, BindsContent):
+        return manager.kept(context)
+    found, value = kept_by(manager, context)
+    # The bytes of a file do not say which columns a table has. The permit may withhold some of them.
+    return shaped(found, manager.load_input(context) if value is UNREAD else value, None)
 
 
 def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionReport:
@@ -118,8 +94,8 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
     """
     wish = msgspec.convert(values, Wish)
     definitions, root = definitions_in(wish.file, wish.module, wish.search)
-    options = _options(definitions)
-    client = PatientClient(NodeClient.of_home(wish.home), wish.wait_s, time.monotonic, time.sleep)
+    options = options_of(definitions)
+    client = PatientClient(NodeClient.of_home(wish.home), wish.wait_s)
     report = AdoptionReport(
         outcome="ungoverned", intent="", adopted=[], known=0, left_out=[], causes=[], needs=[]
     )
@@ -127,15 +103,12 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
     data: Mapping[str, DataPlace] = options.data if options is not None else {}
     governed = read_governed_assets(Path(wish.home))
     for found in _found(definitions, wish.select, data, governed, say):
-        if isinstance(found, _Version):
-            read = ReadForm("", found.asset, found.content.digest, found.content.size, found.partition)
-            known = client.read(read)
-            if known.admitted and not known.unrecorded_in and (known.bound or found.content is UNBOUND):
-                report["known"] += 1
-            else:
-                versions.append(found)
-        else:
+        if not isinstance(found, _Version):
             report["left_out"].append(found)
+        elif _is_known(client, found):
+            report["known"] += 1
+        else:
+            versions.append(found)
     if not versions:
         return report
     if len(versions) > ITEMS_MAX:
@@ -177,8 +150,15 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
         report["outcome"] = outcomes.pop()
     elif outcomes:
         # Together they are like one statement of which a part is permitted.
-        report["outcome"] = "restrict" if outcomes & {"execute", "restrict"} else "defer"
+        report["outcome"] = "restrict" if outcomes.intersection(PERMITTED) else "defer"
     return report
+
+
+def _is_known(client: NodeClient, version: _Version) -> bool:
+    """Whether a version is in lineage already, with the content that it has now."""
+    content = version.content
+    known = client.read(ReadForm("", version.asset, content.digest, content.size, version.partition))
+    return known.admitted and not known.unrecorded_in and (known.bound or content is UNBOUND)
 
 
 def _by_purpose(
@@ -190,12 +170,6 @@ def _by_purpose(
         own = options.purpose.nearest([each.asset]) if options is not None else ""
         found.setdefault(wish.purpose or own, []).append(each)
     return found
-
-
-def _options(definitions: dg.Definitions) -> GateOptions | None:
-    """The options with which a project is governed, or None if it is not."""
-    gates = (gate_of(op) for op in ops_of(definitions))
-    return next((gate.options for gate in gates if isinstance(gate, Gate)), None)
 
 
 def _found(
@@ -211,8 +185,7 @@ def _found(
     # Dagster's selections leave out the external assets that the selected ones read.
     external = {parent for key in chosen for parent in graph.get(key).parent_keys} & graph.external_asset_keys
     keys = sorted(chosen | external)
-    assets = {key: graph.get(key).assets_def for key in graph.get_all_asset_keys()}
-    with project_instance() as instance, ValuesThrough(assets, instance, _Finding) as finder:
+    with project_instance() as instance, ValuesThrough(graph, instance, _content_of) as finder:
         for number, key in enumerate(keys, 1):
             shown, node = key.to_user_string(), graph.get(key)
             if ASSET_KEY in node.metadata:
@@ -226,12 +199,7 @@ def _found(
                 continue
             say(f"looking at {shown} ({number} of {len(keys)})")
             place = place_of("/".join(key.path), node.metadata, data)
-            if place is None and _returns_nothing(assets[key], key):
-                found: Callable[[str], Measured] = _nowhere
-            elif place is None:
-                found = partial(_loaded, finder, key)
-            else:
-                found = partial(_declared, place)
+            found = partial(_content, finder, node.assets_def, key, place)
             partitions = _partitions(node.partitions_def, key, instance)
             name, notes = asset_name(key, node.metadata), column_notes(node.metadata)
             for each in _versions(name, shown, partitions, found, known=not node.is_external):
@@ -249,22 +217,20 @@ def _partitions(
     return [each for each in every if each in made] or every
 
 
-def _returns_nothing(assets: dg.AssetsDefinition, key: dg.AssetKey) -> bool:
-    if not assets.is_materializable:
-        return False
-    return assets.node_def.output_def_named(assets.get_output_name_for_asset_key(key)).dagster_type.is_nothing
-
-
-def _nowhere(partition: str) -> Measured:
-    del partition
-    return UNBOUND
-
-
-def _declared(place: DataPlace, partition: str) -> Measured:
-    return declared_content(place, partition)[0]
-
-
-def _loaded(finder: ValuesThrough, key: dg.AssetKey, partition: str) -> Measured:
+def _content(
+    finder: ValuesThrough,
+    assets: dg.AssetsDefinition,
+    key: dg.AssetKey,
+    place: DataPlace | None,
+    partition: str,
+) -> Measured:
+    """The content of one partition: in its declared place, or as its IO manager keeps it if it has a value."""
+    if place is not None:
+        return declared_content(place, partition)[0]
+    if assets.is_materializable:
+        output = assets.node_def.output_def_named(assets.get_output_name_for_asset_key(key))
+        if output.dagster_type.is_nothing:
+            return UNBOUND
     return cast("Measured", finder.load_asset_value(key, partition_key=partition or None))
 
 
@@ -300,8 +266,8 @@ def _record(course: Course, versions: Sequence[_Version], report: AdoptionReport
     """Record what the permit allows, and say in the report what became of each asset."""
     answer = course.answer
     report["outcome"], report["intent"] = answer.outcome, answer.intent
-    report["causes"] += [term_values(each) for each in answer.causes]
-    report["needs"] += [term_values(each) for each in answer.needs]
+    report["causes"] += msgspec.to_builtins(list(answer.causes))
+    report["needs"] += msgspec.to_builtins(list(answer.needs))
     outputs: list[PermittedOutput] = []
     contents: dict[str, dict[Slot, Measured]] = {}
     refused: dict[str, list[str]] = {}

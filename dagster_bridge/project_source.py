@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -12,9 +11,9 @@ import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import asset_name
 from comity.dagster_bridge.dagster_facts.instance import project_instance
-from comity.dagster_bridge.dagster_facts.internals import gate_of, ops_of, variables_in
+from comity.dagster_bridge.dagster_facts.internals import variables_in
 from comity.dagster_bridge.dagster_facts.project_managers import ValuesThrough, for_partition
-from comity.dagster_bridge.gate.gate import Gate
+from comity.dagster_bridge.gate.gate import options_of
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
 from comity.dagster_bridge.project_program import definitions_in
 from comity.protocol.spelling import asset_spelled
@@ -37,13 +36,11 @@ class ProjectSource:
         self._root, self._graph = root, definitions.resolve_asset_graph()
         keys = self._graph.get_all_asset_keys()
         self._keys = {asset_spelled(asset_name(key, self._graph.get(key).metadata)): key for key in keys}
-        self._assets = {key: self._graph.get(key).assets_def for key in keys}
-        gates = (gate_of(op) for op in ops_of(definitions))
-        places = (gate.options.data for gate in gates if isinstance(gate, Gate))
-        self._places = next(places, dict[str, DataPlace]())
+        options = options_of(definitions)
+        self._places = options.data if options is not None else {}
         self._open = contextlib.ExitStack()
         self._loader: Any = None
-        self._first: dict[dg.AssetKey, tuple[_Verifying, dg.InputContext]] = {}
+        self._first: dict[dg.AssetKey, tuple[dg.IOManager, dg.InputContext]] = {}
 
     def release(self) -> None:
         """Close the instance and the resources."""
@@ -55,63 +52,53 @@ class ProjectSource:
         if key is None:
             return None
         os.chdir(self._root)
-
-        def is_admitted(content: Measured) -> bool:
-            return wanted.check(content.digest, content.size).admitted
-
         place = place_of("/".join(key.path), self._graph.get(key).metadata, self._places)
         if place is not None:
-            return _declared(place, wanted, is_admitted)
+            return _declared(place, wanted)
         if self._loader is None:
             instance = self._open.enter_context(project_instance())
-            self._loader = self._open.enter_context(ValuesThrough(self._assets, instance, _Verifying))
-        metadata = {_CHECK: is_admitted, _FIRST: self._first, AS_STORED: True}
+            self._loader = self._open.enter_context(ValuesThrough(self._graph, instance, _verified))
+        metadata = {_WANTED: wanted, _FIRST: self._first, AS_STORED: True}
         if wanted.partition and key in self._first:
             manager, context = self._first[key]
-            return manager.load_input(for_partition(context, wanted.partition, metadata))
+            return _verified(manager, for_partition(context, wanted.partition, metadata))
         load = self._loader.load_asset_value
         value: object = load(key, partition_key=wanted.partition or None, metadata=metadata)
         return value
 
 
-_CHECK: Final = "comity/check"
+_WANTED: Final = "comity/wanted"
 _FIRST: Final = "comity/first"
 """Takes the IO manager and the context of an asset's first partition, from which the others are loaded."""
 
 
-class _Verifying(dg.IOManager):
-    """An IO manager that returns an input only if the node admits its content, and else None."""
+def _verified(manager: dg.IOManager, context: dg.InputContext) -> object:
+    """An input if the node admits its content, and else None."""
 
-    def __init__(self, manager: dg.IOManager) -> None:
-        self.manager = manager
+    def kept() -> tuple[Measured, object]:
+        return (
+            (manager.kept(context), UNREAD)
+            if isinstance(manager, BindsContent)
+            else kept_by(manager, context)
+        )
 
-    def handle_output(self, context: dg.OutputContext, obj: object) -> None:
-        raise NotImplementedError
-
-    def load_input(self, context: dg.InputContext) -> object:
-        metadata = context.definition_metadata or {}
-        is_admitted: Callable[[Measured], bool] = metadata[_CHECK]
-        metadata[_FIRST].setdefault(context.asset_key, (self, context))
-        content, value = self._kept(context)
-        if not is_admitted(content):
-            return None
-        if value is not UNREAD:
-            return value
-        # A file is verified before it is parsed. It must still be the same afterwards.
-        value = self.manager.load_input(context)
-        return value if self._kept(context)[0] == content else None
-
-    def _kept(self, context: dg.InputContext) -> tuple[Measured, object]:
-        if isinstance(self.manager, BindsContent):
-            return self.manager.kept(context), UNREAD
-        return kept_by(self.manager, context)
+    metadata = context.definition_metadata or {}
+    metadata[_FIRST].setdefault(context.asset_key, (manager, context))
+    content, value = kept()
+    if not metadata[_WANTED].admits(content):
+        return None
+    if value is not UNREAD:
+        return value
+    # A file is verified before it is parsed. It must still be the same afterwards.
+    value = manager.load_input(context)
+    return value if kept()[0] == content else None
 
 
-def _declared(place: DataPlace, wanted: Wanted, is_admitted: Callable[[Measured], bool]) -> object | None:
+def _declared(place: DataPlace, wanted: Wanted) -> object | None:
     """The table in the place that an asset declares: a file, or a function that returns a table or a file."""
     found = (place(wanted.partition) if wanted.partition else place()) if callable(place) else place
     if not isinstance(found, str | Path):
         content, value = loaded_content(found)
-        return value if is_admitted(content) else None
+        return value if wanted.admits(content) else None
     file = read_own(Path(str(found).replace("{partition}", wanted.partition)))
-    return table_in(file) if file is not None and wanted.check(file.digest, file.size).admitted else None
+    return table_in(file) if file is not None and wanted.admits(file) else None

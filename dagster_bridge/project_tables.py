@@ -18,12 +18,11 @@ from typing import Any, Final
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import EXTERNAL_EFFECT
-from comity.dagster_bridge.dagster_facts.column_facts import COLUMN_SCHEMA, DBT_ID
+from comity.dagster_bridge.dagster_facts.column_facts import COLUMN_SCHEMA, DBT_ID, DBT_MANIFEST
 from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, function_of
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER
 from comity.steps.storage.partner_copies import published_by
 
-_MANIFEST: Final = "dagster_dbt/manifest"
 _COLUMNS: Final = (COLUMN_SCHEMA, "dataframe_columns")
 """Metadata with all columns of a table that was made. Dagster's IO managers for databases use the second name."""
 _PLACES: Final = re.compile(r"bucket|container|database|dataset|dir|host|path|prefix|schema|url")
@@ -107,7 +106,7 @@ def _declared(
     columns = _columns_in(metadata.get(COLUMN_SCHEMA))
     if DBT_ID in metadata:
         # dbt describes the columns that somebody wanted to explain. Only a contract names all.
-        manifest: Any = getattr(metadata.get(_MANIFEST), "manifest", {})
+        manifest: Any = getattr(metadata.get(DBT_MANIFEST), "manifest", {})
         node: Any = manifest.get("nodes", {}).get(str(metadata[DBT_ID]), {})
         if node.get("resource_type") == "seed" and (header := _header(node)):
             return header, True

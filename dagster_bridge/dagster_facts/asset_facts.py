@@ -6,8 +6,8 @@ that was filed for it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import dagster as dg
@@ -68,60 +68,70 @@ def is_partners(metadata: Mapping[str, Any]) -> bool:
     return ASSET_KEY in metadata and SET_APART not in metadata
 
 
-@dataclass(frozen=True, slots=True)
-class MadeAsset:
-    """An asset that a unit of work makes.
+def name_of(graph: AssetGraph, key: dg.AssetKey) -> str:
+    """The id of an asset that a graph has, or only names. Raises as `asset_name`."""
+    return asset_name(key, graph.get(key).metadata if graph.has(key) else {})
 
-    Attributes:
-        reads: the assets that it is made from, if the unit makes some of them, too; None: from all inputs of the unit.
+
+def names_concerned(
+    graph: AssetGraph, made: Collection[dg.AssetKey], read: Iterable[dg.AssetKey] = ()
+) -> tuple[frozenset[str], frozenset[str]]:
+    """The assets that some work makes, and all that they come from, however far up. No work is too large for that.
+
+    Raises:
+        ConfigError: a partner's asset has no name.
     """
-
-    name: str
-    metadata: Mapping[str, Any]
-    partitioned: bool
-    reads: list[str] | None
+    origins = {origin for key in made for origin in graph.get_ancestor_asset_keys(key)}
+    name = partial(name_of, graph)
+    return frozenset(map(name, made)), frozenset(map(name, origins.union(read)))
 
 
-def assets_made(
-    graph: AssetGraph, made: Collection[dg.AssetKey], name: Callable[[dg.AssetKey], str]
-) -> Iterator[MadeAsset]:
-    """The assets that a unit of work makes.
-
-    A function may mix all of its inputs, whatever its definition says. A dbt model is only made from those it names.
-    """
-    outside = {parent for key in made for parent in graph.get(key).parent_keys if parent not in made}
-    for key in made:
-        node = graph.get(key)
-        own = {parent for parent in node.parent_keys if parent in made and parent != key}
-        read = set(node.parent_keys) if DBT_ID in node.metadata else outside | own if own else None
-        yield MadeAsset(
-            name(key),
-            node.metadata,
-            node.partitions_def is not None,
-            sorted(map(name, read)) if read is not None else None,
-        )
+def parents_read(graph: AssetGraph, made: Collection[dg.AssetKey]) -> set[dg.AssetKey]:
+    """The assets on which the assets of a unit of work depend. One that depends on itself reads earlier partitions."""
+    return {
+        parent for key in made for parent in graph.get(key).parent_keys if parent not in made or parent == key
+    }
 
 
 def outputs_made(
-    made: Iterable[MadeAsset], partitions: tuple[str, ...], stores: Stores, unseen: Collection[str] = ()
+    where: str,
+    graph: AssetGraph,
+    made: Collection[dg.AssetKey],
+    partitions: tuple[str, ...],
+    stores: Stores,
+    unseen: Collection[str],
 ) -> Iterator[OutputForm]:
     """The outputs of a unit of work.
 
+    A function may mix all of its inputs, whatever its definition says. A dbt model is only made from those it names.
+
     Args:
+        where: the unit of work, as error messages name it.
         stores: whether the store of each asset can put back the version before a wrong one.
         unseen: the assets whose declared columns Comity cannot check.
 
     Raises:
-        ConfigError: the metadata of an asset does not say clearly whether it has an outside effect, or which column
-            names its subjects.
+        ConfigError: there are more outputs than one intent holds, or the metadata of an asset does not say clearly
+            whether it has an outside effect, or which column names its subjects.
     """
-    for asset in made:
-        name, metadata = asset.name, asset.metadata
+    if len(made) * max(1, len(partitions)) > ITEMS_MAX:
+        raise ConfigError(
+            f"{where} makes {len(partitions)} partitions of {len(made)} assets at once where at most {ITEMS_MAX} may"
+            " be asked for: run it in smaller ranges"
+        )
+    outside = {parent for key in made for parent in graph.get(key).parent_keys if parent not in made}
+    for key in made:
+        node = graph.get(key)
+        name, metadata = name_of(graph, key), node.metadata
+        own = {parent for parent in node.parent_keys if parent in made and parent != key}
+        # None stands for all inputs of the unit.
+        read = set(node.parent_keys) if DBT_ID in metadata else outside | own if own else None
+        reads = sorted(name_of(graph, each) for each in read) if read is not None else None
         columns, notes = declared_columns(metadata), column_notes(metadata)
         external_effect = _has_external_effect(name, metadata)
         # A wrong value stops the step before it asks.
         subject_column(metadata)
-        for partition in partitions if asset.partitioned and partitions else ("",):
+        for partition in partitions if node.partitions_def is not None and partitions else ("",):
             yield OutputForm(
                 name,
                 partition,
@@ -129,7 +139,7 @@ def outputs_made(
                 reversible=stores.get(name) == "versioned",
                 isolates=name in stores,
                 external_effect=external_effect,
-                reads=asset.reads,
+                reads=reads,
                 column_notes=notes,
                 keeps_rows=keeps_rows(metadata),
                 is_unseen=name in unseen,
@@ -141,21 +151,22 @@ def inputs_read(
     graph: AssetGraph,
     instance: dg.DagsterInstance,
     made: tuple[dg.AssetKey, ...],
-    read: Mapping[dg.AssetKey, str],
+    read: Iterable[dg.AssetKey],
     partitions: tuple[str, ...],
 ) -> tuple[InputForm, ...]:
     """The slots that a unit of work reads.
 
     Args:
         where: the unit of work, as error messages name it.
-        read: the assets that the unit reads, each with its name.
+        read: the assets that the unit reads.
 
     Raises:
         ConfigError: the unit reads more slots than one intent can hold.
     """
     found: set[tuple[str, str]] = set()
     with partition_loading_context(dynamic_partitions_store=instance):
-        for key, name in read.items():
+        for key in read:
+            name = name_of(graph, key)
             if not graph.has(key) or graph.get(key).partitions_def is None:
                 found.add((name, ""))
                 continue
@@ -172,19 +183,6 @@ def inputs_read(
             if not made:
                 found.update((name, each) for each in partitions or ("",))
     return tuple(InputForm(asset=name, partition=partition) for name, partition in sorted(found))
-
-
-def require_few(where: str, made: int, partitions: int) -> None:
-    """Refuse more outputs than one intent holds.
-
-    Raises:
-        ConfigError: there are more.
-    """
-    if made * max(1, partitions) > ITEMS_MAX:
-        raise ConfigError(
-            f"{where} makes {partitions} partitions of {made} assets at once where at most {ITEMS_MAX} may be"
-            " asked for: run it in smaller ranges"
-        )
 
 
 def _has_external_effect(name: str, metadata: Mapping[str, Any]) -> bool:

@@ -7,13 +7,10 @@ runs that the launcher and the coordinator need.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 import dagster as dg
-from dagster import DagsterEvent
-from dagster._config import Field, Permissive, Shape
-from dagster._core.definitions.partitions.partition_key_range import PartitionKeyRange
 from dagster._core.definitions.selector import JobSubsetSelector
 from dagster._core.events import EngineEventData, JobFailureData, RunFailureReason
 from dagster._core.instance.config import is_dagster_home_set
@@ -24,10 +21,8 @@ from dagster._core.launcher.base import (
     RunLauncher,
     WorkerStatus,
 )
-from dagster._core.run_coordinator.base import SubmitRunContext
-from dagster._core.run_coordinator.queued_run_coordinator import QueuedRunCoordinator, RunQueueConfig
+from dagster._core.run_coordinator.queued_run_coordinator import RunQueueConfig
 from dagster._core.snap.execution_plan_snapshot import ExecutionPlanSnapshot
-from dagster._core.storage.dagster_run import DagsterRun
 from dagster._core.storage.tags import (
     ASSET_PARTITION_RANGE_END_TAG,
     ASSET_PARTITION_RANGE_START_TAG,
@@ -52,20 +47,12 @@ __all__ = [
     "CheckRunHealthResult",
     "ConfigurableClass",
     "ConfigurableClassData",
-    "DagsterRun",
-    "ExecutionPlanSnapshot",
-    "Field",
     "LaunchRunContext",
-    "PartitionKeyRange",
-    "QueuedRunCoordinator",
     "ResumeRunContext",
     "RunLauncher",
     "RunQueueConfig",
-    "SubmitRunContext",
     "WorkerStatus",
 ]
-
-ANY_CONFIG: Final[Any] = Permissive()  # type: ignore[no-untyped-call]
 
 MAX_RETRIES_TAG: Final = "dagster/max_retries"
 """Dagster's own: how often its daemon starts a failed run again."""
@@ -81,13 +68,8 @@ _TAG_LIMITS: Final = "tag_concurrency_limits"
 _OVER: Final = (dg.DagsterRunStatus.SUCCESS, dg.DagsterRunStatus.FAILURE, dg.DagsterRunStatus.CANCELED)
 _OUTSIDE: Final = (dg.DagsterRunStatus.NOT_STARTED, dg.DagsterRunStatus.MANAGED)
 """Runs that were not launched yet, and runs of which Dagster only keeps a record."""
-_OPEN: Final = tuple(each for each in dg.DagsterRunStatus if each not in (*_OVER, *_OUTSIDE))
+OPEN: Final = tuple(each for each in dg.DagsterRunStatus if each not in (*_OVER, *_OUTSIDE))
 """All others, also in a status that a later version of Dagster has added: such a run may still write."""
-
-
-def shape(fields: Mapping[str, Any]) -> Any:
-    """The configuration type of these fields and no others."""
-    return Shape(dict(fields))  # type: ignore[no-untyped-call]
 
 
 def project_instance() -> dg.DagsterInstance:
@@ -96,7 +78,7 @@ def project_instance() -> dg.DagsterInstance:
     return cast("dg.DagsterInstance", kind.get() if is_dagster_home_set() else kind.ephemeral())
 
 
-def described_by(run: DagsterRun, workspace: Workspace | None) -> tuple[Any, Mapping[str, object]] | None:
+def described_by(run: dg.DagsterRun, workspace: Workspace | None) -> tuple[Any, Mapping[str, object]] | None:
     """The asset graph and the metadata of the definitions that a run was launched from; None without a code location.
 
     Raises:
@@ -111,7 +93,7 @@ def described_by(run: DagsterRun, workspace: Workspace | None) -> tuple[Any, Map
 
 
 def planned_job(
-    instance: dg.DagsterInstance, run: DagsterRun, workspace: Workspace, keys: frozenset[dg.AssetKey]
+    instance: dg.DagsterInstance, run: dg.DagsterRun, workspace: Workspace, keys: frozenset[dg.AssetKey]
 ) -> tuple[Any, Any]:
     """Dagster's job for some of a run's assets, and its plan."""
     origin = run.remote_job_origin
@@ -136,7 +118,7 @@ def planned_job(
 
 def create_run(
     instance: dg.DagsterInstance,
-    run: DagsterRun,
+    run: dg.DagsterRun,
     run_id: str,
     tags: Mapping[str, str],
     planned: tuple[Any, Any],
@@ -168,7 +150,7 @@ def create_run(
     )
 
 
-def _checks(run: DagsterRun, keys: frozenset[dg.AssetKey]) -> frozenset[dg.AssetCheckKey] | None:
+def _checks(run: dg.DagsterRun, keys: frozenset[dg.AssetKey]) -> frozenset[dg.AssetCheckKey] | None:
     """The checks of a part: all checks of its assets (None), or the ones in the run's own selection."""
     if run.asset_check_selection is None:
         return None
@@ -177,7 +159,7 @@ def _checks(run: DagsterRun, keys: frozenset[dg.AssetKey]) -> frozenset[dg.Asset
 
 def tell(
     instance: dg.DagsterInstance,
-    run: DagsterRun,
+    run: dg.DagsterRun,
     message: str,
     metadata: Mapping[str, Any],
     teller: type[object],
@@ -186,12 +168,12 @@ def tell(
     instance.report_engine_event(message, run, EngineEventData(metadata=dict(metadata)), cls=teller)
 
 
-def enqueue_again(instance: dg.DagsterInstance, run: DagsterRun) -> None:
+def enqueue_again(instance: dg.DagsterInstance, run: dg.DagsterRun) -> None:
     """Put a run that was taken out of the queue back into it."""
-    instance.report_dagster_event(DagsterEvent.job_enqueue(run), run_id=run.run_id)
+    instance.report_dagster_event(dg.DagsterEvent.job_enqueue(run), run_id=run.run_id)
 
 
-def no_retry_tags(run: DagsterRun, tag: str, value: str) -> dict[str, str]:
+def no_retry_tags(run: dg.DagsterRun, tag: str, value: str) -> dict[str, str]:
     """Tags that keep Dagster from starting a refused run again, and that keep the tag's previous value.
 
     Dagster copies all tags to a re-execution. The re-execution may be permitted, and then gets its retries back.
@@ -200,7 +182,7 @@ def no_retry_tags(run: DagsterRun, tag: str, value: str) -> dict[str, str]:
     return {tag: value, before: run.tags.get(before, run.tags.get(tag, ""))}
 
 
-def retry_tags(instance: dg.DagsterInstance, run: DagsterRun) -> dict[str, str]:
+def retry_tags(instance: dg.DagsterInstance, run: dg.DagsterRun) -> dict[str, str]:
     """Tags that give a permitted run its retries back if it re-executes a refused run. Empty for any other run."""
     usual = {
         MAX_RETRIES_TAG: str(instance.run_retries_max_retries),
@@ -209,18 +191,13 @@ def retry_tags(instance: dg.DagsterInstance, run: DagsterRun) -> dict[str, str]:
     return {tag: run.tags[before] or usual[tag] for tag, before in _BEFORE.items() if before in run.tags}
 
 
-def fail(instance: dg.DagsterInstance, run: DagsterRun, message: str) -> None:
+def fail(instance: dg.DagsterInstance, run: dg.DagsterRun, message: str) -> None:
     """End a run as failed because of a decision, without an exception. Dagster does not start it again."""
     instance.add_run_tags(run.run_id, no_retry_tags(run, MAX_RETRIES_TAG, "0"))
     again = instance.get_run_by_id(run.run_id)
     error = SerializableErrorInfo(message, [], _REFUSED)
     data = JobFailureData(error=error, failure_reason=RunFailureReason.RUN_EXCEPTION)
     instance.report_run_failed(again or run, message, data)
-
-
-def fail_interrupted(instance: dg.DagsterInstance, run: DagsterRun, message: str) -> None:
-    """End a run as failed because its launch was interrupted. Dagster may start it again, as configured."""
-    instance.report_run_failed(run, message)
 
 
 def inner_launcher(module: str, class_name: str, config: Mapping[str, Any]) -> RunLauncher[Any]:
@@ -234,29 +211,27 @@ def inner_launcher(module: str, class_name: str, config: Mapping[str, Any]) -> R
     return data.rehydrate(as_type=cast("type[RunLauncher[Any]]", RunLauncher))
 
 
-def queued_runs(
-    instance: dg.DagsterInstance, tags: Mapping[str, str], limit: int, cursor: str | None = None
-) -> list[DagsterRun]:
-    """Runs in the queue with these tags, the oldest first."""
-    filters = dg.RunsFilter(statuses=[dg.DagsterRunStatus.QUEUED], tags=dict(tags))
-    return list(instance.get_runs(filters, cursor=cursor, limit=limit, ascending=True))
-
-
-def open_runs(instance: dg.DagsterInstance, tags: Mapping[str, str], limit: int) -> list[DagsterRun]:
-    """Runs with these tags that are queued or have left the queue, and have not ended, the oldest first."""
-    filters = dg.RunsFilter(statuses=list(_OPEN), tags=dict(tags))
-    return list(instance.get_runs(filters, limit=limit, ascending=True))
+def oldest_runs(
+    instance: dg.DagsterInstance,
+    statuses: Iterable[dg.DagsterRunStatus],
+    tags: Mapping[str, str],
+    limit: int,
+    cursor: str | None = None,
+) -> Sequence[dg.DagsterRun]:
+    """Runs with one of these statuses and all of these tags, the oldest first."""
+    filters = dg.RunsFilter(statuses=list(statuses), tags=dict(tags))
+    return instance.get_runs(filters, cursor=cursor, limit=limit, ascending=True)
 
 
 def going_runs(instance: dg.DagsterInstance, released: Mapping[str, str], limit: int) -> list[str]:
     """Ids of the runs that have left the queue and have not ended, and of the queued runs with these tags."""
-    beyond = [status for status in _OPEN if status != dg.DagsterRunStatus.QUEUED]
+    beyond = [status for status in OPEN if status != dg.DagsterRunStatus.QUEUED]
     found = instance.get_run_ids(dg.RunsFilter(statuses=beyond), limit=limit)
     leaving = dg.RunsFilter(statuses=[dg.DagsterRunStatus.QUEUED], tags=dict(released))
     return [*found, *instance.get_run_ids(leaving, limit=limit)]
 
 
-def ended_among(instance: dg.DagsterInstance, run_ids: Iterable[str]) -> list[DagsterRun]:
+def ended_among(instance: dg.DagsterInstance, run_ids: Iterable[str]) -> list[dg.DagsterRun]:
     """The given runs that have ended. Runs that this instance does not know are left out."""
     wanted = list(run_ids)
     if not wanted:
@@ -265,13 +240,7 @@ def ended_among(instance: dg.DagsterInstance, run_ids: Iterable[str]) -> list[Da
     return list(instance.get_runs(filters))
 
 
-def starting_runs(instance: dg.DagsterInstance, limit: int) -> list[DagsterRun]:
-    """Runs that were taken out of the queue and have not begun, the oldest first."""
-    filters = dg.RunsFilter(statuses=[dg.DagsterRunStatus.STARTING])
-    return list(instance.get_runs(filters, limit=limit, ascending=True))
-
-
-def last_event_at(instance: dg.DagsterInstance, run: DagsterRun) -> float:
+def last_event_at(instance: dg.DagsterInstance, run: dg.DagsterRun) -> float:
     """When the newest event of a run was reported, in seconds since 1970; 0 if somebody has deleted its events.
 
     The run's record has a time as well, but PostgreSQL and MySQL keep it in the time zone of their server.
@@ -301,8 +270,8 @@ def _and_hold(limits: Iterable[Mapping[str, Any]] | None, key: str, value: str) 
     return [*(each for each in limits or () if each != hold), hold]
 
 
-def outputs_of_plan(plan: ExecutionPlanSnapshot) -> Iterator[tuple[str, str, dg.AssetKey]]:
-    """Yield each asset that a run's steps output: the step's key, the step's outermost node, and the asset's key."""
+def outputs_of_plan(plan: ExecutionPlanSnapshot) -> Iterator[tuple[str, dg.AssetKey]]:
+    """Yield each asset that a run's steps output: the step's outermost node, and the asset's key."""
     wanted = frozenset(plan.step_keys_to_execute)
     for step in plan.steps:
         if wanted and step.key not in wanted:
@@ -310,4 +279,4 @@ def outputs_of_plan(plan: ExecutionPlanSnapshot) -> Iterator[tuple[str, str, dg.
         for output in step.outputs:
             key = output.properties.asset_key if output.properties is not None else None
             if key is not None:
-                yield step.key, step.node_handle_id.split(".")[0], key
+                yield step.node_handle_id.split(".")[0], key

@@ -7,36 +7,27 @@ begins (`step_facts`), so it finds the intent that was filed for it.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field, replace
-from functools import partial
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import (
-    asset_name,
-    assets_made,
     inputs_read,
+    name_of,
+    names_concerned,
     outputs_made,
-    require_few,
+    parents_read,
 )
 from comity.dagster_bridge.dagster_facts.instance import (
     ASSET_PARTITION_RANGE_END_TAG,
     ASSET_PARTITION_RANGE_START_TAG,
     PARTITION_NAME_TAG,
-    DagsterRun,
-    PartitionKeyRange,
     outputs_of_plan,
 )
 from comity.dagster_bridge.dagster_facts.internals import partition_loading_context
-from comity.dagster_bridge.dagster_facts.stores import NO_STORES, Stores
-from comity.node.client import (
-    LAUNCHED_LATER_MAX,
-    LAUNCHED_STEPS_MAX,
-    InputForm,
-    LaunchedStep,
-    OutputForm,
-)
+from comity.dagster_bridge.dagster_facts.stores import Stores
+from comity.node.client import LAUNCHED_LATER_MAX, LAUNCHED_STEPS_MAX, InputForm, LaunchedStep, OutputForm
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -63,6 +54,10 @@ class Unit:
     together: bool = False
     """Whether Dagster makes its assets only together: one function without `can_subset`, or one graph."""
 
+    @property
+    def slots(self) -> frozenset[Slot]:
+        return frozenset((output.asset, output.partition) for output in self.outputs)
+
     def launched(self, purpose: str) -> LaunchedStep:
         """The unit as it is asked for. `purpose` is that of its assets, if they name one."""
         return LaunchedStep(self.name, list(self.outputs), list(self.inputs), self.together, purpose)
@@ -79,10 +74,15 @@ class Unit:
 class LaunchFacts:
     """The units of a run. Each unit comes after the units that make its inputs."""
 
+    graph: AssetGraph
     units: tuple[Unit, ...]
     partitions: tuple[str, ...]
-    concerned: frozenset[str] = field(default=frozenset())
-    """Every asset that could make the run governed: the assets that it makes, and everything upstream of them."""
+    origins: frozenset[str]
+    """Every asset that the outputs of the run come from, however far up."""
+
+    @property
+    def made(self) -> frozenset[str]:
+        return frozenset(name for unit in self.units for name in unit.keys)
 
     @property
     def now(self) -> tuple[Unit, ...]:
@@ -96,11 +96,11 @@ class LaunchFacts:
 
 
 def launch_facts(
-    run: DagsterRun,
+    run: dg.DagsterRun,
     graph: AssetGraph,
     instance: dg.DagsterInstance,
-    stores: Stores = NO_STORES,
-    unseen: Collection[str] = (),
+    stores: Stores,
+    unseen: Collection[str],
 ) -> LaunchFacts | None:
     """The facts of a run that makes assets; None for any other.
 
@@ -115,34 +115,28 @@ def launch_facts(
     made = _made(run, graph, instance)
     if not made:
         return None
-    partitions = _partitions(run, graph, instance, {key for keys in made.values() for key in keys})
+    every = {key for keys in made.values() for key in keys}
+    partitions = _partitions(run, instance, partitions_among(graph, every))
     units = [
         _unit(name, keys, graph, instance, partitions, stores, unseen) for name, keys in sorted(made.items())
     ]
-    _, concerned = assets_concerned(run, graph, instance)
-    return LaunchFacts(units=_in_order(units), partitions=partitions, concerned=concerned)
+    return LaunchFacts(graph, _in_order(units), partitions, names_concerned(graph, every)[1])
 
 
 def assets_concerned(
-    run: DagsterRun, graph: AssetGraph, instance: dg.DagsterInstance
+    run: dg.DagsterRun, graph: AssetGraph, instance: dg.DagsterInstance
 ) -> tuple[frozenset[str], frozenset[str]]:
-    """The assets that a run makes, and every asset that could make it governed. No run is too large for that.
-
-    Raises:
-        ConfigError: a partner's asset has no name.
-    """
-    keys = {key for each in _made(run, graph, instance).values() for key in each}
-    above = keys | {origin for key in keys for origin in graph.get_ancestor_asset_keys(key)}
-    return frozenset(_name(graph, key) for key in keys), frozenset(_name(graph, key) for key in above)
+    """As `names_concerned`, for a run."""
+    return names_concerned(graph, {key for keys in _made(run, graph, instance).values() for key in keys})
 
 
-def _made(run: DagsterRun, graph: AssetGraph, instance: dg.DagsterInstance) -> dict[str, set[dg.AssetKey]]:
+def _made(run: dg.DagsterRun, graph: AssetGraph, instance: dg.DagsterInstance) -> dict[str, set[dg.AssetKey]]:
     """The assets that a run makes, by unit of work."""
     if run.execution_plan_snapshot_id is None:
         return {}
     plan = instance.get_execution_plan_snapshot(run.execution_plan_snapshot_id)
     made: dict[str, set[dg.AssetKey]] = {}
-    for _, unit, key in outputs_of_plan(plan):
+    for unit, key in outputs_of_plan(plan):
         wanted = run.asset_selection is None or key in run.asset_selection
         if wanted and graph.has(key) and graph.get(key).is_materializable:
             made.setdefault(unit, set()).add(key)
@@ -160,35 +154,25 @@ def _unit(
 ) -> Unit:
     where = f"step {name}"
     made = tuple(sorted(keys, key=lambda key: tuple(key.path)))
-    require_few(where, len(made), len(partitions))
-    read = {
-        parent
-        for key in made
-        for parent in graph.get(key).parent_keys
-        # An asset that depends on itself reads its earlier partitions.
-        if parent not in keys or parent == key
-    }
-    outputs = outputs_made(assets_made(graph, made, partial(_name, graph)), partitions, stores, unseen)
-    names = {key: _name(graph, key) for key in read}
-    inputs = inputs_read(where, graph, instance, made, names, partitions)
+    outputs = tuple(outputs_made(where, graph, made, partitions, stores, unseen))
+    inputs = inputs_read(where, graph, instance, made, parents_read(graph, keys), partitions)
     together = any(len(graph.get(key).execution_set_asset_keys) > 1 for key in made)
-    return Unit(name, {_name(graph, key): key for key in made}, tuple(outputs), inputs, together=together)
+    return Unit(name, {name_of(graph, key): key for key in made}, outputs, inputs, together=together)
 
 
-def _name(graph: AssetGraph, key: dg.AssetKey) -> str:
-    metadata: Mapping[str, Any] = graph.get(key).metadata if graph.has(key) else {}
-    return asset_name(key, metadata)
+def partitions_among(graph: AssetGraph, keys: Iterable[dg.AssetKey]) -> dg.PartitionsDefinition[Any] | None:
+    """The partitions of a run's assets. All partitioned assets of a run have the same partitions."""
+    return next((found for key in keys if (found := graph.get(key).partitions_def) is not None), None)
 
 
 def _partitions(
-    run: DagsterRun, graph: AssetGraph, instance: dg.DagsterInstance, made: Iterable[dg.AssetKey]
+    run: dg.DagsterRun, instance: dg.DagsterInstance, definition: dg.PartitionsDefinition[Any] | None
 ) -> tuple[str, ...]:
     """The partitions that a run is for, by its tags, as its steps read them.
 
     Raises:
         ConfigError: there is no such partition.
     """
-    definition = next((found for key in made if (found := graph.get(key).partitions_def) is not None), None)
     one = run.tags.get(PARTITION_NAME_TAG)
     if one is not None:
         with partition_loading_context(dynamic_partitions_store=instance):
@@ -200,12 +184,12 @@ def _partitions(
     if first is None or last is None or definition is None:
         return ()
     with partition_loading_context(dynamic_partitions_store=instance):
-        return tuple(map(str, definition.get_partition_keys_in_range(PartitionKeyRange(first, last))))
+        return tuple(map(str, definition.get_partition_keys_in_range(dg.PartitionKeyRange(first, last))))
 
 
 def _in_order(units: list[Unit]) -> tuple[Unit, ...]:
     """The units with what is made inside of the run, each after those that it reads from."""
-    maker: dict[Slot, Unit] = {(out.asset, out.partition): unit for unit in units for out in unit.outputs}
+    maker: dict[Slot, Unit] = {slot: unit for unit in units for slot in unit.slots}
     done: dict[str, Unit] = {}
     waiting = list(units)
     while waiting:

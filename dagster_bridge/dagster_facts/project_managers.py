@@ -10,10 +10,10 @@ import contextlib
 import copy
 import gc
 import re
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Any, Final, TypeAlias, cast
 
 import dagster as dg
 from dagster._core.execution.plan.outputs import StepOutputHandle
@@ -440,21 +440,35 @@ class PickledValues:
                 path.unlink(missing_ok=True)
 
 
-class ValuesThrough(AssetValueLoader):
-    """Loads assets outside of any run, through an IO manager of a given class around each one of the project."""
+Load: TypeAlias = Callable[[dg.IOManager, dg.InputContext], object]
 
-    def __init__(
-        self, assets: Mapping[dg.AssetKey, Any], instance: dg.DagsterInstance, around: type[Any]
-    ) -> None:
-        super().__init__(assets, instance)
-        self._around = around
+
+class _Through(dg.IOManager):
+    """An IO manager that only loads: by a function, which gets an IO manager of the project."""
+
+    def __init__(self, manager: dg.IOManager, load: Load) -> None:
+        self._manager, self._load = manager, load
+
+    def handle_output(self, context: dg.OutputContext, obj: object) -> None:
+        raise NotImplementedError
+
+    def load_input(self, context: dg.InputContext) -> object:
+        return self._load(self._manager, context)
+
+
+class ValuesThrough(AssetValueLoader):
+    """Loads the assets of a graph outside of any run, through a function that gets their IO manager."""
+
+    def __init__(self, graph: Any, instance: dg.DagsterInstance, load: Load) -> None:
+        super().__init__({key: graph.get(key).assets_def for key in graph.get_all_asset_keys()}, instance)
+        self._load = load
 
     def _ensure_resource_instances_in_cache(self, *args: Any, **kwargs: Any) -> None:
         super()._ensure_resource_instances_in_cache(*args, **kwargs)
         cache: dict[str, Any] = self._resource_instance_cache
         for key, each in cache.items():
-            if isinstance(each, dg.IOManager) and not isinstance(each, self._around):
-                cache[key] = self._around(each)
+            if isinstance(each, dg.IOManager) and not isinstance(each, _Through):
+                cache[key] = _Through(each, self._load)
 
     def __exit__(self, *exc: object) -> None:
         super().__exit__(*exc)  # type: ignore[no-untyped-call]

@@ -8,23 +8,22 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Final
 
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import (
-    asset_name,
-    assets_made,
     inputs_read,
+    name_of,
+    names_concerned,
     outputs_made,
-    require_few,
+    parents_read,
 )
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, location_of
 from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY
 from comity.dagster_bridge.dagster_facts.stores import NO_STORES, Stores
-from comity.node.client import OutputForm, StepForm
+from comity.node.client import StepForm
 from comity.node.client.ticket_tags import ticket_in
 from comity.protocol.identifiers import sha256
 
@@ -71,15 +70,13 @@ def step_facts(
     public = dg.OpExecutionContext(context)
     made = _made(context)
     partitions = tuple(str(key) for key in public.partition_keys) if context.has_partitions else ()
-    require_few(f"step {context.step.key}", len(made), len(partitions))
     graph = context.job_def.asset_layer.asset_graph
-    origins = {origin for key in made for origin in graph.get_ancestor_asset_keys(key)}
-    read = _read(context, made)
+    where, read = f"step {context.step.key}", _read(context, made)
     assets_def = context.assets_def
+    selected = context.dagster_run.asset_selection or context.job_def.asset_layer.selected_asset_keys
     resumes = resumed_runs(context.instance, context.dagster_run)
-    outputs = list(_outputs(context, made, partitions, stores, unseen))
-    names = {key: name_in(context, key) for key in read}
-    inputs = inputs_read(f"step {context.step.key}", graph, context.instance, made, names, partitions)
+    outputs = list(outputs_made(where, graph, made, partitions, stores, unseen))
+    inputs = inputs_read(where, graph, context.instance, made, read, partitions)
     checks = assets_def.check_keys if assets_def is not None else ()
     form = StepForm(
         orchestrator="dagster",
@@ -102,22 +99,15 @@ def step_facts(
     )
     return StepFacts(
         form,
-        origins=frozenset(name_in(context, key) for key in origins | read),
-        run_assets=tuple(sorted(name_in(context, key) for key in _run_assets(context))),
+        origins=names_concerned(graph, made, read)[1],
+        run_assets=tuple(sorted(name_in(context, key) for key in selected)),
     )
 
 
 def assets_concerned(context: StepExecutionContext) -> tuple[frozenset[str], frozenset[str]]:
-    """The assets that a step makes, and every asset that could make it governed. No step is too large for that.
-
-    Raises:
-        ConfigError: a partner's asset has no name.
-    """
+    """As `names_concerned`, for a step."""
     made = _made(context)
-    graph = context.job_def.asset_layer.asset_graph
-    origins = {origin for key in made for origin in graph.get_ancestor_asset_keys(key)}
-    names = frozenset(name_in(context, key) for key in made)
-    return names, names | {name_in(context, key) for key in origins | _read(context, made)}
+    return names_concerned(context.job_def.asset_layer.asset_graph, made, _read(context, made))
 
 
 def _goes_on(context: StepExecutionContext, resumes: Iterable[str]) -> tuple[str, ...]:
@@ -204,7 +194,7 @@ def input_key(context: StepExecutionContext, input_name: str) -> dg.AssetKey | N
 
 def name_in(context: StepExecutionContext, key: dg.AssetKey) -> str:
     """The id of an asset of this step's job."""
-    return asset_name(key, metadata_in(context, key))
+    return name_of(context.job_def.asset_layer.asset_graph, key)
 
 
 def metadata_in(context: StepExecutionContext, key: dg.AssetKey) -> Mapping[str, Any]:
@@ -223,7 +213,6 @@ def _made(context: StepExecutionContext) -> tuple[dg.AssetKey, ...]:
 
 def _read(context: StepExecutionContext, made: Iterable[dg.AssetKey]) -> set[dg.AssetKey]:
     """The asset keys that the unit reads: its inputs, and what its assets depend on."""
-    layer = context.job_def.asset_layer
     own = frozenset(made)
     assets_def = context.assets_def
     read = set(assets_def.keys_by_input_name.values()) if assets_def is not None else set[dg.AssetKey]()
@@ -231,23 +220,4 @@ def _read(context: StepExecutionContext, made: Iterable[dg.AssetKey]) -> set[dg.
     read |= set(named_inputs(context, loaded=True))
     if assets_def is not None and not assets_def.is_materializable:
         read |= set(assets_def.keys)
-    read -= own
-    for key in own:
-        # An asset that depends on itself reads its earlier partitions.
-        read |= {parent for parent in layer.get(key).parent_keys if parent not in own or parent == key}
-    return read
-
-
-def _outputs(
-    context: StepExecutionContext,
-    made: Collection[dg.AssetKey],
-    partitions: tuple[str, ...],
-    stores: Stores,
-    unseen: Collection[str],
-) -> Iterator[OutputForm]:
-    graph = context.job_def.asset_layer.asset_graph
-    return outputs_made(assets_made(graph, made, partial(name_in, context)), partitions, stores, unseen)
-
-
-def _run_assets(context: StepExecutionContext) -> Iterable[dg.AssetKey]:
-    return context.dagster_run.asset_selection or context.job_def.asset_layer.selected_asset_keys
+    return (read - own) | parents_read(context.job_def.asset_layer.asset_graph, own)

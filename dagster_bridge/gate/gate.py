@@ -17,8 +17,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import dagster as dg
+
 from comity.dagster_bridge.dagster_facts.instance import RETRY_ON_FAILURE_TAG, no_retry_tags
-from comity.dagster_bridge.dagster_facts.internals import ComputeWatch, StepExecutionContext, current_step
+from comity.dagster_bridge.dagster_facts.internals import (
+    ComputeWatch,
+    StepExecutionContext,
+    current_step,
+    gate_of,
+    ops_of,
+)
 from comity.dagster_bridge.dagster_facts.purposes import Purposes
 from comity.dagster_bridge.dagster_facts.step_facts import StepFacts, assets_concerned, step_facts
 from comity.dagster_bridge.dagster_facts.stores import NO_STORES, Stores
@@ -59,7 +67,7 @@ from comity.steps.course.asking import (
 )
 from comity.steps.course.errors import DENIED, StepRefused, unavailable
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
-from comity.steps.node_access.governed_assets import read_governed_assets
+from comity.steps.node_access.governed_assets import may_govern, read_governed_assets
 from comity.steps.node_access.node_place import NO_NODE, NodePlace, client_of
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import PREVIEW, authority, is_branch_deployment
@@ -294,8 +302,7 @@ class Gate:
             return step_facts(context, self.options.stores, self.options.unseen)
         except ConfigError as exc:
             with contextlib.suppress(ConfigError):
-                made, concerned = assets_concerned(context)
-                if not self._may_govern(concerned, made):
+                if not may_govern(self.options.home, *assets_concerned(context)):
                     return None
             cause = TermForm("facts_invalid", message=str(exc))
             raise StepRefused(str(exc), [cause]) from exc
@@ -316,7 +323,7 @@ class Gate:
         except (NodeUnreachableError, ConfigError) as exc:
             # A worker has no list of its own. It has waited for the node already, so it does not ask for the list.
             waited = isinstance(exc, NodeUnreachableError) and isinstance(self.options.home, WorkerAccess)
-            if not waited and not self._may_govern(facts.origins | facts.made | facts.read, facts.made):
+            if not waited and not may_govern(self.options.home, facts.made, facts.origins):
                 return None
             what = f"step {where} may be governed and cannot be decided"
             raise unavailable(what, exc) from exc
@@ -338,7 +345,7 @@ class Gate:
                 own.code,
                 origins=facts.origins,
                 unbound=own.unbound,
-                may_govern=self._may_govern,
+                may_govern=partial(may_govern, own.home, ()),
                 data=own.data,
             )
         if answer.outcome == "refuse":
@@ -346,13 +353,6 @@ class Gate:
             tags = no_retry_tags(context.dagster_run, RETRY_ON_FAILURE_TAG, "false")
             context.instance.add_run_tags(context.run_id, tags)
         raise not_permitted(where, answer, self._clock() - began, _RUN_AGAIN)
-
-    def _may_govern(self, assets: frozenset[str], made: frozenset[str] = frozenset()) -> bool:
-        """Whether a policy may cover any of these. Only the node's own list can rule that out."""
-        try:
-            return self.names(assets, made) is not False
-        except ConfigError:
-            return True
 
     def _is_observed(self, facts: StepFacts) -> bool:
         """Whether everything that a step makes is under observation, so that a fault of the node must not stop it."""
@@ -400,6 +400,12 @@ class Gate:
                 while len(self._tickets) > STEPS_MAX:
                     self._tickets.popitem(last=False)
             return self._tickets[named]
+
+
+def options_of(definitions: dg.Definitions) -> GateOptions | None:
+    """The options with which a project is governed; None if it is not."""
+    gates = (gate_of(op) for op in ops_of(definitions))
+    return next((gate.options for gate in gates if isinstance(gate, Gate)), None)
 
 
 def _outcome_of(error: BaseException) -> str:

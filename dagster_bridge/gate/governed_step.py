@@ -23,7 +23,8 @@ from comity.dagster_bridge.gate.withheld_metadata import without_metadata
 from comity.node.client import PermittedOutput, TermForm
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import asset_spelled
-from comity.steps.course.course import PERMITTED, Course
+from comity.steps.course.asking import PERMITTED
+from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, StepRefused, WriteRefused, missing
 from comity.steps.course.versions import NewVersion
 from comity.steps.permits.obligations import withholds

@@ -64,7 +64,7 @@ def copies_metadata(
     given = next((copied.given for copied in copies if copied.given is not None), None)
     if given is not None:
         context.log.warning("Comity: %s", given.in_words())
-        metadata[WILDCARD] = dg.MetadataValue.text(given.publication.pattern)
+        metadata[WILDCARD] = dg.MetadataValue.text(given.pattern)
         metadata[DATA_CLASSES] = dg.MetadataValue.json(list(given.data_classes))
     form = RefusalForm(context.run_id, context.step_context.step.key, [name], "")
     message, causes = tell_not_copied(step.client, form, copies)

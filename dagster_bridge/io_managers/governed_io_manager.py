@@ -45,10 +45,17 @@ from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import NodePlace, client_of, node_place
 from comity.steps.permits.obligations import changes_values, withheld_groups
 from comity.steps.storage.file_system import make_private
-from comity.steps.storage.files import FileError, FileMissingError
-from comity.steps.storage.input_asset import Found, InputAsset
+from comity.steps.storage.input_asset import InputAsset, StoredAsset
 from comity.steps.storage.partner_copies import CopyFailedError
-from comity.steps.storage.port import Measured, Reversibility, Slot
+from comity.steps.storage.port import (
+    FileError,
+    FileMissingError,
+    Found,
+    Measured,
+    Reversibility,
+    Slot,
+    words_of,
+)
 from comity.steps.storage.store import VERSIONS_KEPT, VERSIONS_MAX, Store
 from comity.steps.tables.formats import UnwritableError
 
@@ -251,8 +258,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         asset = _input(store, context)
         (partition,) = partitions_in(context)
         found = asset.find(partition)
-        table: Any = store.parsed(asset, found)
-        return Measured(found.digest, found.size, store.media_type(found), len(table), column_names(table))
+        table: Any = store.parsed(found, partners=asset.partners)
+        return Measured(found.digest, found.size, found.media_type, len(table), column_names(table))
 
     def _store(self) -> Store:
         """The store that the options describe."""
@@ -286,8 +293,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             pickled = PickledValues(instance).read(context) if instance is not None else {}
         left = [each for each in partitions if each not in pickled]
         tables = (
-            (each, store.parsed(asset, found))
-            for each, found in self._found_all(context, reader, store.expecting(asset, left), left)
+            (each, store.parsed(found, partners=asset.partners))
+            for each, found in self._found_all(context, reader, asset, left)
         )
         if len(partitions) > 1 and wanted.is_one:
             several = {**pickled, **dict(tables)}
@@ -301,6 +308,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         self, context: dg.InputContext, reader: Reader, asset: InputAsset[Any], partitions: Sequence[str]
     ) -> Iterator[tuple[str, Found[Any]]]:
         """The version of each partition, verified if the asset is governed."""
+        asset = asset.expecting(partitions) if isinstance(asset, StoredAsset) else asset
         for partition in partitions:
             try:
                 if reader.verifies(asset):
@@ -311,7 +319,9 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             except FileMissingError:
                 if not partition or not (context.definition_metadata or {}).get(MISSING_ALLOWED):
                     raise
-                context.log.warning("Comity: %s is not there yet, and is left out.", asset.words(partition))
+                context.log.warning(
+                    "Comity: %s is not there yet, and is left out.", words_of(asset.name, partition)
+                )
             else:
                 yield partition, found
 

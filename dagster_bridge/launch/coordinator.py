@@ -11,28 +11,25 @@ import base64
 import contextlib
 import logging
 import time
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Mapping, Sequence
 from typing import Any, Final
 
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.instance import (
-    DagsterRun,
-    QueuedRunCoordinator,
+    OPEN,
     RunQueueConfig,
     WorkerStatus,
     ended_among,
     enqueue_again,
     fail,
-    fail_interrupted,
     hold_by_settings,
     last_event_at,
-    open_runs,
-    queued_runs,
-    starting_runs,
+    oldest_runs,
     tell,
     with_hold,
 )
+from comity.dagster_bridge.gate.failures import INTENT, NEEDS
 from comity.dagster_bridge.launch.decision import Decision, Said
 from comity.dagster_bridge.launch.launcher import HANDED, LAUNCH_S_MAX, GovernedRunLauncher
 from comity.dagster_bridge.launch.report import (
@@ -40,9 +37,7 @@ from comity.dagster_bridge.launch.report import (
     HELD,
     HELD_SINCE_TAG,
     HOLD_TAG,
-    INTENT_TAG,
     LAUNCH_TAG,
-    NEEDS_TAG,
     REASON_TAG,
     equal_run_tags,
     hold_tags,
@@ -76,7 +71,7 @@ STARTING_MAX: Final = 256
 """Most starting runs that one look checks for an interrupted launch."""
 
 
-class GovernedRunCoordinator(QueuedRunCoordinator):
+class GovernedRunCoordinator(dg.QueuedRunCoordinator):
     """Dagster's queue, which also holds the runs that wait for a decision. It takes the same configuration."""
 
     holds_governed_runs: Final = True
@@ -121,7 +116,7 @@ class GovernedRunCoordinator(QueuedRunCoordinator):
         if now - self._compared_at >= COMPARE_EVERY_S:
             self._compared_at = now
             self._tell_ended(launcher)
-        for run in starting_runs(self._instance, STARTING_MAX):
+        for run in oldest_runs(self._instance, [dg.DagsterRunStatus.STARTING], {}, STARTING_MAX):
             with _apart(run):
                 self._look_at_starting(launcher, run, now)
 
@@ -154,7 +149,9 @@ class GovernedRunCoordinator(QueuedRunCoordinator):
     # Held runs
 
     def _look_at_held(self, launcher: GovernedRunLauncher, now: float) -> None:
-        runs = queued_runs(self._instance, {HOLD_TAG: HELD}, RUNS_ASKED_MAX, self._cursor)
+        runs = oldest_runs(
+            self._instance, [dg.DagsterRunStatus.QUEUED], {HOLD_TAG: HELD}, RUNS_ASKED_MAX, self._cursor
+        )
         # Each look takes one page, and starts again after the last page, so every held run is looked at.
         self._cursor = runs[-1].run_id if len(runs) == RUNS_ASKED_MAX else None
         if not runs:
@@ -165,7 +162,7 @@ class GovernedRunCoordinator(QueuedRunCoordinator):
                 self._look_at(launcher, run, standings.get(run.run_id), now)
 
     def _look_at(
-        self, launcher: GovernedRunLauncher, run: DagsterRun, standing: RunStanding | None, now: float
+        self, launcher: GovernedRunLauncher, run: dg.DagsterRun, standing: RunStanding | None, now: float
     ) -> None:
         since = time_of(run.tags, HELD_SINCE_TAG, now, NEVER)
         if since == NEVER:
@@ -199,15 +196,15 @@ class GovernedRunCoordinator(QueuedRunCoordinator):
         elif standing.standing != "unknown":
             self._say(run, hold_tags(_decision(run, standing), since))
 
-    def _say(self, run: DagsterRun, tags: Mapping[str, str]) -> None:
+    def _say(self, run: dg.DagsterRun, tags: Mapping[str, str]) -> None:
         """Write tags to a run if they change anything."""
         if any(run.tags.get(key) != value for key, value in tags.items()):
             self._instance.add_run_tags(run.run_id, dict(tags))
 
-    def _goes_first(self, run: DagsterRun) -> str:
+    def _goes_first(self, run: dg.DagsterRun) -> str:
         """The released run with the same intents that has not ended, if there is one: a permit is for one run."""
-        intents = run.tags.get(INTENT_TAG)
-        others = open_runs(self._instance, {INTENT_TAG: intents}, EQUAL_RUNS_MAX) if intents else []
+        intents = run.tags.get(INTENT)
+        others = oldest_runs(self._instance, OPEN, {INTENT: intents}, EQUAL_RUNS_MAX) if intents else []
         going = (
             each.run_id
             for each in others
@@ -216,7 +213,9 @@ class GovernedRunCoordinator(QueuedRunCoordinator):
         )
         return next(going, "")
 
-    def _end_withdrawn(self, launcher: GovernedRunLauncher, run: DagsterRun, standing: RunStanding) -> None:
+    def _end_withdrawn(
+        self, launcher: GovernedRunLauncher, run: dg.DagsterRun, standing: RunStanding
+    ) -> None:
         """End a run whose intent was withdrawn. If it were launched again, all members would be asked again."""
         decision = _decision(run, standing)
         message = "Comity: an intent that this run waits for was withdrawn at the node"
@@ -236,7 +235,7 @@ class GovernedRunCoordinator(QueuedRunCoordinator):
 
     # Interrupted launches
 
-    def _look_at_starting(self, launcher: GovernedRunLauncher, run: DagsterRun, now: float) -> None:
+    def _look_at_starting(self, launcher: GovernedRunLauncher, run: dg.DagsterRun, now: float) -> None:
         """Requeue a run whose launch was interrupted, and end a run that was launched but will not begin."""
         age = now - last_event_at(self._instance, run)
         if age <= LAUNCH_S_MAX:
@@ -248,16 +247,17 @@ class GovernedRunCoordinator(QueuedRunCoordinator):
                 enqueue_again(self._instance, run)
         elif _is_lost(launcher, run, age) and self._is_as_read(run):
             message = "Comity: the run was launched, and no process of it has begun"
-            fail_interrupted(self._instance, run, message)
+            # Dagster may start it again, as configured.
+            self._instance.report_run_failed(run, message)
 
-    def _is_as_read(self, run: DagsterRun) -> bool:
+    def _is_as_read(self, run: dg.DagsterRun) -> bool:
         """Whether a run is unchanged since it was read. Meanwhile it may have been handed over or have begun."""
         current = self._instance.get_run_by_id(run.run_id)
         return current is not None and (current.status, current.tags) == (run.status, run.tags)
 
 
 @contextlib.contextmanager
-def _apart(run: DagsterRun) -> Generator[None]:
+def _apart(run: dg.DagsterRun) -> Generator[None]:
     """Log an error about one run, and go on with the others. A launcher that is not ours may raise anything."""
     try:
         yield
@@ -265,7 +265,7 @@ def _apart(run: DagsterRun) -> Generator[None]:
         log.exception("run %s could not be looked at; it is looked at again", run.run_id)
 
 
-def _is_lost(launcher: GovernedRunLauncher, run: DagsterRun, age: float) -> bool:
+def _is_lost(launcher: GovernedRunLauncher, run: dg.DagsterRun, age: float) -> bool:
     """Whether a run that was handed to the inner launcher `age` seconds ago will never begin."""
     if launcher.supports_check_run_worker_health:
         status = launcher.check_run_worker_health(run).status
@@ -276,7 +276,7 @@ def _is_lost(launcher: GovernedRunLauncher, run: DagsterRun, age: float) -> bool
     return age > launcher.start_max_s
 
 
-def _standings(launcher: GovernedRunLauncher, runs: list[DagsterRun]) -> Mapping[str, RunStanding]:
+def _standings(launcher: GovernedRunLauncher, runs: Sequence[dg.DagsterRun]) -> Mapping[str, RunStanding]:
     """The standing of each run at the node, by run id; empty if the node cannot be asked."""
     try:
         answers = launcher.client().standings(StandingsForm([run.run_id for run in runs]))
@@ -285,7 +285,7 @@ def _standings(launcher: GovernedRunLauncher, runs: list[DagsterRun]) -> Mapping
     return {answer.run: answer for answer in answers}
 
 
-def _is_to_be_launched(run: DagsterRun, standing: RunStanding, since: int, now: float) -> bool:
+def _is_to_be_launched(run: dg.DagsterRun, standing: RunStanding, since: int, now: float) -> bool:
     """Whether a held run leaves the queue: it is decided, more can be asked for now, or its standing is unknown."""
     match standing.standing:
         case "decided":
@@ -299,15 +299,15 @@ def _is_to_be_launched(run: DagsterRun, standing: RunStanding, since: int, now: 
             return _is_due(run, since, now)
 
 
-def _is_due(run: DagsterRun, since: int, now: float) -> bool:
+def _is_due(run: dg.DagsterRun, since: int, now: float) -> bool:
     """Whether a run with unknown standing is launched again. The pauses grow with the time that the run waits."""
     pause = min(max(ASK_AGAIN_S_MIN, (now - since) / 2), ASK_AGAIN_S_MAX)
     return now - time_of(run.tags, ASKED_AT_TAG, now, since) >= pause
 
 
-def _decision(run: DagsterRun, standing: RunStanding | None) -> Decision:
+def _decision(run: dg.DagsterRun, standing: RunStanding | None) -> Decision:
     """The decision about a held run: from the node's answer now, or from the tags that were written at the hold."""
     if standing is not None and standing.steps:
         return Decision("hold", tuple(Said(step, said) for step, said in sorted(standing.steps.items())))
-    said = TermForm(run.tags.get(REASON_TAG, "undecided"), message=run.tags.get(NEEDS_TAG, ""))
+    said = TermForm(run.tags.get(REASON_TAG, "undecided"), message=run.tags.get(NEEDS, ""))
     return Decision("hold", causes=(said,))

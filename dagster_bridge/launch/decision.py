@@ -7,23 +7,22 @@ explanation for people.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
-from comity.node.client import ExplainAnswer, LaunchAnswer, PermittedOutput, StepAnswer, TermForm
+from comity.node.client import ExplainAnswer, LaunchAnswer, StepAnswer, TermForm
+from comity.steps.course.asking import PERMITTED, UNDECIDED
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.dagster_facts.launch_facts import LaunchFacts, Slot, Unit
 
 Word: TypeAlias = Literal["proceed", "narrow", "hold", "refuse"]
 
-_UNDECIDED: Final = frozenset({"defer", "held"})
-_PERMITTED: Final = frozenset({"execute", "restrict"})
-_DECIDING: Final[Mapping[Word, frozenset[str]]] = {
-    "proceed": frozenset({"restrict"}),
-    "narrow": frozenset({"refuse"}),
-    "hold": _UNDECIDED,
-    "refuse": frozenset({"refuse"}),
+_DECIDING: Final[Mapping[Word, tuple[str, ...]]] = {
+    "proceed": ("restrict",),
+    "narrow": ("refuse",),
+    "hold": UNDECIDED,
+    "refuse": ("refuse",),
 }
 """By decision: the answers about units that lead to it."""
 
@@ -55,14 +54,16 @@ class Decision:
         said: the node's answer about each unit.
         causes: reasons against the run as a whole, if no unit states them.
         held_already: a held run that waits for the same, if this run is not to be held beside it.
+        facts: the facts of the run, if the node was asked about them.
     """
 
     word: Word
     said: tuple[Said, ...] = ()
     slots: frozenset[Slot] = frozenset()
     waiting: frozenset[Slot] = frozenset()
-    causes: tuple[TermForm, ...] = field(default=())
+    causes: tuple[TermForm, ...] = ()
     held_already: str = ""
+    facts: LaunchFacts | None = None
 
     @property
     def outcome(self) -> str:
@@ -87,8 +88,12 @@ class Decision:
 
     def needs(self) -> list[TermForm]:
         return _each_once(
-            need for each in self.said if each.answer.outcome in _UNDECIDED for need in each.answer.needs
+            need for each in self.said if each.answer.outcome in UNDECIDED for need in each.answer.needs
         )
+
+
+PROCEED: Final = Decision("proceed")
+"""The decision about a run for which nobody is asked."""
 
 
 def held(cause: TermForm) -> Decision:
@@ -115,9 +120,9 @@ def decide(facts: LaunchFacts, answer: LaunchAnswer) -> Decision:
         for unit in facts.units
         if unit.name in now or unit.name in later
     )
-    if any(each.outcome in _UNDECIDED for each in now.values()):
+    if any(each.outcome in UNDECIDED for each in now.values()):
         return Decision("hold", said, held_already=answer.held_already)
-    everything = frozenset((out.asset, out.partition) for unit in facts.units for out in unit.outputs)
+    everything = {slot for unit in facts.units for slot in unit.slots}
     permitted: set[Slot] = set()
     waiting: set[Slot] = set()
     for unit in facts.units:
@@ -134,17 +139,15 @@ def decide(facts: LaunchFacts, answer: LaunchAnswer) -> Decision:
     return Decision("narrow", said, frozenset(permitted), frozenset(waiting))
 
 
-def _slots(unit: Unit) -> frozenset[Slot]:
-    return frozenset((out.asset, out.partition) for out in unit.outputs)
-
-
 def _permitted(unit: Unit, answer: StepAnswer) -> frozenset[Slot]:
     if answer.outcome == "ungoverned":
-        return _slots(unit)
-    if answer.outcome not in _PERMITTED:
+        return unit.slots
+    if answer.outcome not in PERMITTED:
         return frozenset()
-    listed = {_slot(output) for output in answer.outputs if output.mode in _PERMITTED}
-    return _slots(unit) & listed
+    listed = {
+        (_name(output.asset), output.partition) for output in answer.outputs if output.mode in PERMITTED
+    }
+    return unit.slots & listed
 
 
 def _foreseen(unit: Unit, answer: ExplainAnswer | None, permitted: set[Slot]) -> frozenset[Slot]:
@@ -152,15 +155,8 @@ def _foreseen(unit: Unit, answer: ExplainAnswer | None, permitted: set[Slot]) ->
 
     They are worth it if the unit's inputs can be made, and the unit is not refused already.
     """
-    if not unit.inside <= permitted:
-        return frozenset()
-    if answer is not None and answer.outcome == "refuse":
-        return frozenset()
-    return _slots(unit)
-
-
-def _slot(output: PermittedOutput) -> Slot:
-    return _name(output.asset), output.partition
+    is_refused = answer is not None and answer.outcome == "refuse"
+    return unit.slots if unit.inside <= permitted and not is_refused else frozenset()
 
 
 def _name(asset: str) -> str:

@@ -10,7 +10,7 @@ import contextlib
 import secrets
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -18,12 +18,9 @@ import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.gate_facts import GateFacts, SeveralGatesError, gate_facts
 from comity.dagster_bridge.dagster_facts.instance import (
-    ANY_CONFIG,
     CheckRunHealthResult,
     ConfigurableClass,
     ConfigurableClassData,
-    DagsterRun,
-    Field,
     LaunchRunContext,
     ResumeRunContext,
     RunLauncher,
@@ -33,14 +30,14 @@ from comity.dagster_bridge.dagster_facts.instance import (
     going_runs,
     inner_launcher,
     retry_tags,
-    shape,
     tell,
 )
 from comity.dagster_bridge.dagster_facts.internals import location_of
 from comity.dagster_bridge.dagster_facts.launch_facts import LaunchFacts, assets_concerned, launch_facts
 from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY, Purposes
 from comity.dagster_bridge.dagster_facts.step_facts import configuration_of, continued_run, resumed_runs
-from comity.dagster_bridge.launch.decision import Decision, decide, held, refused
+from comity.dagster_bridge.gate.failures import OUTCOME
+from comity.dagster_bridge.launch.decision import PROCEED, Decision, decide, held, refused
 from comity.dagster_bridge.launch.narrowing import create_parts, parts_of
 from comity.dagster_bridge.launch.report import (
     ASKED_AT_TAG,
@@ -48,7 +45,6 @@ from comity.dagster_bridge.launch.report import (
     HOLD_TAG,
     LAUNCH_TAG,
     NARROWED_TAG,
-    OUTCOME_TAG,
     PERMITTED,
     REASON_TAG,
     RELEASED,
@@ -77,18 +73,12 @@ from comity.node.client import (
 from comity.node.client.connections import HOME_VARIABLE
 from comity.node.client.ticket_tags import ticket_in
 from comity.protocol.errors import ConfigError
-from comity.steps.node_access.governed_assets import read_governed_assets
-from comity.steps.node_access.node_place import (
-    NO_NODE,
-    NodePlace,
-    client_of,
-    node_place,
-)
+from comity.steps.node_access.governed_assets import may_govern, read_governed_assets
+from comity.steps.node_access.node_place import NO_NODE, NodePlace, client_of, node_place
 from comity.steps.node_access.preview_choice import authority
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.dagster_facts.instance import Workspace
-    from comity.dagster_bridge.dagster_facts.internals import AssetGraph
 
 ASK_WAIT_S: Final = 4.0
 """How long a launch waits for decisions. Members that are online have voted by then. If votes are missing, the run is
@@ -123,15 +113,6 @@ _RETRY_TAG: Final = "dagster/retry_number"
 """Dagster's own, on the re-executions that its daemon starts."""
 
 _INNER: Final[Mapping[str, Any]] = {"module": "dagster", "class": "DefaultRunLauncher", "config": {}}
-
-
-@dataclass(frozen=True, slots=True)
-class _Asked:
-    """The decision about a launch, with the facts and the graph that narrowing the run needs again."""
-
-    decision: Decision
-    facts: LaunchFacts | None = None
-    graph: AssetGraph | None = None
 
 
 class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
@@ -174,19 +155,19 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
     @classmethod
     def config_type(cls) -> Any:
         inner = {
-            "module": Field(str, description="Module of the launcher of what is permitted."),
-            "class": Field(str, description="Its class."),
-            "config": Field(ANY_CONFIG, is_required=False, description="Its configuration."),
+            "module": dg.Field(str, description="Module of the launcher of what is permitted."),
+            "class": dg.Field(str, description="Its class."),
+            "config": dg.Field(dg.Permissive(), is_required=False, description="Its configuration."),  # type: ignore[no-untyped-call]
         }
         return {
-            "inner": Field(shape(inner), is_required=False, default_value=dict(_INNER)),
-            "home": Field(
+            "inner": dg.Field(dg.Shape(inner), is_required=False, default_value=dict(_INNER)),  # type: ignore[no-untyped-call]
+            "home": dg.Field(
                 dg.StringSource, is_required=False, description=f"Home of the node, if not {HOME_VARIABLE}."
             ),
-            "hold_max_s": Field(
+            "hold_max_s": dg.Field(
                 dg.IntSource, is_required=False, description="Seconds that a run may be held. A week."
             ),
-            "start_max_s": Field(
+            "start_max_s": dg.Field(
                 dg.IntSource,
                 is_required=False,
                 description="Seconds in which a launched run begins. Ten minutes.",
@@ -223,10 +204,6 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             raise AttributeError(name)
         return getattr(self._inner, name)
 
-    @property
-    def inner(self) -> RunLauncher[Any]:
-        return self._inner
-
     def register_instance(self, instance: Any) -> None:
         super().register_instance(instance)
         self._inner.register_instance(instance)
@@ -244,12 +221,12 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
     def supports_check_run_worker_health(self) -> bool:
         return self._inner.supports_check_run_worker_health
 
-    def check_run_worker_health(self, run: DagsterRun) -> CheckRunHealthResult:
+    def check_run_worker_health(self, run: dg.DagsterRun) -> CheckRunHealthResult:
         return self._inner.check_run_worker_health(run)
 
     def get_run_worker_debug_info(
         self,
-        run: DagsterRun,
+        run: dg.DagsterRun,
         include_container_logs: bool | None = True,  # noqa: FBT001, FBT002  as Dagster has it
     ) -> str | None:
         return self._inner.get_run_worker_debug_info(run, include_container_logs=include_container_logs)
@@ -289,8 +266,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         instance = self._instance
         mark = f"{DECIDING} {secrets.token_hex(8)}"
         instance.add_run_tags(run.run_id, {LAUNCH_TAG: mark})
-        asked = self._ask(run, context.workspace)
-        decision = asked.decision
+        decision = self._ask(run, context.workspace)
         current = instance.get_run_by_id(run.run_id)
         if current is None or current.status != dg.DagsterRunStatus.STARTING:
             # It was cancelled while the members voted.
@@ -305,64 +281,53 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         match decision.word:
             case "proceed":
                 self._proceed(context, current, decision)
-            case "narrow" if asked.facts is not None and asked.graph is not None and context.workspace:
-                self._narrow(current, context.workspace, decision, asked.facts, asked.graph)
+            case "narrow" if decision.facts is not None and context.workspace:
+                self._narrow(current, context.workspace, decision, decision.facts)
             case "hold":
                 self._hold(current, decision)
             case _:
-                self._refuse(current, decision, asked.facts)
+                self._refuse(current, decision)
 
-    def _ask(self, run: DagsterRun, workspace: Workspace | None) -> _Asked:
+    def _ask(self, run: dg.DagsterRun, workspace: Workspace | None) -> Decision:
         described = described_by(run, workspace)
         if described is None:
-            return _Asked(Decision("proceed"))
+            return PROCEED
         graph, metadata = described
         try:
             gate = gate_facts(metadata)
-            if gate is None:
-                facts = launch_facts(run, graph, self._instance)
-            else:
-                facts = launch_facts(run, graph, self._instance, gate.stores, frozenset(gate.unseen))
+            stores, unseen = (
+                (gate.stores, frozenset(gate.unseen)) if gate is not None else ({}, frozenset[str]())
+            )
+            facts = launch_facts(run, graph, self._instance, stores, unseen)
         except SeveralGatesError:
             # Each step knows its own gate, so the steps ask.
-            return _Asked(Decision("proceed"))
+            return PROCEED
         except (ConfigError, dg.DagsterError) as exc:
             # A partition does not exist, a partner's asset has no name, or the run is too large for one intent.
-            if not self._may_govern(run, graph):
-                return _Asked(Decision("proceed"))
-            return _Asked(refused(TermForm("facts_invalid", message=_one_line(exc))))
-        if facts is None:
-            return _Asked(Decision("proceed"))
-        return self._ask_for(run, gate, facts, graph)
+            with contextlib.suppress(ConfigError):
+                if not may_govern(self.place(), *assets_concerned(run, graph, self._instance)):
+                    return PROCEED
+            return refused(TermForm("facts_invalid", message=_one_line(exc)))
+        return PROCEED if facts is None else self._ask_for(run, gate, facts)
 
-    def _may_govern(self, run: DagsterRun, graph: AssetGraph) -> bool:
-        """Whether a policy may cover a run. Only the node's own list can rule that out."""
-        try:
-            governed = read_governed_assets(self.place())
-            return governed is None or governed.concerns(*assets_concerned(run, graph, self._instance))
-        except ConfigError:
-            return True
-
-    def _ask_for(
-        self, run: DagsterRun, gate: GateFacts | None, facts: LaunchFacts, graph: AssetGraph
-    ) -> _Asked:
+    def _ask_for(self, run: dg.DagsterRun, gate: GateFacts | None, facts: LaunchFacts) -> Decision:
         try:
             governed = read_governed_assets(self.place())
         except ConfigError as exc:
-            return _Asked(held(TermForm("config_wrong", message=str(exc))))
-        made = (output.asset for unit in facts.units for output in unit.outputs)
-        if governed is not None and not governed.concerns(made, facts.concerned):
-            return _Asked(Decision("proceed"))
+            return held(TermForm("config_wrong", message=str(exc)))
+        if governed is not None and not governed.concerns(facts.made, facts.origins):
+            return PROCEED
         if gate is None and governed is None:
-            message = "the node has not said yet what is governed"
-            return _Asked(held(TermForm("governed_list_missing", message=message)))
+            return held(
+                TermForm("governed_list_missing", message="the node has not said yet what is governed")
+            )
         if gate is None:
             message = "definitions that make governed assets are passed through govern(): these are not"
-            return _Asked(refused(TermForm("definitions_not_governed", message=message)))
+            return refused(TermForm("definitions_not_governed", message=message))
         if gate.asks_at_step:
-            return _Asked(Decision("proceed"))
+            return PROCEED
         form = _form_of(self._instance, run, gate, facts, holds=self._holds())
-        return _Asked(self._decided(form, facts), facts, graph)
+        return replace(self._decided(form, facts), facts=facts)
 
     def _decided(self, form: LaunchForm, facts: LaunchFacts) -> Decision:
         try:
@@ -378,9 +343,9 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         except ConfigError as exc:
             return held(TermForm("config_wrong", message=str(exc)))
 
-    def _proceed(self, context: LaunchRunContext, run: DagsterRun, decision: Decision) -> None:
+    def _proceed(self, context: LaunchRunContext, run: dg.DagsterRun, decision: Decision) -> None:
         tags = {LAUNCH_TAG: HANDED} | over_tags(run.tags) | retry_tags(self._instance, run)
-        if REASON_TAG in run.tags or OUTCOME_TAG in run.tags:
+        if REASON_TAG in run.tags or OUTCOME in run.tags:
             # They are from a hold that is over, or Dagster copied them from the run that this one repeats.
             tags |= decided_tags(decision) | {REASON_TAG: PERMITTED}
         if decision.said:
@@ -403,7 +368,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         with contextlib.suppress(NodeError, ConfigError):
             self.client().end_run(EndedRunForm(run_id))
 
-    def _hold(self, run: DagsterRun, decision: Decision) -> None:
+    def _hold(self, run: dg.DagsterRun, decision: Decision) -> None:
         if not self._holds():
             self._end(run, decision, f"{words_of(decision)}. Launch it again when that has arrived")
             return
@@ -420,7 +385,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         self._instance.add_run_tags(run.run_id, hold_tags(decision, since) | {ASKED_AT_TAG: time_text(now)})
         enqueue_again(self._instance, run)
 
-    def _leave_to(self, run: DagsterRun, decision: Decision, other: DagsterRun) -> None:
+    def _leave_to(self, run: dg.DagsterRun, decision: Decision, other: dg.DagsterRun) -> None:
         """End a run that nobody started by hand, because another held run already waits for the same."""
         message = (
             f"Comity: run {other.run_id} is held for the same, and makes it; this one is not held beside it"
@@ -432,34 +397,29 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
         tell(self._instance, run, message, metadata | link, type(self))
         self._instance.report_run_canceled(run, message)
 
-    def _refuse(self, run: DagsterRun, decision: Decision, facts: LaunchFacts | None) -> None:
+    def _refuse(self, run: dg.DagsterRun, decision: Decision) -> None:
         if not any(each.intent for each in decision.said):
             # `comity why` knows the causes only from here.
-            made = {output.asset for unit in facts.units for output in unit.outputs} if facts else set[str]()
+            made = decision.facts.made if decision.facts is not None else ()
             codes = [each.code for each in decision.terms()]
             with contextlib.suppress(NodeError, ConfigError):
                 self.client().refused(RefusalForm(run.run_id, "", sorted(made), words_of(decision), codes))
         self._end(run, decision, words_of(decision))
 
-    def _end(self, run: DagsterRun, decision: Decision, message: str) -> None:
+    def _end(self, run: dg.DagsterRun, decision: Decision, message: str) -> None:
         self._instance.add_run_tags(run.run_id, over_tags(run.tags) | decided_tags(decision))
         self._tell(run, decision)
         fail(self._instance, run, message)
 
     def _narrow(
-        self,
-        run: DagsterRun,
-        workspace: Workspace,
-        decision: Decision,
-        facts: LaunchFacts,
-        graph: AssetGraph,
+        self, run: dg.DagsterRun, workspace: Workspace, decision: Decision, facts: LaunchFacts
     ) -> None:
         """End a run, and launch the permitted part of it in runs that are linked to it.
 
         Outputs that only wait for something move to separate runs, which are held.
         """
-        parts = parts_of(facts, graph, decision.slots)
-        waiting = parts_of(facts, graph, decision.waiting)
+        parts = parts_of(facts, decision.slots)
+        waiting = parts_of(facts, decision.waiting)
         created = create_parts(self._instance, run, workspace, (*parts, *waiting))
         if not created:
             apart = "" if (*parts, *waiting) else f". {ONLY_TOGETHER}"
@@ -483,7 +443,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
             run, f"{words_of(decision)}. {_who_goes_on(created[: len(parts)], created[len(parts) :])}"
         )
 
-    def _tell(self, run: DagsterRun, decision: Decision, more: Mapping[str, Any] | None = None) -> None:
+    def _tell(self, run: dg.DagsterRun, decision: Decision, more: Mapping[str, Any] | None = None) -> None:
         tell(self._instance, run, words_of(decision), table_of(decision) | dict(more or {}), type(self))
 
 
@@ -496,7 +456,7 @@ def _who_goes_on(permitted: list[str], waiting: list[str]) -> str:
 
 
 def _form_of(
-    instance: dg.DagsterInstance, run: DagsterRun, gate: GateFacts, facts: LaunchFacts, *, holds: bool
+    instance: dg.DagsterInstance, run: dg.DagsterRun, gate: GateFacts, facts: LaunchFacts, *, holds: bool
 ) -> LaunchForm:
     """Make the launch request to the node for a run."""
     credential, ticket = authority(gate.credential, ticket_in(run.tags))
@@ -524,7 +484,7 @@ def _form_of(
     )
 
 
-def _is_recurring(run: DagsterRun) -> bool:
+def _is_recurring(run: dg.DagsterRun) -> bool:
     """Whether nobody started a run by hand.
 
     Dagster copies a schedule's tags to a re-execution that a person starts, so the tags alone do not say it.

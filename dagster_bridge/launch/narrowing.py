@@ -18,10 +18,10 @@ import dagster as dg
 from comity.dagster_bridge.dagster_facts.instance import (
     ASSET_PARTITION_RANGE_END_TAG,
     ASSET_PARTITION_RANGE_START_TAG,
-    DagsterRun,
     create_run,
     planned_job,
 )
+from comity.dagster_bridge.dagster_facts.launch_facts import partitions_among
 from comity.dagster_bridge.dagster_facts.purposes import PURPOSE_KEY
 from comity.dagster_bridge.dagster_facts.step_facts import CONTINUES_TAG, continued_run
 from comity.node.client import continuation_of
@@ -48,7 +48,7 @@ class Part:
     last: str = ""
 
 
-def parts_of(facts: LaunchFacts, graph: AssetGraph, slots: frozenset[Slot]) -> tuple[Part, ...]:
+def parts_of(facts: LaunchFacts, slots: frozenset[Slot]) -> tuple[Part, ...]:
     """Split slots into parts, each of which can be one run.
 
     Assets that Dagster makes only together stay together or are left out. Consecutive partitions with the same assets
@@ -58,24 +58,15 @@ def parts_of(facts: LaunchFacts, graph: AssetGraph, slots: frozenset[Slot]) -> t
     found: list[tuple[str, frozenset[dg.AssetKey]]] = []
     for partition in facts.partitions or ("",):
         wanted = {key for name, key in keys.items() if (name, partition) in slots or (name, "") in slots}
-        found.append((partition, _whole_sets(wanted, graph, frozenset(keys.values()))))
-    several = isinstance(_partitioned(graph, keys.values()), dg.MultiPartitionsDefinition)
+        found.append((partition, _whole_sets(wanted, facts.graph, frozenset(keys.values()))))
+    several = isinstance(partitions_among(facts.graph, keys.values()), dg.MultiPartitionsDefinition)
     return tuple(_ranges(found, several=several))
-
-
-def _partitioned(graph: AssetGraph, keys: Iterable[dg.AssetKey]) -> dg.PartitionsDefinition[Any] | None:
-    """The partitions of a run's assets. All partitioned assets of a run have the same partitions."""
-    return next((found for key in keys if (found := graph.get(key).partitions_def) is not None), None)
 
 
 def _whole_sets(
     wanted: set[dg.AssetKey], graph: AssetGraph, made: frozenset[dg.AssetKey]
 ) -> frozenset[dg.AssetKey]:
-    left = set(wanted)
-    for key in wanted:
-        if not graph.get(key).execution_set_asset_keys & made <= wanted:
-            left.discard(key)
-    return frozenset(left)
+    return frozenset(key for key in wanted if graph.get(key).execution_set_asset_keys & made <= wanted)
 
 
 def _ranges(found: Iterable[tuple[str, frozenset[dg.AssetKey]]], *, several: bool) -> Iterator[Part]:
@@ -99,13 +90,13 @@ def _products(partitions: Iterable[str]) -> list[tuple[str, str]]:
     return found
 
 
-def first_of(run: DagsterRun) -> str:
+def first_of(run: dg.DagsterRun) -> str:
     """The run that a run replaces; its own id if it replaces none."""
     return continued_run(run) or run.run_id
 
 
 def create_parts(
-    instance: dg.DagsterInstance, run: DagsterRun, workspace: Workspace, parts: Iterable[Part]
+    instance: dg.DagsterInstance, run: dg.DagsterRun, workspace: Workspace, parts: Iterable[Part]
 ) -> list[str]:
     """Create the runs that replace a run, or find the ones that were created before. They are not submitted yet.
 
@@ -130,7 +121,7 @@ def create_parts(
     return created
 
 
-def _tags(run: DagsterRun, part: Part, graph: AssetGraph) -> dict[str, Any]:
+def _tags(run: dg.DagsterRun, part: Part, graph: AssetGraph) -> dict[str, Any]:
     """The tags of a replacing run: those of the run before it, without Comity's tags about that run."""
     kept = {
         key: value
@@ -141,7 +132,7 @@ def _tags(run: DagsterRun, part: Part, graph: AssetGraph) -> dict[str, Any]:
     if part.first and part.first == part.last:
         kept.pop(ASSET_PARTITION_RANGE_START_TAG, None)
         kept.pop(ASSET_PARTITION_RANGE_END_TAG, None)
-        definition = _partitioned(graph, part.keys)
+        definition = partitions_among(graph, part.keys)
         # With several dimensions, a step reads its key in each dimension from a separate tag.
         kept |= definition.get_tags_for_partition_key(part.first) if definition is not None else {}
     elif part.first:

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, Final
+from itertools import zip_longest
+from typing import Any, Final, TypeAlias
 
 import dagster as dg
 
-from comity.dagster_bridge.gate.failures import CAUSES, INTENT, NEEDS, OUTCOME, Metadata, term_values
+from comity.dagster_bridge.gate.failures import CAUSES, INTENT, NEEDS, OUTCOME, VOTES, Metadata, term_values
 from comity.dagster_bridge.launch.decision import Decision, Said
-from comity.node.client import ExplainAnswer, StepAnswer, TermForm
+from comity.node.client import ExplainAnswer, StepAnswer
+from comity.steps.course.asking import UNDECIDED
 
 HOLD_TAG: Final = "comity/hold"
 HELD: Final = "held"
@@ -25,10 +27,7 @@ ASKED_AT_TAG: Final = "comity/asked_at"
 PERMITTED: Final = "permitted"
 NO_NEEDS: Final = "nothing any more"
 NOT_HELD: Final = "not held any more"
-OUTCOME_TAG: Final = "comity/outcome"
 REASON_TAG: Final = "comity/reason"
-NEEDS_TAG: Final = "comity/needs"
-INTENT_TAG: Final = "comity/intent"
 LAUNCH_TAG: Final = "comity/launch"
 """How far the launch of a run is. If the launching process ends in the middle, this tag says how to go on."""
 NARROWED_TAG: Final = "comity/narrowed_to"
@@ -37,9 +36,7 @@ NARROWED_TAG: Final = "comity/narrowed_to"
 EQUAL_RUN_TAG: Final = "comity/equal_run"
 """The run that asks for the same and goes first."""
 
-_WAY_COLUMNS: Final = ("step", "way", "taken", "foreseen", "because")
-_CAUSE_COLUMNS: Final = ("step", "outcome", "code", "rule", "meaning")
-
+_Row: TypeAlias = tuple[str, ...]
 CLOCKS_DIFFER_S: Final = 60
 """How far the clocks of two machines may differ, such as those of a daemon and a webserver."""
 _TIME: Final = "%Y-%m-%dT%H:%M:%SZ"
@@ -76,23 +73,23 @@ def time_of(tags: Mapping[str, str], tag: str, now: float, otherwise: int) -> in
 
 def hold_tags(decision: Decision, since: int) -> dict[str, str]:
     """Tags of a run that waits. `since`: seconds since 1970."""
-    needs = [*_declined(decision), *(_words(term) for term in decision.needs())]
+    needs = [*_declined(decision), *(term.in_words() for term in decision.needs())]
     causes = decision.terms()
     intents = sorted({each.intent for each in decision.said if _waits(each)})
     return {
         HOLD_TAG: HELD,
         HELD_SINCE_TAG: time_text(since),
-        OUTCOME_TAG: "defer",
+        OUTCOME: "defer",
         REASON_TAG: _cut(", ".join(dict.fromkeys(term.code for term in causes)) or "undecided"),
-        NEEDS_TAG: _cut("; ".join(needs) or "; ".join(_words(term) for term in causes)),
-        INTENT_TAG: _cut(", ".join(intents)),
+        NEEDS: _cut("; ".join(needs) or "; ".join(term.in_words() for term in causes)),
+        INTENT: _cut(", ".join(intents)),
     }
 
 
 def _declined(decision: Decision) -> list[str]:
     """List the declined approvals that a run waits for, with reason and advice. A queued run shows no log."""
     said = [
-        f"{_words(cause)} (change what is asked for, or take it back: comity intent withdraw {each.intent})"
+        f"{cause.in_words()} (change what is asked for, or take it back: comity intent withdraw {each.intent})"
         for each in decision.said
         if isinstance(each.answer, StepAnswer) and _waits(each)
         for cause in each.answer.declined
@@ -102,7 +99,7 @@ def _declined(decision: Decision) -> list[str]:
 
 def released_tags() -> dict[str, str]:
     """Tags of a run that leaves the hold. If it is held again, its waiting time still counts from the first hold."""
-    return {HOLD_TAG: RELEASED, NEEDS_TAG: NO_NEEDS}
+    return {HOLD_TAG: RELEASED, NEEDS: NO_NEEDS}
 
 
 def over_tags(tags: Mapping[str, str]) -> dict[str, str]:
@@ -112,7 +109,7 @@ def over_tags(tags: Mapping[str, str]) -> dict[str, str]:
 
 def equal_run_tags(other: str, message: str) -> dict[str, str]:
     """Tags of a run that leaves the work to another run with the same request."""
-    return {OUTCOME_TAG: "defer", REASON_TAG: "equal_run", NEEDS_TAG: _cut(message), EQUAL_RUN_TAG: other}
+    return {OUTCOME: "defer", REASON_TAG: "equal_run", NEEDS: _cut(message), EQUAL_RUN_TAG: other}
 
 
 def runs_named(runs: Sequence[str]) -> str:
@@ -123,7 +120,7 @@ def runs_named(runs: Sequence[str]) -> str:
 
 def decided_tags(decision: Decision) -> dict[str, str]:
     """Tags of a run whose decision is known."""
-    said = {OUTCOME_TAG: decision.outcome}
+    said = {OUTCOME: decision.outcome}
     causes = decision.terms()
     if causes and decision.outcome in ("restrict", "refuse"):
         said[REASON_TAG] = _cut(", ".join(dict.fromkeys(term.code for term in causes)))
@@ -132,8 +129,8 @@ def decided_tags(decision: Decision) -> dict[str, str]:
 
 def words_of(decision: Decision) -> str:
     """The decision about a run, in one sentence."""
-    causes = "; ".join(_words(term) for term in decision.terms()[:8])
-    needs = "; ".join(_words(term) for term in decision.needs()[:8])
+    causes = "; ".join(term.in_words() for term in decision.terms()[:8])
+    needs = "; ".join(term.in_words() for term in decision.needs()[:8])
     match decision.word:
         case "proceed":
             return "Comity: permitted"
@@ -153,71 +150,56 @@ def table_of(decision: Decision) -> Metadata:
         NEEDS: dg.MetadataValue.json(term_values(decision.needs())),
         INTENT: dg.MetadataValue.json({each.unit: each.intent for each in decision.said if each.intent}),
     }
-    votes = list(_votes(decision.said))
-    if votes:
-        metadata["comity/votes"] = _table(("step", "member", "vote"), votes)
-    ways = list(_ways(decision.said))
-    if ways:
-        metadata["comity/ways"] = _table(_WAY_COLUMNS, ways)
-    causes = list(_causes(decision))
-    if causes:
-        metadata["comity/table"] = _table(_CAUSE_COLUMNS, causes)
+    for key, columns, rows in (
+        (VOTES, ("step", "member", "vote"), list(_votes(decision.said))),
+        ("comity/ways", ("step", "way", "taken", "foreseen", "because"), list(_ways(decision.said))),
+        ("comity/table", ("step", "outcome", "code", "rule", "meaning"), list(_causes(decision))),
+    ):
+        if rows:
+            metadata[key] = _table(columns, rows)
     return metadata
 
 
-def _votes(said: Iterable[Said]) -> Iterable[dict[str, str]]:
+def _votes(said: Iterable[Said]) -> Iterable[_Row]:
     for each in said:
-        if isinstance(each.answer, ExplainAnswer):
-            continue
-        for member, vote in sorted(each.answer.votes.items()):
-            yield {"step": each.unit, "member": member, "vote": vote}
+        if not isinstance(each.answer, ExplainAnswer):
+            yield from ((each.unit, member, vote) for member, vote in sorted(each.answer.votes.items()))
 
 
-def _ways(said: Iterable[Said]) -> Iterable[dict[str, str]]:
+def _ways(said: Iterable[Said]) -> Iterable[_Row]:
     """Yield a row for each way that was considered for each step, with the reason why the way was or was not taken."""
     for each in said:
         for way in each.answer.ways:
-            because = each.answer.way_reason if way.chosen else "; ".join(_words(term) for term in way.causes)
-            row = (each.unit, way.way, "yes" if way.chosen else "", way.outcome, because)
-            yield dict(zip(_WAY_COLUMNS, row, strict=True))
+            because = (
+                each.answer.way_reason if way.chosen else "; ".join(term.in_words() for term in way.causes)
+            )
+            yield each.unit, way.way, "yes" if way.chosen else "", way.outcome, because
 
 
-def _causes(decision: Decision) -> Iterable[dict[str, str]]:
+def _causes(decision: Decision) -> Iterable[_Row]:
     for term in decision.causes:
-        yield _row("", decision.outcome, term)
+        yield "", decision.outcome, term.code, term.rule, term.in_words()
     for each in decision.said:
         outcome = f"{each.answer.outcome} (foreseen)" if each.foreseen else each.answer.outcome
         terms = [*each.answer.causes, *(t for t in each.answer.needs if t not in each.answer.causes)]
         for term in terms:
-            yield _row(each.unit, outcome, term)
+            yield each.unit, outcome, term.code, term.rule, term.in_words()
         if not terms:
-            yield _row(each.unit, outcome, None)
+            yield each.unit, outcome
 
 
-def _row(step: str, outcome: str, term: TermForm | None) -> dict[str, str]:
-    said = ("", "", "") if term is None else (term.code, term.rule, _words(term))
-    return dict(zip(_CAUSE_COLUMNS, (step, outcome, *said), strict=True))
-
-
-def _table(columns: tuple[str, ...], rows: list[dict[str, str]]) -> dg.MetadataValue[Any]:
-    shown = rows[:ROWS_MAX]
-    if len(rows) > ROWS_MAX:
-        shown.append(dict.fromkeys(columns, "") | {columns[0]: f"and {len(rows) - ROWS_MAX} more"})
-    records = [dg.TableRecord(dict(row)) for row in shown]
+def _table(columns: _Row, rows: list[_Row]) -> dg.MetadataValue[Any]:
+    """A table for the log. A row may lack its last cells."""
+    more: list[_Row] = [(f"and {len(rows) - ROWS_MAX} more",)] if len(rows) > ROWS_MAX else []
+    records = [
+        dg.TableRecord(dict(zip_longest(columns, row, fillvalue=""))) for row in rows[:ROWS_MAX] + more
+    ]
     schema = dg.TableSchema([dg.TableColumn(name, "string") for name in columns])
     return dg.MetadataValue.table(records, schema)
 
 
 def _waits(each: Said) -> bool:
-    return bool(each.intent) and each.answer.outcome in ("defer", "held")
-
-
-def _words(term: TermForm) -> str:
-    if term.message:
-        return term.message
-    inside: Mapping[str, object] = term.parameters
-    listed = ", ".join(f"{name}={value}" for name, value in sorted(inside.items()))
-    return f"{term.code}({listed})" if listed else term.code
+    return bool(each.intent) and each.answer.outcome in UNDECIDED
 
 
 def _cut(text: str) -> str:

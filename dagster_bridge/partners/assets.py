@@ -27,7 +27,8 @@ from comity.steps.node_access.node_place import NodePlace, client_of, is_local, 
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.storage.exchange import EVERYBODY, Exchange
 from comity.steps.storage.file_names import slot_of_file
-from comity.steps.storage.files import FileError
+from comity.steps.storage.files import read_file
+from comity.steps.storage.port import FileError
 from comity.steps.storage.shared_locations import Locations, Shared, shared_locations
 from comity.steps.tables.formats import FORMATS
 
@@ -225,16 +226,7 @@ def _show(
             sidecar = exchange.sidecar(name)
             if sidecar is not None:
                 encoded = base64.b64encode(sidecar).decode("ascii")
-                client.read(
-                    ReadForm(
-                        intent="",
-                        asset=asset,
-                        partition=partition,
-                        digest=_NO_DIGEST,
-                        size=0,
-                        sidecar=encoded,
-                    )
-                )
+                client.read(ReadForm("", asset, _NO_DIGEST, 0, partition, sidecar=encoded))
         except NodeUnreachableError:
             raise
         except (NodeError, FileError) as exc:
@@ -326,13 +318,9 @@ def _read_cache(home: NodePlace | None, name: str, kind: type[T]) -> T | None:
     if not isinstance(home, Path):
         return None
     try:
-        with (home / name).open("rb") as file:
-            data = file.read(CACHE_BYTES_MAX + 1)
-    except OSError:
-        return None
-    try:
-        return msgspec.json.decode(data, type=kind) if len(data) <= CACHE_BYTES_MAX else None
-    except (msgspec.DecodeError, RecursionError):
+        found = read_file(home / name, CACHE_BYTES_MAX)
+        return msgspec.json.decode(found.data, type=kind) if found is not None else None
+    except (FileError, msgspec.DecodeError, RecursionError):
         return None
 
 

@@ -9,9 +9,8 @@ import contextlib
 import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias, cast
 
 from comity.node.client import ReadAnswer
 from comity.node.client.runner_forms import Opened
@@ -23,23 +22,22 @@ from comity.steps.storage.duckdb_storage import DuckDBStorage
 from comity.steps.storage.duckdb_versions import rows_of
 from comity.steps.storage.exchange import name_of
 from comity.steps.storage.files import (
-    SIDECAR_BYTES_MAX,
+    APART_FOLDER,
     SIDECAR_ENDING,
     AssetFolder,
-    FileError,
+    actuation_beside,
     read_file,
     read_own,
 )
-from comity.steps.storage.generations import made_in
 from comity.steps.storage.large_files import LargeFile, ReadFile
-from comity.steps.storage.port import Slot
+from comity.steps.storage.port import FileError, Measured, Slot
 from comity.steps.storage.unpromoted import is_kept_apart
 from comity.steps.tables.arrow import ReadBounds, Table, pa, parse_table, written_table
 from comity.steps.tables.csv_cells import as_moments, quoted_in
 from comity.steps.tables.data_frames import of_pandas
+from comity.steps.tables.digest import TableDigest
 from comity.steps.tables.duckdb_types import marked_as, quoted
 from comity.steps.tables.formats import FORMATS, UnhashableError
-from comity.steps.tables.kept_types import typed
 from comity.steps.tables.pandas_types import ARROW_ERRORS
 from comity.steps.tables.parquet_batches import ParquetTable
 
@@ -69,6 +67,9 @@ class Wanted:
     @property
     def path(self) -> tuple[str, ...]:
         return tuple(assets_as_written(self.table.path).split("/"))
+
+    def admits(self, content: Measured | TableDigest | ReadFile | LargeFile) -> bool:
+        return self.check(content.digest, content.size).admitted
 
 
 class Source(Protocol):
@@ -118,13 +119,11 @@ class _Folder:
     def _search(self) -> None:
         self._files = {}
         for folder, folders, names in os.walk(self._root):
-            folders[:] = [name for name in folders if name == ".apart" or not name.startswith(".")]
-            for path in (Path(folder, name) for name in names if name.endswith(SIDECAR_ENDING)):
-                with contextlib.suppress(FileError):
-                    beside = read_file(path, SIDECAR_BYTES_MAX)
-                    if beside is not None and (made := made_in(beside.data)) is not None:
-                        file = path.with_name(path.name.removesuffix(SIDECAR_ENDING))
-                        self._files.setdefault((made[1].asset, made[1].partition), []).append(file)
+            folders[:] = [name for name in folders if name == APART_FOLDER or not name.startswith(".")]
+            for name in names:
+                file = Path(folder, name.removesuffix(SIDECAR_ENDING))
+                if name.endswith(SIDECAR_ENDING) and (made := actuation_beside(file)) is not None:
+                    self._files.setdefault((made.asset, made.partition), []).append(file)
 
 
 def table_in(file: ReadFile | LargeFile, bounds: ReadBounds | None = None) -> object:
@@ -160,9 +159,13 @@ class _Database:
         own = DuckDBStorage(self._path)
         for storage in (own.apart(wanted.way), own) if is_kept_apart(wanted.way) else (own,):
             kept = storage.current(Slot(wanted.path, wanted.partition))
-            if kept is not None and wanted.check(kept.digest.digest, kept.digest.size).admitted:
-                return kept.table if kept.version.is_large else typed(kept.table, kept.types)
-        return next(filter(partial(_is_admitted, wanted), self._candidates(wanted)), None)
+            if kept is not None and wanted.admits(kept.digest):
+                return kept.parsed()
+        for table in self._candidates(wanted):
+            with contextlib.suppress(UnhashableError):
+                if wanted.admits(content_digest(table)):
+                    return cast("object", table)
+        return None
 
     def _candidates(self, wanted: Wanted) -> Iterator[Table]:
         """The tables and views that are named like the asset, and then those with its columns, as under an alias."""
@@ -183,11 +186,3 @@ class _Database:
                 table = marked_as(rows_of(connection, source), connection.sql(f"FROM {source}"))
             if table is not None:
                 yield table
-
-
-def _is_admitted(wanted: Wanted, table: Table) -> bool:
-    try:
-        content = content_digest(table)
-    except UnhashableError:
-        return False
-    return wanted.check(content.digest, content.size).admitted

@@ -12,7 +12,9 @@ from comity.protocol.errors import ConfigError
 from comity.steps.course.errors import InputMissing, StepDeferred, StepError, StepRefused, unanswered
 from comity.steps.node_access.patient_client import PatientClient
 
-GOES_AHEAD: Final = ("execute", "restrict", "ungoverned")
+PERMITTED: Final = ("execute", "restrict")
+UNDECIDED: Final = ("defer", "held")
+GOES_AHEAD: Final = (*PERMITTED, "ungoverned")
 """The outcomes under which the work is done."""
 INTENT_SHOWN: Final = 16
 """Characters of an intent's id that a sentence shows."""
@@ -25,7 +27,6 @@ FIRST_WAIT_S: Final = 5.0
 PAUSE_S_MIN: Final = 0.25
 PAUSE_S_MAX: Final = 5.0
 """Pauses between two requests about an undecided intent, if the node answers at once instead of waiting."""
-_UNDECIDED: Final = ("defer", "held")
 _FIXED: Final = "tier"
 """A need that does not go away while a step waits: its code has to pass a preview first."""
 
@@ -56,7 +57,7 @@ def decided(
             told = needs
         asked_at, wait_s = client.clock(), min(left_s, WAIT_SLICE_S)
         answer = client.step(answer.intent, wait_s)
-        if answer.outcome in _UNDECIDED and client.clock() - asked_at < min(wait_s, PAUSE_S_MIN):
+        if answer.outcome in UNDECIDED and client.clock() - asked_at < min(wait_s, PAUSE_S_MIN):
             client.pause(min(pause_s, max(0.0, deadline - client.clock())))
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
     return answer

@@ -21,7 +21,7 @@ from comity.node.client import (
 from comity.node.client.forms import FailureForm
 from comity.protocol.spelling import asset_spelled
 from comity.steps.course import versions
-from comity.steps.course.asking import say_refused
+from comity.steps.course.asking import PERMITTED, say_refused
 from comity.steps.course.errors import StepRefused, WriteRefused, unanswered
 from comity.steps.course.reading import verified
 from comity.steps.course.starts import BegunOutput, begin_work
@@ -32,8 +32,8 @@ from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import is_branch_deployment, preview_of
 from comity.steps.permits.obligations import require_known
 from comity.steps.storage.declared import NOTHING, Declared
-from comity.steps.storage.input_asset import Found, InputAsset, finish_recorded
-from comity.steps.storage.port import Measured, Slot, portions
+from comity.steps.storage.input_asset import InputAsset, finish_recorded
+from comity.steps.storage.port import Found, Measured, Slot, portions
 from comity.steps.storage.store import Store
 from comity.steps.storage.unpromoted import IN_PLACE, kept_in, sample_of
 from comity.steps.tables.formats import UnwritableError
@@ -41,7 +41,6 @@ from comity.steps.tables.formats import UnwritableError
 if TYPE_CHECKING:
     from comity.steps.permits.restriction import Restricted
 
-PERMITTED: Final = ("execute", "restrict")
 INPUTS_MAX: Final = 64
 """Versions that are looked up when a step has failed. A step that reads more mostly reads partitions of one asset."""
 
@@ -250,7 +249,7 @@ class Course:
         """Put versions in place that an earlier writer has had recorded. Call it before new versions are staged."""
         folder = kept_in(self.answer)
         for slot in store.storage(folder).unsettled(slots):
-            asset = store.input(asset_spelled(slot.name), slot.path)
+            asset = store.own(asset_spelled(slot.name), slot.path)
             try:
                 own = asset if folder == IN_PLACE else asset.apart(folder)
                 finish_recorded(self.client, own, slot.partition, self.answer.apart)

@@ -9,7 +9,8 @@ from typing import TypeVar
 from comity.node.client import NodeClient, NodeError, ReadAnswer, ReadForm, StepAnswer
 from comity.protocol.errors import ConfigError
 from comity.steps.course.errors import ReadRefused, unanswered, unavailable
-from comity.steps.storage.input_asset import Found, InputAsset, NotAdmittedError, admitted
+from comity.steps.storage.input_asset import InputAsset, NotAdmittedError, admitted
+from comity.steps.storage.port import Found, words_of
 from comity.steps.storage.unpromoted import IN_PLACE, kept_in
 
 C = TypeVar("C")
@@ -47,7 +48,7 @@ def verified(
             to_check=to_check,
             realm=answer.apart if answer is not None else "",
         )
-        what = f"{asset.words(partition)} cannot be verified"
+        what = f"{words_of(asset.name, partition)} cannot be verified"
         try:
             return client().read(form)
         except NodeError as exc:

@@ -27,6 +27,7 @@ from comity.node.client.subject_client import permit_values, send_index
 from comity.node.client.value_forms import PermitValues, key_id
 from comity.protocol.extracts import ORCHESTRATOR
 from comity.protocol.values import COARSER, LISTS, OWN, PSEUDONYM
+from comity.steps.course.asking import PERMITTED
 from comity.steps.course.errors import DENIED, StepRefused, unanswered
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.storage.port import Measured
@@ -138,7 +139,7 @@ def _is_same(old: StepAnswer, new: StepAnswer, outputs: Sequence[PermittedOutput
     if reads and new.intent != old.intent:
         # It may name newer versions than were read, and the record would say that the outputs come from those.
         return False
-    outcome = new.outputs if new.outcome in ("execute", "restrict") else []
+    outcome = new.outputs if new.outcome in PERMITTED else []
     permitted = {(each.asset, each.partition): each for each in outcome}
     return kept_in(new) == kept_in(old) and all(
         permitted.get((each.asset, each.partition)) == each for each in outputs

@@ -22,9 +22,8 @@ from comity.node.client import (
 from comity.steps.course.errors import DENIED, StepError, WriteRefused, unanswered
 from comity.steps.course.starts import BegunOutput
 from comity.steps.storage.declared import NOTHING, Declared
-from comity.steps.storage.files import FileError
 from comity.steps.storage.input_asset import decoded_sidecar
-from comity.steps.storage.port import Measured, Slot, Storage
+from comity.steps.storage.port import FileError, Measured, Slot, Storage
 from comity.steps.storage.unpromoted import is_kept_apart, kept_in
 from comity.steps.tables.formats import UnwritableError
 

@@ -7,22 +7,14 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from comity.protocol.execution import Actuation
 from comity.protocol.spelling import asset_spelled
 from comity.protocol.toml_document import Key, TomlDocument
 from comity.steps.exec.plan import PlannedInput, PlannedOutput, ProcessPlan
 from comity.steps.node_access.asset_names import name_problem, own_members
 from comity.steps.node_access.governed_assets import GovernedAssets, read_governed_assets
 from comity.steps.node_access.node_place import node_place
-from comity.steps.storage.files import (
-    SIDECAR_BYTES_MAX,
-    FileError,
-    kept_versions,
-    read_file,
-    sidecar_of,
-)
-from comity.steps.storage.generations import made_in
-from comity.steps.storage.input_asset import words_of
+from comity.steps.storage.files import actuation_beside, kept_versions, sidecar_of
+from comity.steps.storage.port import words_of
 
 
 def require_assets(plan: ProcessPlan, document: TomlDocument) -> None:
@@ -54,10 +46,10 @@ def _other_asset(named: PlannedInput | PlannedOutput, file: Path, governed: Gove
         # Its records may be lost, and those of its earlier versions still there.
         with contextlib.suppress(OSError):
             places += reversed(kept_versions(file))
-    beside = next((sidecar_of(each) for each in places if os.path.lexists(sidecar_of(each))), None)
-    if beside is None:
+    recorded = next((each for each in places if os.path.lexists(sidecar_of(each))), None)
+    if recorded is None:
         return ""
-    made = _made_there(beside)
+    beside, made = sidecar_of(recorded), actuation_beside(recorded)
     if made is None:
         is_covered = governed is None or governed.name([named.asset])
         return (
@@ -74,16 +66,6 @@ def _other_asset(named: PlannedInput | PlannedOutput, file: Path, governed: Gove
         f"this file is {words_of(made.asset, made.partition)}, according to the records beside it ({beside}): correct"
         " `asset`, `partition` or `file`"
     )
-
-
-def _made_there(beside: Path) -> Actuation | None:
-    """The actuation in a sidecar; None if the sidecar is invalid."""
-    try:
-        found = read_file(beside, SIDECAR_BYTES_MAX)
-    except FileError:
-        return None
-    made = made_in(found.data) if found is not None else None
-    return made[1] if made is not None else None
 
 
 def _named(plan: ProcessPlan) -> Iterator[tuple[Key, str]]:

@@ -40,18 +40,18 @@ from comity.steps.exec.changes import changes_of
 from comity.steps.exec.command import run_command
 from comity.steps.exec.measurement import ProcessMeasurement, measure_process
 from comity.steps.exec.plan import PlannedOutput, ProcessPlan, read_plan
-from comity.steps.exec.work_folder import WorkFolder, work_folder
+from comity.steps.exec.work_folder import laid, work_folder
 from comity.steps.node_access.asset_names import not_ours
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import client_of, node_place
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import authority, preview_of
 from comity.steps.permits.obligations import require_met_by_work
-from comity.steps.storage.files import AssetFolder, FileError, FileMissingError, read_file
+from comity.steps.storage.files import AssetFolder, read_file
 from comity.steps.storage.input_asset import finish_recorded
-from comity.steps.storage.named_file import NamedFile, file_apart, require_whole
-from comity.steps.storage.port import Measured, Slot
-from comity.steps.storage.unpromoted import IN_PLACE, kept_in
+from comity.steps.storage.named_file import NamedFile, require_whole
+from comity.steps.storage.port import FileError, FileMissingError, Measured, Slot
+from comity.steps.storage.unpromoted import kept_in
 from comity.steps.tables.formats import UnwritableError
 
 NODE_WAIT_S_MIN: Final = 60.0
@@ -148,8 +148,8 @@ class _Process:
         measured = measure_process(plan.command, Path(plan.folder), plan.code)
         for output in plan.outputs.values():
             store = plan.store(output)
-            store.storage(IN_PLACE).place.finish(store.file)
-            finish_recorded(self.client, store.input(output.asset, (output.asset,)), output.partition)
+            store.in_place.place.finish(store.file)
+            finish_recorded(self.client, store.own(output.asset, (output.asset,)), output.partition)
         form = self._form(measured)
         answer = decided(self.client, form, plan.wait_s, self._tell)
         report = self._report(answer)
@@ -176,7 +176,10 @@ class _Process:
         plan, permitted = self.plan, self._all_permitted(course)
         with work_folder(plan.path(next(iter(plan.outputs.values())).file)) as folder:
             variables = self._inputs(folder, course, report)
-            places = {name: folder.output(name, plan.path(each.file)) for name, each in plan.outputs.items()}
+            places = {
+                name: laid(folder, "outputs", name, plan.path(each.file))
+                for name, each in plan.outputs.items()
+            }
             variables |= {_variable_of(name): str(place) for name, place in places.items()}
             course.start(list(permitted.values()), has_read=bool(report.inputs))
             report.intent, report.permit = course.answer.intent, course.answer.permit
@@ -215,7 +218,7 @@ class _Process:
             needs=list(answer.needs),
             votes=dict(answer.votes),
             outputs={
-                name: MadeOutput(each.asset, str(file_apart(plan.path(each.file), kept_in(answer))))
+                name: MadeOutput(each.asset, str(plan.store(each).file_in(kept_in(answer))))
                 for name, each in plan.outputs.items()
             },
         )
@@ -272,7 +275,7 @@ class _Process:
                 require_met_by_work(output)
         return permitted
 
-    def _inputs(self, folder: WorkFolder, course: Course, report: ProcessReport) -> dict[str, str]:
+    def _inputs(self, folder: Path, course: Course, report: ProcessReport) -> dict[str, str]:
         """Verify the inputs, and copy them for the process. Returns the environment variables with their paths."""
         variables: dict[str, str] = {}
         for name, planned in self.plan.inputs.items():
@@ -285,7 +288,7 @@ class _Process:
                 read = plain
             else:
                 raise FileMissingError(f"{store.file}: there is no such file: an input of the process")
-            variables[f"COMITY_INPUT_{name.upper()}"] = str(folder.put_input(name, store.file, read))
+            variables[f"COMITY_INPUT_{name.upper()}"] = str(laid(folder, "inputs", name, store.file, read))
         return variables
 
     def _words(self, answer: StepAnswer, permitted: Mapping[str, PermittedOutput]) -> dict[str, str]:

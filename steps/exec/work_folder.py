@@ -14,59 +14,39 @@ import contextlib
 import secrets
 import shutil
 from collections.abc import Generator
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from comity.steps.storage.files import (
-    NEXT_FOLDER,
-    FileError,
-)
+from comity.steps.storage.file_system import PRIVATE
+from comity.steps.storage.files import NEXT_FOLDER
 from comity.steps.storage.large_files import LargeFile, ReadFile
 from comity.steps.storage.locks import WriterLock, is_left
+from comity.steps.storage.port import FileError
 
 _WORK: Final = "work-"
 _LOCK: Final = "lock"
-_PRIVATE: Final = 0o700
 _READ_ONLY: Final = 0o400
 
 
-@dataclass(frozen=True, slots=True)
-class WorkFolder:
-    """The folder for the inputs and outputs of the process."""
+def laid(folder: Path, kind: str, name: str, file: Path, read: ReadFile | LargeFile | None = None) -> Path:
+    """Make the folder for one of the `inputs` or `outputs`, and return the path of its file. An input is copied there.
 
-    path: Path
-
-    def put_input(self, name: str, file: Path, read: ReadFile | LargeFile) -> Path:
-        """Write the copy of a verified input for the process.
-
-        Raises:
-            FileError: the disk refuses.
-        """
-        return self._lay("inputs", name, file, read)
-
-    def output(self, name: str, file: Path) -> Path:
-        """Make the folder for an output, and return the path that the process writes to.
-
-        Raises:
-            FileError: the disk refuses.
-        """
-        return self._lay("outputs", name, file, None)
-
-    def _lay(self, kind: str, name: str, file: Path, read: ReadFile | LargeFile | None) -> Path:
-        path = self.path / kind / name / file.name
-        try:
-            path.parent.mkdir(_PRIVATE, parents=True)
-            if read is not None:
-                path.write_bytes(read.data)
-                path.chmod(_READ_ONLY)
-        except OSError as exc:
-            raise FileError(f"{path} cannot be written: {exc.strerror or exc}") from exc
-        return path
+    Raises:
+        FileError: the disk refuses.
+    """
+    path = folder / kind / name / file.name
+    try:
+        path.parent.mkdir(PRIVATE.folder, parents=True)
+        if read is not None:
+            path.write_bytes(read.data)
+            path.chmod(_READ_ONLY)
+    except OSError as exc:
+        raise FileError(f"{path} cannot be written: {exc.strerror or exc}") from exc
+    return path
 
 
 @contextlib.contextmanager
-def work_folder(near: Path) -> Generator[WorkFolder, None, None]:
+def work_folder(near: Path) -> Generator[Path]:
     """A work folder on the disk of a file, for as long as the context lasts.
 
     Raises:
@@ -75,17 +55,17 @@ def work_folder(near: Path) -> Generator[WorkFolder, None, None]:
     root = near.parent / NEXT_FOLDER
     path = root / f"{_WORK}{secrets.token_hex(16)}"
     try:
-        root.mkdir(_PRIVATE, parents=True, exist_ok=True)
+        root.mkdir(PRIVATE.folder, parents=True, exist_ok=True)
         for old in root.glob(f"{_WORK}*"):
             # The process that made the folder holds this lock until it ends.
             if is_left(old / _LOCK):
                 shutil.rmtree(old, ignore_errors=True)
-        path.mkdir(_PRIVATE)
+        path.mkdir(PRIVATE.folder)
         lock = WriterLock(path / _LOCK)
     except OSError as exc:
         raise FileError(f"{path} cannot be made: {exc.strerror}") from exc
     try:
-        yield WorkFolder(path)
+        yield path
     finally:
         shutil.rmtree(path, ignore_errors=True)
         lock.leave()

@@ -106,6 +106,15 @@ def read_governed_assets(home: NodePlace | None) -> GovernedAssets | None:
         raise ConfigError(f"{path} is not what a node writes: {exc}") from exc
 
 
+def may_govern(home: NodePlace | None, made: Iterable[str], origins: Iterable[str]) -> bool:
+    """Whether a policy may cover a step, as in `concerns`. Only the node's own list can rule that out."""
+    try:
+        governed = read_governed_assets(home)
+    except ConfigError:
+        return True
+    return governed is None or governed.concerns(made, origins)
+
+
 def _asked_for(access: WorkerAccess) -> GovernedAssets:
     try:
         found = PatientClient(client_of(access), WORKER_WAIT_S).governed_assets()

@@ -66,16 +66,8 @@ def _ticket(ticket: Path | str | None) -> Requester | None:
     if ticket is None:
         require_filled(os.environ, TICKET_VARIABLE, "to work without a ticket")
     named = str(ticket) if ticket is not None else os.environ.get(TICKET_VARIABLE, "")
-    return ticket_from_file(Path(named)) if named else None
-
-
-def ticket_from_file(path: Path) -> Requester:
-    """A requester with a signed ticket in a file: the bytes of the record, which names its credential.
-
-    Raises:
-        ConfigError: the file cannot be read, is empty or too long.
-    """
-    return Requester(credential="", sign_ticket=_TicketFile(path))
+    # The ticket names its credential.
+    return Requester(credential="", sign_ticket=_TicketFile(Path(named))) if named else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +77,11 @@ class _TicketFile:
     path: Path
 
     def __call__(self, _: TicketFacts) -> bytes:
-        return _ticket_bytes(self.path)
+        try:
+            with self.path.open("rb") as file:
+                return file.read(TICKET_BYTES_MAX + 1)
+        except OSError as exc:
+            raise ConfigError(f"the launch ticket {self.path} cannot be read: {exc.strerror}") from exc
 
 
 def encoded_ticket(ticket: bytes) -> str:
@@ -97,11 +93,3 @@ def encoded_ticket(ticket: bytes) -> str:
     if not ticket or len(ticket) > TICKET_BYTES_MAX:
         raise ConfigError(f"a launch ticket has 1 to {TICKET_BYTES_MAX} bytes, not {len(ticket)}")
     return base64.b64encode(ticket).decode("ascii")
-
-
-def _ticket_bytes(path: Path) -> bytes:
-    try:
-        with path.open("rb") as file:
-            return file.read(TICKET_BYTES_MAX + 1)
-    except OSError as exc:
-        raise ConfigError(f"the launch ticket {path} cannot be read: {exc.strerror}") from exc

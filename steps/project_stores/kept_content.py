@@ -7,7 +7,7 @@ import hashlib
 import os
 import pickle
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from datetime import date, datetime
 from decimal import Decimal
@@ -16,9 +16,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from comity.protocol.encoding import pack
 from comity.steps.storage.dataset_names import file_dataset
-from comity.steps.storage.input_asset import Found, words_of
 from comity.steps.storage.loaded_content import UNBOUND
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import Found, Measured
 from comity.steps.tables.formats import FORMATS, is_spark, unwritable
 from comity.steps.tables.open_file import AnyPath, files_below
 
@@ -58,28 +57,9 @@ class KeptInput:
 
     def find(self, partition: str) -> Found[object]:
         measured, value = self.content(partition)
-        return Found(value, measured.digest, measured.size, "in the project's own store", b"")
-
-    def apart(self, way: str) -> KeptInput:
-        del way
-        return self
-
-    def unfinished(self, partition: str) -> Iterator[Found[object]]:
-        del partition
-        return iter(())
-
-    def finish(self, partition: str, found: Found[object], sidecar: bytes) -> None:
-        """Never called: no version is unfinished."""
-
-    def sweep(self, partition: str, found: Found[object]) -> None:
-        """Never called: no version is unfinished."""
-
-    def put_back(self, partition: str, digest: str) -> bool:
-        del partition, digest
-        return False
-
-    def words(self, partition: str) -> str:
-        return words_of(self.name, partition)
+        return Found(
+            value, measured.digest, measured.size, "in the project's own store", b"", measured.media_type
+        )
 
 
 def loaded_content(value: object) -> tuple[Measured, object]:

@@ -21,10 +21,10 @@ from comity.steps.project_stores.kept_content import PICKLE, KeptInput, loaded_c
 from comity.steps.project_stores.stored_table import Given, distinct_values, placed_content
 from comity.steps.python_api.assets import Asset
 from comity.steps.storage.declared import Declared
-from comity.steps.storage.files import AssetFolder, FileMissingError, read_file
-from comity.steps.storage.input_asset import Found, InputAsset
+from comity.steps.storage.files import AssetFolder, read_file
+from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.loaded_content import with_older_rows
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import FileMissingError, Found, Measured
 from comity.steps.storage.store import Store
 from comity.steps.storage.unpromoted import IN_PLACE, kept_in
 from comity.steps.tables.arrow import Table, arrow_table, gives_table
@@ -99,7 +99,7 @@ class InStore(Place):
         return self._store.input(self.name, self.asset.slot.path, partners=self.is_partners)
 
     def parsed(self, found: Found[Any]) -> object:
-        return self._store.parsed(self.input(), found)
+        return self._store.parsed(found, partners=self.is_partners)
 
     def require_room(self, course: Course) -> None:
         course.require_place(self._store, [self.asset.slot])

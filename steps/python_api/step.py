@@ -39,9 +39,8 @@ from comity.steps.node_access.preview_choice import authority
 from comity.steps.node_access.requester import TicketFacts, encoded_ticket, who_asks
 from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, store_at
 from comity.steps.python_api.places import InStore, Place, WithCaller, WithLocalNode
-from comity.steps.storage.files import FileError, FileMissingError
-from comity.steps.storage.input_asset import Found
 from comity.steps.storage.partner_copies import CopyFailedError, tell_not_copied
+from comity.steps.storage.port import FileError, FileMissingError, Found
 from comity.steps.storage.store import Store
 from comity.steps.tables.data_frames import PANDAS, Wanted
 from comity.steps.tables.formats import FORMATS, UnwritableError
@@ -422,7 +421,7 @@ def _output_form(place: Place) -> OutputForm:
         place.name,
         asset.partition,
         list(asset.columns) if asset.columns is not None else None,
-        reversible=store is not None and store.is_reversible,
+        reversible=store is not None and store.versions > 0,
         isolates=store is not None,
         external_effect=asset.external_effect,
         column_notes=asset.column_notes(),

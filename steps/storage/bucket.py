@@ -25,9 +25,10 @@ from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.exchange import copies_among
-from comity.steps.storage.files import SIDECAR_BYTES_MAX, SIDECAR_ENDING, FileError
+from comity.steps.storage.files import SIDECAR_BYTES_MAX, SIDECAR_ENDING
 from comity.steps.storage.generations import digest_in
 from comity.steps.storage.large_files import ReadFile, Written
+from comity.steps.storage.port import FileError
 
 PIECE_BYTES: Final = 16 * 1_048_576
 """Bytes that are sent or fetched at once: enough to use a network well, and little beside a table."""

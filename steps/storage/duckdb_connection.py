@@ -21,7 +21,7 @@ from typing import Any, Final, TypeAlias
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.duckdb_engines import connect
 from comity.steps.storage.file_system import GROUP, PRIVATE, Modes, set_mode, take_rights
-from comity.steps.storage.files import FileError
+from comity.steps.storage.port import FileError
 
 Connection: TypeAlias = Any
 """A duckdb.DuckDBPyConnection. Nothing of DuckDB's types leaves the modules that are named after it."""

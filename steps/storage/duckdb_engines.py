@@ -14,6 +14,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from comity.steps.tables.duckdb_types import literal, quoted
+
 IDLE_MAX: Final = 4
 """Most idle engines. Each takes some megabytes, and a step seldom uses more than two databases."""
 _OLDEST: Final = (1, 4, 1)
@@ -82,8 +84,8 @@ def connect(duckdb: Any, path: Path, catalog: str, settings: Mapping[str, str], 
     if version < _OLDEST or catalog.casefold() in (_ENGINE_CATALOG, ""):
         config = {**settings, "enable_external_access": "false"}
         return duckdb.connect(str(path), read_only=not writes, config=config)
-    file, name = str(path).replace("'", "''"), '"' + catalog.replace('"', '""') + '"'
-    attach = f"ATTACH '{file}' AS {name} (TYPE duckdb{'' if writes else ', READ_ONLY'})"
+    name = quoted(catalog)
+    attach = f"ATTACH {literal(path)} AS {name} (TYPE duckdb{'' if writes else ', READ_ONLY'})"
     engine = _idle.pop(path, None)
     if engine is not None:
         # A new engine says what is wrong, or follows a link that has changed.

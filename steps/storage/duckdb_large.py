@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 from comity.steps.storage.duckdb_connection import Connection, asked
 from comity.steps.storage.duckdb_engines import use_all_cores
 from comity.steps.storage.duckdb_versions import LARGE, keep_types, table_of, write_rows
-from comity.steps.storage.files import FileError
+from comity.steps.storage.port import FileError
 from comity.steps.tables.duckdb_types import quoted, reader_of
 
 if TYPE_CHECKING:

@@ -38,9 +38,18 @@ from comity.steps.storage.duckdb_versions import (
     table_of,
     versions_of,
 )
-from comity.steps.storage.files import APART_FOLDER, LEFT_OVER_S, FileError
+from comity.steps.storage.files import APART_FOLDER, LEFT_OVER_S, NEXT_MAX
 from comity.steps.storage.generations import generation_of
-from comity.steps.storage.port import TOGETHER_BYTES, TOGETHER_MAX, Measured, Reversibility, Slot
+from comity.steps.storage.port import (
+    TOGETHER_BYTES,
+    TOGETHER_MAX,
+    FileError,
+    FileMissingError,
+    Found,
+    Measured,
+    Slot,
+    Storage,
+)
 from comity.steps.tables.duckdb_types import quoted, require_whole_in_arrow
 from comity.steps.tables.formats import UnwritableError, unwritable
 
@@ -116,6 +125,12 @@ class KeptTable:
     digest: TableDigest
     types: str
 
+    def parsed(self) -> object:
+        """The table with the types that it had before the database kept it."""
+        from comity.steps.tables.kept_types import typed
+
+        return self.table if self.version.is_large else typed(self.table, self.types)
+
 
 @dataclass(frozen=True, slots=True)
 class _Change:
@@ -137,8 +152,8 @@ class _Ahead:
 
 
 @dataclass(frozen=True, slots=True)
-class DuckDBStorage:
-    """Tables in a database file. Implements `Storage`.
+class DuckDBStorage(Storage[PreparedTable, StagedTable]):
+    """Tables in a database file.
 
     Attributes:
         versions: how many versions before the newest are kept of each slot.
@@ -155,12 +170,7 @@ class DuckDBStorage:
     change: _Change | None = field(default=None, repr=False, compare=False)
     ahead: _Ahead | None = field(default=None, repr=False, compare=False)
 
-    @property
-    def reversibility(self) -> Reversibility:
-        return "versioned" if self.versions else "swap"
-
     def apart(self, way: str) -> DuckDBStorage:
-        """The database for results of another way, in a folder next to this database. It keeps no earlier versions."""
         path = self.path.parent / APART_FOLDER / way / self.path.name
         return replace(self, path=path, versions=0, group=False, ahead=None)
 
@@ -169,7 +179,6 @@ class DuckDBStorage:
         return table_dataset(f"duckdb://{self.path.absolute()}", self.path.stem, view.schema, view.name)
 
     def expecting(self, slots: Sequence[Slot]) -> DuckDBStorage:
-        """This store, prepared for reading the current versions of these slots in this order."""
         return replace(self, ahead=_Ahead(list(slots)))
 
     @contextmanager
@@ -185,7 +194,10 @@ class DuckDBStorage:
             FileError: the database cannot be read.
         """
         for slot in slots:
-            _require_text(slot.partition)
+            if not slot.partition.isprintable():
+                raise ConfigError(
+                    f"the partition {slot.partition[:80]!r} has characters that cannot be shown in a view"
+                )
             self._require_catalog(slot)
         if self.path.exists():
             with self._opened(writes=False) as connection:
@@ -295,15 +307,13 @@ class DuckDBStorage:
         if not is_there:
             raise FileError(f"what was staged of {slot.words()} is not in {self.path} any more")
 
-    def finish(self, slot: Slot, name: str, sidecar: bytes) -> None:
-        """Put a version in place that another process has staged and the node has recorded.
+    def put(self, slot: Slot, prepared: PreparedTable) -> None:
+        # Without a policy, no record covers the staged versions, so old ones can be deleted.
+        self._sweep(slot, "")
+        self.promote(slot, self.stage(slot, prepared), b"")
 
-        The other process may still be running, and the record may belong to another staged version with the same rows.
-        So the staged version stays, and the other process still finds it.
-
-        Raises:
-            FileError: the database refuses.
-        """
+    def finish(self, slot: Slot, staged: Found[KeptTable], sidecar: bytes) -> None:
+        name = staged.content.version.name
         with self._changed() as change:
             self._put_in_place(change, slot, name, sidecar)
             duckdb_versions.sweep(change.connection, slot, name, _now_ms() - _LEFT_OVER_MS)
@@ -347,14 +357,11 @@ class DuckDBStorage:
                 return True
         return False
 
-    def sweep(self, slot: Slot, name: str = "") -> None:
-        """Delete a staged version that the node does not know, if it is older than any write lasts.
+    def sweep(self, slot: Slot, staged: Found[KeptTable]) -> None:
+        self._sweep(slot, staged.content.version.name)
 
-        Without a name, all such versions of the slot are deleted.
-
-        Raises:
-            FileError: the database refuses.
-        """
+    def _sweep(self, slot: Slot, name: str) -> None:
+        """Delete a staged version if it is older than any write lasts; without a name, all such of the slot."""
         with self._changed() as change:
             duckdb_versions.sweep(change.connection, slot, name, _now_ms() - _LEFT_OVER_MS)
 
@@ -366,6 +373,18 @@ class DuckDBStorage:
 
     def leave(self, staged: StagedTable) -> None:
         """Do nothing: the database does not record whether the writer of a staged version still runs."""
+
+    def find(self, slot: Slot, words: str) -> Found[KeptTable]:
+        kept = self.current(slot)
+        if kept is None:
+            raise FileMissingError(
+                f"there is no version of {words} yet, in {self.path}: make it, or wait until its step has"
+            )
+        return self._found(kept)
+
+    def _found(self, kept: KeptTable) -> Found[KeptTable]:
+        digest, where = kept.digest, f"{kept.version.name} in {self.path}"
+        return Found(kept, digest.digest, digest.size, where, kept.version.sidecar, digest.media_type)
 
     def current(self, slot: Slot) -> KeptTable | None:
         """The current version of a slot, read once; None if there is none. The slots expected next are read with it.
@@ -399,27 +418,23 @@ class DuckDBStorage:
             ahead.read[slot] = found
             size += found.digest.size if found is not None else 0
 
-    def unfinished(self, slot: Slot, most: int) -> Iterator[KeptTable]:
-        """Yield the last staged versions of a slot that are not in place, at most `most` of them, the oldest first.
+    def unfinished(self, slot: Slot) -> Iterator[Found[KeptTable]]:
+        """Small versions are read together, because opening the database takes longer than reading them.
 
-        Small versions are read together, because opening the database takes longer than reading them. Versions that are
-        gone or cannot be read are skipped.
-
-        Raises:
-            FileError: the database cannot be read.
+        Versions that are gone or cannot be read are skipped.
         """
         left: list[Version] | None = None
         while self.path.exists() and left != []:
             found, size = list[KeptTable](), 0
             with self._opened(writes=False) as connection:
                 staged = _staged(_versions(connection, slot))
-                left = staged[-most:] if left is None else [each for each in left if each in staged]
+                left = staged[-NEXT_MAX:] if left is None else [each for each in left if each in staged]
                 while left and size < TOGETHER_BYTES:
                     kept = self._readable(connection, left.pop(0))
                     if kept is not None:
                         found.append(kept)
                         size += kept.digest.size
-            yield from found
+            yield from map(self._found, found)
 
     def _readable(self, connection: Connection, version: Version) -> KeptTable | None:
         """Read a version. Returns None if it cannot be read."""
@@ -526,11 +541,6 @@ def _verified(
 
 def _measured(staged: StagedTable, rows: int, names: list[str]) -> Measured:
     return Measured(staged.digest.digest, staged.digest.size, staged.digest.media_type, rows, names)
-
-
-def _require_text(partition: str) -> None:
-    if not partition.isprintable():
-        raise ConfigError(f"the partition {partition[:80]!r} has characters that cannot be shown in a view")
 
 
 def _now_ms() -> int:

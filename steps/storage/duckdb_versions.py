@@ -27,10 +27,10 @@ import msgspec
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.duckdb_connection import Connection, asked
 from comity.steps.storage.duckdb_engines import use_all_cores
-from comity.steps.storage.files import FILE_BYTES_MAX, NAME_BYTES_MAX, SIDECAR_BYTES_MAX, FileError
+from comity.steps.storage.files import FILE_BYTES_MAX, NAME_BYTES_MAX, SIDECAR_BYTES_MAX
 from comity.steps.storage.generations import generation_of, number_after
-from comity.steps.storage.port import Slot
-from comity.steps.tables.duckdb_types import quoted
+from comity.steps.storage.port import FileError, Slot
+from comity.steps.tables.duckdb_types import literal, quoted
 
 OWN_SCHEMA: Final = "comity"
 VERSIONS_SCHEMA: Final = "comity_versions"
@@ -43,8 +43,6 @@ FORM: Final = 1
 PARTITIONS_SHOWN: Final = 1_000
 """Most partitions that the view of one asset shows. With more, every query would take seconds, so the view only says
 that there are too many."""
-CELL_BYTES_MIN: Final = 1
-"""Least memory that a cell takes. It shows before reading that a table is too large."""
 SMALL: Final = "v_"
 LARGE: Final = "large_"
 """Beginnings of the names of versions' tables. They tell which digest a version has."""
@@ -261,7 +259,7 @@ def write_rows(connection: Connection, table: Any, kind: str = SMALL) -> str:
 
 def keep_types(connection: Connection, name: str, types: str) -> None:
     """Keep a text with the table of a version, as its comment."""
-    connection.execute(f"COMMENT ON TABLE {table_of(name)} IS {_literal(types)}")
+    connection.execute(f"COMMENT ON TABLE {table_of(name)} IS {literal(types)}")
 
 
 def types_of(connection: Connection, name: str) -> str:
@@ -292,7 +290,8 @@ def rows_of(connection: Connection, source: str) -> Any:
     """
     relation = connection.sql(f"SELECT * FROM {source}")  # noqa: S608  # a quoted name
     ((rows,),) = asked(connection, f"SELECT count(*) FROM {source}")  # noqa: S608  # a quoted name
-    if rows * len(relation.columns) * CELL_BYTES_MIN > FILE_BYTES_MAX:
+    # A cell takes one byte at least. So this shows before reading that a table is too large.
+    if rows * len(relation.columns) > FILE_BYTES_MAX:
         raise FileError(f"{source} has {rows} rows, more than {FILE_BYTES_MAX} bytes")
     if rows > _GROUP_ROWS:
         use_all_cores(connection)
@@ -417,15 +416,11 @@ def _selection(connection: Connection, slot: Slot) -> str:
             f"partitions of {slot.name} differ in the type of {differs[0][0]}: comity.versions names the table of each"
         )
     return " UNION ALL BY NAME ".join(
-        f"SELECT {_literal(str(partition))} AS {PARTITION_COLUMN}, * FROM {table_of(str(name))}"  # noqa: S608  # quoted
+        f"SELECT {literal(str(partition))} AS {PARTITION_COLUMN}, * FROM {table_of(str(name))}"  # noqa: S608  # quoted
         for partition, name in counted
     )
 
 
 def _says(words: str) -> str:
     """The query of a view that cannot be read, and that raises an error with these words."""
-    return f"SELECT error({_literal(words)}) AS {PARTITION_COLUMN}"
-
-
-def _literal(text: str) -> str:
-    return "'" + text.replace("'", "''") + "'"
+    return f"SELECT error({literal(words)}) AS {PARTITION_COLUMN}"

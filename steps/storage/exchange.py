@@ -26,13 +26,14 @@ from comity.steps.storage.files import (
     SIDECAR_BYTES_MAX,
     SIDECAR_ENDING,
     AssetFolder,
-    FileError,
     read_file,
+    read_sidecar,
     sidecar_of,
 )
 from comity.steps.storage.generations import digest_in, generation_of
 from comity.steps.storage.large_files import ReadFile, Written, copy_of
 from comity.steps.storage.locks import alone_in
+from comity.steps.storage.port import FileError
 from comity.steps.tables.open_file import OpenFile
 
 LISTED_MAX: Final = 1_000_000
@@ -117,8 +118,7 @@ def in_turn(own: Path, sidecar: bytes, data: bytes | None) -> Generator[bytes | 
     try:
         turn.mkdir(PRIVATE.folder, exist_ok=True)
         with alone_in(turn):
-            found = read_file(sidecar_of(own), SIDECAR_BYTES_MAX)
-            there = generation_of(found.data) if found is not None else None
+            there = generation_of(read_sidecar(own) or b"")
             if there is not None and there.follows(generation_of(sidecar)):
                 yield None
             else:
@@ -134,8 +134,7 @@ def _large(own: Path, sidecar: bytes) -> Written | None:
         OSError, FileError: the file cannot be read.
     """
     with alone_in(own.parent):
-        found = read_file(sidecar_of(own), SIDECAR_BYTES_MAX)
-        return copy_of(OpenFile(own)) if found is not None and found.data == sidecar else None
+        return copy_of(OpenFile(own)) if read_sidecar(own) == sidecar else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,8 +166,7 @@ class FolderExchange:
                 coming.unlink()
 
     def sidecar(self, name: str) -> bytes | None:
-        found = read_file(sidecar_of(self.root / name), SIDECAR_BYTES_MAX)
-        return found.data if found is not None else None
+        return read_sidecar(self.root / name)
 
     def read(self, name: str, bytes_max: int) -> tuple[ReadFile, bytes] | None:
         # The size of a CSV file says little about the memory that its table takes: the parser keeps the limit.

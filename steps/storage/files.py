@@ -35,9 +35,9 @@ import time
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from comity.protocol.errors import ComityError, ConfigError
+from comity.protocol.errors import ConfigError
 from comity.steps.storage.file_names import (
     NUMBER_DIGITS,
     checked_part,
@@ -56,18 +56,14 @@ from comity.steps.storage.file_system import (
     take_group,
     take_rights,
 )
-from comity.steps.storage.generations import Generation, generation_of, number_after
+from comity.steps.storage.generations import Generation, generation_of, made_in, number_after
 from comity.steps.storage.large_files import LargeFile, ReadFile, Written, copy_of, opened_large
-from comity.steps.storage.locks import (
-    LOCK_ENDING,
-    WriterLock,
-    alone_in,
-    is_left,
-    lock_of,
-    part_of,
-    take_away,
-)
+from comity.steps.storage.locks import LOCK_ENDING, WriterLock, alone_in, is_left, lock_of, part_of, take_away
+from comity.steps.storage.port import FileError
 from comity.steps.tables.open_file import OpenFile
+
+if TYPE_CHECKING:
+    from comity.protocol.execution import Actuation
 
 SIDECAR_ENDING: Final = ".comity"
 
@@ -92,14 +88,6 @@ NAME_BYTES_MAX: Final = 255
 
 _READ_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _PART_BYTES: Final = 1_048_576
-
-
-class FileError(ComityError):
-    """A file cannot be written or read; the message names it."""
-
-
-class FileMissingError(FileError):
-    """A file that is to be read is not there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -424,25 +412,19 @@ def _clear(path: Path) -> None:
     for lock in _staged(path, LOCK_ENDING):
         beside = lock.with_name(lock.name.removesuffix(LOCK_ENDING))
         with contextlib.suppress(OSError):
-            if not beside.exists() and _is_over(beside, lock, time.time()):
+            if not beside.exists() and is_over(beside, time.time(), lock):
                 take_away(beside)
 
 
-def is_over(beside: Path, now: float) -> bool:
-    """Whether the writer of a staged file has ended. If its lock does not tell, the age of the file decides."""
-    with contextlib.suppress(OSError):
-        return _is_over(beside, beside, now)
-    return False
+def is_over(beside: Path, now: float, dated: Path | None = None) -> bool:
+    """Whether the writer of a staged file has ended.
 
-
-def _is_over(beside: Path, dated: Path, now: float) -> bool:
-    """Whether the writer of a staged file has ended. If its lock does not tell, the age of the file `dated` decides.
-
-    Raises:
-        OSError: the file `dated` is gone.
+    If its lock does not tell, the age of `dated` decides: by default that of the staged file.
     """
     left = is_left(lock_of(beside))
-    return dated.stat().st_mtime < now - LEFT_OVER_S if left is None else left
+    with contextlib.suppress(OSError):
+        return (dated or beside).stat().st_mtime < now - LEFT_OVER_S if left is None else left
+    return False
 
 
 def _staged(path: Path, ending: str) -> list[Path]:
@@ -481,8 +463,7 @@ def _mark_of(version: Path) -> Path:
 
 def _generation_at(path: Path) -> Generation | None:
     """The generation that a file's sidecar states; None if there is none."""
-    sidecar = _sidecar_at(path)
-    return generation_of(sidecar) if sidecar is not None else None
+    return generation_of(_sidecar_at(path) or b"")
 
 
 def _is_same(path: Path, kept: Path) -> bool:
@@ -506,12 +487,11 @@ def _sidecar_at(path: Path) -> bytes | None:
         FileError: the disk refuses. It may hold a later version.
     """
     try:
-        found = read_file(sidecar_of(path), SIDECAR_BYTES_MAX)
+        return read_sidecar(path)
     except FileError as exc:
         if isinstance(exc.__cause__, OSError) and exc.__cause__.errno != errno.ELOOP:
             raise
         return None
-    return found.data if found is not None else None
 
 
 def _lies_at(path: Path, found: ReadFile | LargeFile) -> bool:
@@ -577,6 +557,21 @@ def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> ReadFile | None:
     if len(data) > found.st_size:
         raise FileError(f"{path} grows while it is read")
     return ReadFile(path, data, hashlib.sha256(data).hexdigest())
+
+
+def read_sidecar(path: Path) -> bytes | None:
+    """The sidecar of a file; None if it has none. Raises as `read_file`."""
+    found = read_file(sidecar_of(path), SIDECAR_BYTES_MAX)
+    return found.data if found is not None else None
+
+
+def actuation_beside(path: Path) -> Actuation | None:
+    """The actuation in the sidecar of a file; None if there is none that can be read. Nothing in it is verified."""
+    try:
+        made = made_in(read_sidecar(path) or b"")
+    except FileError:
+        return None
+    return made[1] if made is not None else None
 
 
 def read_own(path: Path) -> ReadFile | LargeFile | None:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Self, cast
 
 from comity.node.client.forms import DatasetForm
 from comity.steps.permits.checking import Result, require_within, result_in
@@ -17,11 +18,29 @@ from comity.steps.permits.names import replaced_names
 from comity.steps.permits.obligations import all_obliged, as_met, changes_values, withholds
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.declared import Declared, require_declared
-from comity.steps.storage.files import AssetFolder, FileError, holds, read_file, read_own
-from comity.steps.storage.large_files import Hashing, LargeFile, Written, copy_of, opened_large
+from comity.steps.storage.files import (
+    NEXT_MAX,
+    AssetFolder,
+    holds,
+    is_over,
+    read_file,
+    read_own,
+    read_sidecar,
+    unfinished,
+)
+from comity.steps.storage.large_files import Hashing, LargeFile, ReadFile, Written, copy_of, opened_large
 from comity.steps.storage.local_paths import require_room
-from comity.steps.storage.locks import WriterLock
-from comity.steps.storage.port import TOGETHER_BYTES, Measured, Reversibility, Slot, WrittenFile
+from comity.steps.storage.locks import WriterLock, take_away
+from comity.steps.storage.port import (
+    TOGETHER_BYTES,
+    FileError,
+    FileMissingError,
+    Found,
+    Measured,
+    Slot,
+    Storage,
+    WrittenFile,
+)
 from comity.steps.tables.formats import MEDIA_TYPES, Format, UnwritableError, unwritable
 from comity.steps.tables.open_file import OpenFile
 
@@ -52,11 +71,6 @@ class PreparedFile:
     @property
     def size(self) -> int:
         return len(self.data) if self.parts is None else TOGETHER_BYTES
-
-    @property
-    def content(self) -> bytes | Written:
-        """The bytes, or the function that writes them."""
-        return self.parts or self.data
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,18 +105,37 @@ class StagedFile:
 
 
 @dataclass(frozen=True, slots=True)
-class FilesStorage:
-    """Files below a folder, in one format. Implements `Storage`."""
+class FormattedFile:
+    """A file with its format.
+
+    `is_left`: the file is staged, and its writer had ended before it was read.
+    """
+
+    file: ReadFile | LargeFile
+    form: Format
+    is_left: bool = False
+
+    def found(self, where: str, sidecar: bytes) -> Found[FormattedFile]:
+        return Found(self, self.file.digest, self.file.size, where, sidecar, MEDIA_TYPES[self.form])
+
+
+@dataclass(frozen=True, slots=True)
+class FilesStorage(Storage[PreparedFile, StagedFile]):
+    """Files below a folder, in one format.
+
+    `narrows`: whether a written table beyond its permit is restricted, instead of discarded. By default it is only if
+    the permit replaces values or has a condition.
+    """
 
     place: AssetFolder
     form: Format
+    narrows: bool | None = None
 
     in_parts: ClassVar[bool] = True
     """Whether large files are written and verified in parts."""
 
-    @property
-    def reversibility(self) -> Reversibility:
-        return "versioned" if self.place.versions else "swap"
+    def apart(self, way: str) -> Self:
+        return replace(self, place=self.place.apart(way))
 
     def path(self, slot: Slot) -> Path:
         """The file of a slot.
@@ -116,15 +149,9 @@ class FilesStorage:
         """The file of an asset, or the folder of its partitions."""
         return file_dataset(self.place.root.joinpath(*slot.path) if slot.partition else self.path(slot))
 
-    def together(self) -> AbstractContextManager[FilesStorage]:
-        return nullcontext(self)
-
     def require_place(self, *slots: Slot) -> None:
         for slot in slots:
             require_room(self.path(slot))
-
-    def unsettled(self, slots: Sequence[Slot]) -> Sequence[Slot]:
-        return slots
 
     def prepare(self, table: Table | Batches) -> PreparedFile:
         from comity.steps.tables.arrow import table_bytes
@@ -135,15 +162,7 @@ class FilesStorage:
             return PreparedFile(b"", parts=partial(write_parquet, large))
         return PreparedFile(table_bytes(whole(table), self.form))
 
-    def adopt(
-        self, written: WrittenFile, permitted: PermittedOutput | None = None, *, narrows: bool | None = None
-    ) -> PreparedFile:
-        """Take a file that the work has written.
-
-        Args:
-            narrows: whether a table beyond its permit is restricted, instead of discarded. By default it is only if
-                the permit replaces values or has a condition.
-        """
+    def adopt(self, written: WrittenFile, permitted: PermittedOutput | None = None) -> PreparedFile:
         path = Path(written.path)
         large = opened_large(path) if self.form == "parquet" and self.in_parts else None
         if large is not None:
@@ -157,18 +176,14 @@ class FilesStorage:
                 from comity.steps.tables.csv_written import uniform_csv
 
                 whole = replace(whole, data=uniform_csv(whole.data, written))
-            if permitted is not None and (withholds(permitted) or (narrows and permitted.columns)):
-                return self._held(
-                    whole, large, permitted, narrows=changes_values(permitted) if narrows is None else narrows
-                )
+            if permitted is not None and (withholds(permitted) or (self.narrows and permitted.columns)):
+                return self._held(whole, large, permitted)
         except UnwritableError as exc:
             # Stage the file unchanged, so that the record of the discarded version names the bytes that the work wrote.
             return replace(whole, beyond=exc)
         return whole
 
-    def _held(
-        self, whole: PreparedFile, large: OpenFile | None, permitted: PermittedOutput, *, narrows: bool
-    ) -> PreparedFile:
+    def _held(self, whole: PreparedFile, large: OpenFile | None, permitted: PermittedOutput) -> PreparedFile:
         """A written file as it is, if it is within its permit; otherwise its permitted part.
 
         Raises:
@@ -183,7 +198,7 @@ class FilesStorage:
                 permitted,
             )
         except UnwritableError:
-            if not narrows:
+            if not (changes_values(permitted) if self.narrows is None else self.narrows):
                 raise
             kept = restricted(cells, permitted)
             return replace(self.prepare(kept.table), restricted=kept)
@@ -274,6 +289,45 @@ class FilesStorage:
 
     def leave(self, staged: StagedFile) -> None:
         staged.lock.leave()
+
+    def put(self, slot: Slot, prepared: PreparedFile) -> None:
+        path = self.path(slot)
+        self.place.finish(path)
+        self.place.write(path, prepared.parts or prepared.data)
+
+    def find(self, slot: Slot, words: str) -> Found[FormattedFile]:
+        path = self.path(slot)
+        recovered = self.place.finish(path)
+        file = self._read(path)
+        if file is None:
+            raise FileMissingError(
+                f"there is no file of {words} yet, at {path}: make it, or wait until its step has"
+            )
+        found = FormattedFile(file, self.form).found(str(path), read_sidecar(path) or b"")
+        return replace(found, recovered=recovered)
+
+    def unfinished(self, slot: Slot) -> Iterator[Found[FormattedFile]]:
+        for beside in unfinished(self.path(slot))[-NEXT_MAX:]:
+            # Check this before the node is asked: a running writer may get its record only after the answer.
+            is_left = is_over(beside, time.time())
+            file = self._read(beside)
+            if file is not None:
+                yield FormattedFile(file, self.form, is_left).found(str(beside), b"")
+
+    def _read(self, path: Path) -> ReadFile | LargeFile | None:
+        return read_file(path) if self.form == "csv" else read_own(path)
+
+    def finish(self, slot: Slot, staged: Found[FormattedFile], sidecar: bytes) -> None:
+        if staged.content.is_left:
+            self.place.promote(self.path(slot), staged.content.file.path, sidecar)
+        else:
+            self.place.promote_copy(self.path(slot), staged.content.file, sidecar)
+
+    def sweep(self, slot: Slot, staged: Found[FormattedFile]) -> None:
+        del slot
+        if staged.content.is_left:
+            with contextlib.suppress(OSError):
+                take_away(staged.content.file.path)
 
 
 def written_cells(file: OpenFile | bytes, form: Format) -> Any:

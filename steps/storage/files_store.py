@@ -10,23 +10,56 @@ from typing import Any, ClassVar, Final
 
 from comity.node.client import NodeClient
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.exchange import name_of
+from comity.steps.storage.exchange import Exchange, name_of
 from comity.steps.storage.file_names import PARTITION_PREFIX
-from comity.steps.storage.files import AssetFolder, FileError
-from comity.steps.storage.files_input import FileInput, FoundFile, PartnerInput
-from comity.steps.storage.files_storage import FilesStorage, PreparedFile
-from comity.steps.storage.input_asset import InputAsset
+from comity.steps.storage.files import AssetFolder
+from comity.steps.storage.files_storage import FilesStorage, FormattedFile
 from comity.steps.storage.large_files import LargeFile, opened_large
 from comity.steps.storage.local_paths import local_path
 from comity.steps.storage.partner_copies import NOT_PUBLISHED, Copied, PartnerCopies, published_by
-from comity.steps.storage.port import Slot, WrittenFile
+from comity.steps.storage.port import FileError, FileMissingError, Found, Slot, WrittenFile, words_of
 from comity.steps.storage.shared_locations import Locations, Shared, shared_locations
 from comity.steps.storage.store import VERSIONS_KEPT, Store, require_versions
-from comity.steps.storage.unpromoted import IN_PLACE
-from comity.steps.tables.formats import FORMATS, MEDIA_TYPES, Format
+from comity.steps.tables.formats import FORMATS, Format
 
 PARTNER_BYTES_MAX: Final = 536_870_912
 """A partner's table in memory, unless configured: a few compressed bytes may stand for any number of values."""
+
+
+@dataclass(frozen=True, slots=True)
+class PartnerInput:
+    """A partner's asset, in the location that is shared with the partner. Implements `InputAsset`.
+
+    Attributes:
+        name: the member, and the asset's path.
+        bytes_max: the largest file that is downloaded.
+        only: the format and the name of the copy, if the name does not follow from the asset.
+    """
+
+    name: str
+    exchange: Exchange
+    bytes_max: int
+    only: Mapping[Format, str] | None = None
+    partners: bool = True
+
+    def find(self, partition: str) -> Found[FormattedFile]:
+        # The partner decides about the format of its files.
+        names = self.only or {
+            form: name_of(self.name.split("/"), partition, form) for form in FORMATS.values()
+        }
+        found = [
+            FormattedFile(read[0], form).found(self.exchange.where(name), read[1])
+            for form, name in names.items()
+            if (read := self.exchange.read(name, self.bytes_max)) is not None
+        ]
+        if len(found) == 1:
+            return found[0]
+        asset, where = words_of(self.name, partition), " and ".join(map(self.exchange.where, names.values()))
+        if found:
+            raise FileError(f"{len(found)} files for {asset} at {where}")
+        raise FileMissingError(
+            f"there is no file of {asset} yet, at {where}: make it, or wait until its writer has published it"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,33 +111,24 @@ class Files(Store):
         return FORMATS[self.format]
 
     @property
-    def folder(self) -> AssetFolder:
-        return AssetFolder(Path(self.base), shared=False, versions=self.versions, group=self.group_readable)
+    def in_place(self) -> FilesStorage:
+        place = AssetFolder(Path(self.base), shared=False, versions=self.versions, group=self.group_readable)
+        return FilesStorage(place, self.form)
 
-    def storage(self, folder: str) -> FilesStorage:
-        return FilesStorage(self.folder if folder == IN_PLACE else self.folder.apart(folder), self.form)
+    def of_partner(self, name: str) -> PartnerInput:
+        exchange = self._locations(self.read_from or self.exchange).of(name.partition("/")[0])
+        return PartnerInput(name, exchange, self.partner_bytes_max)
 
-    def input(self, name: str, path: Sequence[str], *, partners: bool = False) -> FileInput | PartnerInput:
-        if not partners:
-            return FileInput(name, place=self.folder, path=path, forms=(self.form,))
-        shared = self._locations(self.read_from or self.exchange)
-        # The partner decides about the format of its files.
-        forms = tuple(FORMATS.values())
-        return PartnerInput(name, shared.of(name.partition("/")[0]), forms, self.partner_bytes_max)
-
-    def parsed(self, asset: InputAsset[Any], found: FoundFile) -> object:
+    def parsed(self, found: Found[FormattedFile], *, partners: bool) -> object:
         from comity.steps.tables.arrow import ReadBounds, parse_table
         from comity.steps.tables.parquet_batches import ParquetTable
 
         content = found.content
         if isinstance(content.file, LargeFile):
             return ParquetTable(content.file.opened)
-        bounds = ReadBounds(self.partner_bytes_max, found.rows) if asset.partners else None
+        bounds = ReadBounds(self.partner_bytes_max, found.rows) if partners else None
         # CSV has no types of Arrow: pandas guesses them.
         return parse_table(content.file.data, content.form, as_arrow=content.form == "parquet", bounds=bounds)
-
-    def media_type(self, found: FoundFile) -> str:
-        return MEDIA_TYPES[found.content.form]
 
     def table_written(self, written: WrittenFile) -> object:
         from comity.steps.tables.arrow import written_table
@@ -113,15 +137,10 @@ class Files(Store):
         large = opened_large(Path(written.path)) if self.form == "parquet" else None
         if large is not None:
             return ParquetTable(large).whole()
-        adopted = self.storage(IN_PLACE).adopt(written)
+        adopted = self.in_place.adopt(written)
         if adopted.beyond is not None:
             raise adopted.beyond
         return written_table(adopted.data, self.form)
-
-    def put(self, storage: FilesStorage, slot: Slot, prepared: PreparedFile) -> None:
-        path = storage.path(slot)
-        storage.place.finish(path)
-        storage.place.write(path, prepared.content)
 
     def copies(self, member: str, slot: Slot) -> PartnerCopies | None:
         pattern = published_by(self.publish, slot.name)
@@ -136,17 +155,17 @@ class Files(Store):
             pattern=pattern,
             name=name,
             listed=name.partition(f"/{PARTITION_PREFIX}")[0],
-            own=self.storage(IN_PLACE).path(slot),
+            own=self.in_place.path(slot),
             shared=shared,
         )
 
     def copy_if_due(
-        self, client: Callable[[], NodeClient], member: str, slot: Slot, found: FoundFile
+        self, client: Callable[[], NodeClient], member: str, slot: Slot, found: Found[FormattedFile]
     ) -> Copied:
         """Make the partners' copies of an own version that was read, if they were interrupted or refused before."""
         file = found.content.file
         # A version that was made in a preview or in another way is not for partners.
-        copies = self.copies(member, slot) if file.path == self.storage(IN_PLACE).path(slot) else None
+        copies = self.copies(member, slot) if file.path == self.in_place.path(slot) else None
         # The reading process may not be allowed to publish. The next write publishes, too.
         with contextlib.suppress(FileError):
             if (

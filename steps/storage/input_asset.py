@@ -1,43 +1,18 @@
-"""An input asset in any store: the version that is in place, and versions that writers have left unfinished.
-
-This module does not import Dagster, because processes without an orchestrator use it, too.
-"""
+"""An input asset in any store: the version that is in place, and versions that writers have left unfinished."""
 
 from __future__ import annotations
 
 import base64
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from comity.node.client import NodeClient, ReadAnswer, ReadForm, TermForm
-from comity.steps.storage.files import FileError, FileMissingError
+from comity.steps.storage.port import FileError, FileMissingError, Found, Slot, Storage, words_of
 from comity.steps.storage.unpromoted import IN_PLACE, is_kept_apart
 
 C = TypeVar("C")
-
-
-@dataclass(frozen=True, slots=True)
-class Found(Generic[C]):
-    """A version as it was read, once, with its sidecar. `C` is its content in the store's own form.
-
-    Attributes:
-        digest: SHA-256 (hex) of its bytes, or of the form that stands for them.
-        where: its place, for people.
-        recovered: this read has put the version in place.
-        rows: the number of rows in its record, if it was verified.
-        actuation: the id of that record.
-    """
-
-    content: C
-    digest: str
-    size: int
-    where: str
-    sidecar: bytes
-    recovered: bool = False
-    rows: int | None = None
-    actuation: str = ""
 
 
 class NotAdmittedError(FileError):
@@ -79,10 +54,6 @@ class InputAsset(Protocol[C]):
         """Whether the asset is a partner's. The store never changes the files of partners."""
         ...
 
-    def apart(self, way: str) -> InputAsset[C]:
-        """The same asset in the place for results of another way."""
-        ...
-
     def find(self, partition: str) -> Found[C]:
         """The version of one partition that is in place. A recorded version of an own asset is put in place first.
 
@@ -92,37 +63,26 @@ class InputAsset(Protocol[C]):
         """
         ...
 
-    def unfinished(self, partition: str) -> Iterator[Found[C]]:
-        """Yield staged versions, at most `NEXT_MAX`, the oldest first. Each version is read on demand."""
-        ...
 
-    def finish(self, partition: str, found: Found[C], sidecar: bytes) -> None:
-        """Put a recorded staged version in place. If a later version is in place, the recorded version is only kept.
+@dataclass(frozen=True, slots=True)
+class StoredAsset:
+    """An own asset in a store of Comity, by the parts of its name there. Implements `InputAsset`."""
 
-        Raises:
-            FileError: the disk refuses.
-        """
-        ...
+    name: str
+    storage: Storage[Any, Any]
+    path: tuple[str, ...]
+    partners: bool = False
 
-    def sweep(self, partition: str, found: Found[C]) -> None:
-        """Delete a staged version that the node does not know, if its writer must have ended.
+    def find(self, partition: str) -> Found[Any]:
+        return self.storage.find(Slot(self.path, partition), words_of(self.name, partition))
 
-        Raises:
-            FileError: the disk refuses.
-        """
-        ...
+    def apart(self, way: str) -> StoredAsset:
+        """The same asset in the place for results of another way."""
+        return replace(self, storage=self.storage.apart(way))
 
-    def put_back(self, partition: str, digest: str) -> bool:
-        """Put an earlier version back in place, by its digest. Returns whether the version is kept.
-
-        Raises:
-            FileError: the disk refuses.
-        """
-        ...
-
-    def words(self, partition: str) -> str:
-        """The name of one partition of the asset, for people."""
-        ...
+    def expecting(self, partitions: Sequence[str]) -> StoredAsset:
+        """The asset, prepared for reading several partitions in this order."""
+        return replace(self, storage=self.storage.expecting([Slot(self.path, each) for each in partitions]))
 
 
 def admitted(
@@ -142,15 +102,16 @@ def admitted(
         NotAdmittedError: the node admits no version.
         FileError: there is no version, or there are several.
     """
-    if is_kept_apart(folder) and not asset.partners:
+    own = asset if isinstance(asset, StoredAsset) else None
+    if own is not None and is_kept_apart(folder):
         with contextlib.suppress(FileMissingError):
-            found = asset.apart(folder).find(partition)
+            found = own.apart(folder).find(partition)
             if (answer := ask(found)).admitted:
                 return _vouched(found, answer)
     try:
         found = asset.find(partition)
     except FileMissingError:
-        recorded = _recorded(asset, partition, ask)
+        recorded = _recorded(own, partition, ask) if own else None
         if recorded is None:
             raise
         return recorded
@@ -160,30 +121,31 @@ def admitted(
         if (again.digest, again.sidecar) != (found.digest, found.sidecar):
             # The writer has just put a new version in place.
             found, answer = again, ask(again)
-    if answer.put_back and not asset.partners and asset.put_back(partition, answer.put_back):
+    if own and answer.put_back and own.storage.put_back(Slot(own.path, partition), answer.put_back):
         # The node's organization has rolled back the version that was found.
         found = asset.find(partition)
         answer = ask(found)
     if answer.admitted:
         return _vouched(found, answer)
-    recorded = _recorded(asset, partition, ask)
+    recorded = _recorded(own, partition, ask) if own else None
     if recorded is not None:
         return recorded
     causes = why_refused(answer, partners=asset.partners)
     reasons = "; ".join(cause.message or cause.code for cause in causes)
-    message = f"{asset.words(partition)} is not admitted: {reasons} ({found.where})"
+    message = f"{words_of(asset.name, partition)} is not admitted: {reasons} ({found.where})"
     raise NotAdmittedError(message, causes, found.digest)
 
 
-def _recorded(asset: InputAsset[C], partition: str, ask: Callable[[Found[C]], ReadAnswer]) -> Found[C] | None:
+def _recorded(asset: StoredAsset, partition: str, ask: Callable[[Found[C]], ReadAnswer]) -> Found[C] | None:
     """Put in place a recorded version whose writer ended too early, and return it; None if there is none."""
-    for staged in () if asset.partners else asset.unfinished(partition):
+    storage, slot = asset.storage, Slot(asset.path, partition)
+    for staged in storage.unfinished(slot):
         answer = ask(staged)
         if not answer.admitted or not answer.sidecar:
             continue
-        asset.finish(partition, staged, decoded_sidecar(answer.sidecar))
+        storage.finish(slot, staged, decoded_sidecar(answer.sidecar))
         found = asset.find(partition)
-        if found.digest != staged.digest and asset.put_back(partition, staged.digest):
+        if found.digest != staged.digest and storage.put_back(slot, staged.digest):
             # A later version is in place, but was rolled back before this version was put in place.
             found = asset.find(partition)
         if found.digest == staged.digest:
@@ -199,7 +161,7 @@ _UNKNOWN: Final = frozenset({"lineage_missing", "content_changed", "lineage_of_a
 """Causes that mean that the bytes are not the version that the node has recorded last."""
 
 
-def finish_recorded(client: NodeClient, asset: InputAsset[Any], partition: str, realm: str = "") -> None:
+def finish_recorded(client: NodeClient, asset: StoredAsset, partition: str, realm: str = "") -> None:
     """Settle the staged versions of an own asset. Recorded versions are put in place.
 
     A version that the node does not know is deleted when its writer must have ended. Call this before anything else is
@@ -212,7 +174,8 @@ def finish_recorded(client: NodeClient, asset: InputAsset[Any], partition: str, 
         FileError: the disk refuses.
         NodeError: the node gives no answer.
     """
-    for staged in asset.unfinished(partition):
+    storage, slot = asset.storage, Slot(asset.path, partition)
+    for staged in storage.unfinished(slot):
         form = ReadForm("", asset.name, staged.digest, staged.size, partition, realm=realm)
         answer = client.read(form)
         if _is_unknown(answer):
@@ -220,18 +183,13 @@ def finish_recorded(client: NodeClient, asset: InputAsset[Any], partition: str, 
             # next request.
             answer = client.read(form)
         if answer.admitted and answer.sidecar:
-            asset.finish(partition, staged, decoded_sidecar(answer.sidecar))
+            storage.finish(slot, staged, decoded_sidecar(answer.sidecar))
         elif _is_unknown(answer):
-            asset.sweep(partition, staged)
+            storage.sweep(slot, staged)
 
 
 def _is_unknown(answer: ReadAnswer) -> bool:
     return any(cause.code in _UNKNOWN for cause in answer.causes)
-
-
-def words_of(name: str, partition: str) -> str:
-    """The name of one partition of an asset, for people."""
-    return f"partition {partition} of {name}" if partition else name
 
 
 def decoded_sidecar(sidecar: str) -> bytes:

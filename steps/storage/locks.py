@@ -22,6 +22,8 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Final
 
+from comity.steps.storage.file_system import PRIVATE
+
 ALONE_MAX_S: Final = 600.0
 """How long to wait for another process. It renames files, or copies one version if the file system has no links."""
 _PAUSE_S: Final = 0.002
@@ -32,7 +34,6 @@ _NO_LOCKS: Final = frozenset(
 )
 """Errors of file systems whose folders cannot be locked, such as some network drives."""
 LOCK_ENDING: Final = ".lock"
-_PRIVATE: Final = 0o600
 _NAME_BYTES_MAX: Final = 256
 
 
@@ -91,7 +92,7 @@ class WriterLock:
         self._handle = -1
         self._path = path
         while self._handle < 0:
-            handle = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, _PRIVATE)
+            handle = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, PRIVATE.file)
             try:
                 fcntl.flock(handle, fcntl.LOCK_EX)
             except OSError:

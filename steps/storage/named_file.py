@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, Self
 
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.forms import DatasetForm
@@ -14,42 +14,36 @@ from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.declared import Declared
 from comity.steps.storage.exchange import FolderExchange
 from comity.steps.storage.files import FILE_BYTES_MAX, AssetFolder
-from comity.steps.storage.files_input import FileInput, PartnerInput
-from comity.steps.storage.files_storage import FilesStorage, PreparedFile, StagedFile
-from comity.steps.storage.files_store import Files
-from comity.steps.storage.port import Measured, Slot, WrittenFile
+from comity.steps.storage.files_storage import FilesStorage, StagedFile
+from comity.steps.storage.files_store import Files, PartnerInput
+from comity.steps.storage.input_asset import StoredAsset
+from comity.steps.storage.port import Measured, Slot
 from comity.steps.storage.store import VERSIONS_MAX
 from comity.steps.storage.unpromoted import is_kept_apart
-from comity.steps.tables.formats import Format, UnwritableError
+from comity.steps.tables.formats import UnwritableError
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NamedTable(FilesStorage):
-    """A table in a file whose name does not follow from its asset. Implements `Storage`."""
+    """A table in a file whose name does not follow from its asset."""
 
     in_parts: ClassVar[bool] = False
-    file: Path
-    narrows: bool | None
-    """As in `FilesStorage.adopt`."""
+    name: str
 
-    def adopt(
-        self, written: WrittenFile, permitted: PermittedOutput | None = None, *, narrows: bool | None = None
-    ) -> PreparedFile:
-        return FilesStorage.adopt(
-            self, written, permitted, narrows=self.narrows if narrows is None else narrows
-        )
+    def apart(self, way: str) -> Self:
+        return replace(self, place=self.place.apart(way)) if is_kept_apart(way) else self
 
     def path(self, slot: Slot) -> Path:
         del slot
-        return self.file
+        return self.place.root / self.name
 
     def dataset(self, slot: Slot) -> DatasetForm | None:
         return file_dataset(self.path(slot))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NamedBytes(NamedTable):
-    """A file that is not read as a table. It is made whole, or not at all. Implements `Storage`."""
+    """A file that is not read as a table. It is made whole, or not at all."""
 
     media_type: str
 
@@ -78,43 +72,13 @@ def require_whole(permitted: PermittedOutput) -> None:
         )
 
 
-def file_apart(file: Path, way: str) -> Path:
-    """The path of a file in a preview, or in a way that keeps results apart; otherwise the file itself."""
-    return AssetFolder(file.parent, shared=False).apart(way).root / file.name if is_kept_apart(way) else file
-
-
-@dataclass(frozen=True, slots=True)
-class NamedInput(FileInput):
-    """An own asset in a file whose name does not follow from the asset. Implements `InputAsset`."""
-
-    file: Path
-
-    def paths(self, partition: str) -> dict[Format, Path]:
-        del partition
-        return dict.fromkeys(self.forms, self.file)
-
-    def apart(self, way: str) -> NamedInput:
-        return replace(self, place=self.place.apart(way), file=file_apart(self.file, way))
-
-
-@dataclass(frozen=True, slots=True)
-class NamedCopy(PartnerInput):
-    """A partner's asset in a file whose name does not follow from the asset. Implements `InputAsset`."""
-
-    file: str
-
-    def names(self, partition: str) -> dict[Format, str]:
-        del partition
-        return dict.fromkeys(self.forms, self.file)
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NamedFile(Files):
     """One file in the folder `base`, whichever asset it is. A partner's copy lies there with its sidecar.
 
     Attributes:
         bytes_of: the media type of a file that is not read as a table; empty for a table.
-        narrows: as in `FilesStorage.adopt`.
+        narrows: as in `FilesStorage`.
     """
 
     name: str
@@ -125,16 +89,20 @@ class NamedFile(Files):
     def file(self) -> Path:
         return Path(self.base, self.name)
 
-    def storage(self, folder: str) -> FilesStorage:
-        file = file_apart(self.file, folder)
-        place = AssetFolder(file.parent, shared=False, versions=0 if is_kept_apart(folder) else self.versions)
-        if self.bytes_of:
-            return NamedBytes(place, self.form, file, self.narrows, self.bytes_of)
-        return NamedTable(place, self.form, file, self.narrows)
+    def file_in(self, way: str) -> Path:
+        """The path of the file in a preview, or in a way that keeps results apart; otherwise the file itself."""
+        return self.in_place.apart(way).place.root / self.name
 
-    def input(self, name: str, path: Sequence[str], *, partners: bool = False) -> FileInput | PartnerInput:
-        if partners:
-            return NamedCopy(name, FolderExchange(Path(self.base)), (self.form,), FILE_BYTES_MAX, self.name)
+    @property
+    def in_place(self) -> FilesStorage:
+        place = AssetFolder(Path(self.base), shared=False, versions=self.versions)
+        if self.bytes_of:
+            return NamedBytes(place, self.form, self.narrows, name=self.name, media_type=self.bytes_of)
+        return NamedTable(place, self.form, self.narrows, name=self.name)
+
+    def own(self, name: str, path: Sequence[str]) -> StoredAsset:
         # The next writer says how many versions are kept. A reader deletes none.
-        place = AssetFolder(Path(self.base), shared=False, versions=VERSIONS_MAX)
-        return NamedInput(name, place=place, path=path, forms=(self.form,), file=self.file)
+        return StoredAsset(name, replace(self, versions=VERSIONS_MAX).in_place, tuple(path))
+
+    def of_partner(self, name: str) -> PartnerInput:
+        return PartnerInput(name, FolderExchange(Path(self.base)), FILE_BYTES_MAX, {self.form: self.name})

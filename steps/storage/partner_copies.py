@@ -32,9 +32,10 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.sidecar import decode_sidecar
 from comity.steps.storage.exchange import EVERYBODY, Exchange, FolderExchange, in_turn
-from comity.steps.storage.files import NEXT_FOLDER, AssetFolder, FileError, read_file
+from comity.steps.storage.files import NEXT_FOLDER, AssetFolder, read_file
 from comity.steps.storage.input_asset import decoded_sidecar
 from comity.steps.storage.large_files import Written
+from comity.steps.storage.port import FileError
 from comity.steps.storage.shared_locations import Shared
 
 NOTE_BYTES_MAX: Final = 64
@@ -44,36 +45,21 @@ log = logging.getLogger("comity")
 
 
 @dataclass(frozen=True, slots=True)
-class Publication:
-    """The way in which partners get copies of an asset.
-
-    Attributes:
-        pattern: the entry of `publish` that matches the asset: its name, if `publish` lists the name.
-        copy: the file that partners read, or the folder of its partitions.
-        exchange: the location that is shared with partners.
-    """
-
-    pattern: str
-    copy: str
-    exchange: str
-
-
-@dataclass(frozen=True, slots=True)
 class GivenAway:
-    """An asset that partners can read because of a wildcard."""
+    """An asset that partners can read because of a wildcard. `copy` is the file or folder that they read."""
 
     asset: str
-    publication: Publication
+    pattern: str
+    copy: str
     data_classes: Sequence[str]
 
     def in_words(self) -> str:
         """The warning for the people who run the work."""
-        publication = self.publication
         classes = f" of data class {', '.join(self.data_classes)}" if self.data_classes else ""
         return (
-            f"partners can read {self.asset}{classes}, because `publish` has the wildcard {publication.pattern!r}."
+            f"partners can read {self.asset}{classes}, because `publish` has the wildcard {self.pattern!r}."
             " If they may, name the asset in `publish`."
-            f" If they may not, take the wildcard out of `publish` and remove {publication.copy}"
+            f" If they may not, take the wildcard out of `publish` and remove {self.copy}"
         )
 
 
@@ -135,7 +121,7 @@ class PartnerCopies:
             if lacking:
                 refused += lacking
                 continue
-            given = given or _tell_published(client, self.asset, actuation, self._publication(exchange))
+            given = given or self._tell_published(client, actuation, exchange)
             with in_turn(self.own, sidecar, data) as content:
                 if content is not None:
                     self._write(exchange, content, beside or sidecar)
@@ -170,8 +156,18 @@ class PartnerCopies:
                 return True
         return False
 
-    def _publication(self, exchange: Exchange) -> Publication:
-        return Publication(self.pattern, exchange.where(self.listed), exchange.address)
+    def _tell_published(self, client: NodeClient, actuation: str, exchange: Exchange) -> GivenAway | None:
+        """Tell the node about a copy that is about to be made. Returns the asset if only a wildcard publishes it."""
+        wildcard, copy = self.pattern if "*" in self.pattern else "", exchange.where(self.listed)
+        classes: Sequence[str] = ()
+        try:
+            classes = client.published(
+                PublishedForm(actuation, copy, exchange.address, wildcard)
+            ).data_classes
+        except NodeError as exc:
+            if wildcard:
+                log.warning("comity node doctor does not know that partners can read %s: %s", self.asset, exc)
+        return GivenAway(self.asset, wildcard, copy, classes) if wildcard else None
 
     def _note_path(self) -> Path:
         return self.own.parent / NEXT_FOLDER / f"{self.own.name}{_NOTE_ENDING}"
@@ -192,21 +188,6 @@ def published_by(patterns: Sequence[str], name: str) -> str | None:
     return next((each for each in patterns if pattern_matches(f"*/{each}", f"*/{name}")), None)
 
 
-def _tell_published(
-    client: NodeClient, asset: str, actuation: str, publication: Publication
-) -> GivenAway | None:
-    """Tell the node about a copy that is about to be made. Returns the asset if only a wildcard publishes it."""
-    wildcard = publication.pattern if "*" in publication.pattern else ""
-    classes: Sequence[str] = ()
-    try:
-        form = PublishedForm(actuation, publication.copy, publication.exchange, wildcard)
-        classes = client.published(form).data_classes
-    except NodeError as exc:
-        if wildcard:
-            log.warning("comity node doctor does not know that partners can read %s: %s", asset, exc)
-    return GivenAway(asset, publication, classes) if wildcard else None
-
-
 def _released(client: NodeClient, actuation: str, member: str) -> tuple[bytes, Sequence[TermForm]]:
     """The sidecar for a member's copy of a version, or why the member may not get one. Without an answer it may not."""
     try:
@@ -216,7 +197,8 @@ def _released(client: NodeClient, actuation: str, member: str) -> tuple[bytes, S
             # A node of an earlier release has no such path, and says it in these words. Its policy has no releases.
             # Any other 404 is no leave: a proxy's, or that of a node which does not hold the version.
             return b"", ()
-        message = f"whether {_named(member)} may have it is not decided ({exc}); the next run that reads it asks again"
+        who = "every member" if member == EVERYBODY else member
+        message = f"whether {who} may have it is not decided ({exc}); the next run that reads it asks again"
         return b"", [TermForm("copy_undecided", {"member": member}, message=message)]
     if said.allowed:
         return decoded_sidecar(said.sidecar), ()
@@ -229,10 +211,6 @@ def _vouched(sidecar: bytes | None) -> bytes | None:
         return decode_sidecar(sidecar or b"").actuation
     except DecodeError:
         return sidecar
-
-
-def _named(member: str) -> str:
-    return "every member" if member == EVERYBODY else member
 
 
 def _digest(sidecar: bytes) -> bytes:

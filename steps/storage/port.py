@@ -3,18 +3,20 @@
 `stage` writes a result to a place that no reader sees. `verify` reads it back and checks it against its permit. Then
 `promote` puts it in the place of the version before, at once, or `discard` deletes it. Between `verify` and `promote`,
 the node records the new version. From then on the new version counts. If its writer ends too early, the next process
-puts the version in place.
+puts the version in place (`unfinished`, `finish`).
 """
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, Self, TypeAlias, TypeVar
 
 from comity.node.client.forms import DatasetForm
+from comity.protocol.errors import ComityError
 from comity.steps.tables.formats import CsvSettings
 
 if TYPE_CHECKING:
@@ -36,7 +38,16 @@ much as a disk writes in about a second."""
 
 P = TypeVar("P", bound="Prepared")
 S = TypeVar("S")
+C = TypeVar("C")
 T = TypeVar("T")
+
+
+class FileError(ComityError):
+    """A file cannot be written or read; the message names it."""
+
+
+class FileMissingError(FileError):
+    """A file that is to be read is not there."""
 
 
 class Prepared(Protocol):
@@ -61,7 +72,12 @@ class Slot:
 
     def words(self) -> str:
         """The name of the slot, for people."""
-        return f"partition {self.partition} of {self.name}" if self.partition else self.name
+        return words_of(self.name, self.partition)
+
+
+def words_of(name: str, partition: str) -> str:
+    """The name of one partition of an asset, for people."""
+    return f"partition {partition} of {name}" if partition else name
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +100,29 @@ class Measured:
 
 
 @dataclass(frozen=True, slots=True)
+class Found(Generic[C]):
+    """A version as it was read, once, with its sidecar. `C` is its content in the store's own form.
+
+    Attributes:
+        digest: SHA-256 (hex) of its bytes, or of the form that stands for them.
+        where: its place, for people.
+        recovered: this read has put the version in place.
+        rows: the number of rows in its record, if it was verified.
+        actuation: the id of that record.
+    """
+
+    content: C
+    digest: str
+    size: int
+    where: str
+    sidecar: bytes
+    media_type: str
+    recovered: bool = False
+    rows: int | None = None
+    actuation: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class WrittenFile(CsvSettings):
     """The return value of a step's function that has written its table itself: the path of the file.
 
@@ -97,15 +136,16 @@ class WrittenFile(CsvSettings):
     path: Path | str
 
 
-class Storage(Protocol[P, S]):
+class Storage(ABC, Generic[P, S]):
     """A store of versions. `P` is a table in the store's own form, and `S` describes a staged version."""
 
-    @property
-    def reversibility(self) -> Reversibility:
-        """Whether the store can undo a version that was found wrong."""
-        ...
+    __slots__ = ()
 
-    def together(self) -> AbstractContextManager[Storage[P, S]]:
+    @abstractmethod
+    def apart(self, way: str) -> Self:
+        """The store for results of another way. It keeps no earlier versions."""
+
+    def together(self) -> AbstractContextManager[Self]:
         """A context with the store, in which several versions are staged, verified or promoted at the cost of one.
 
         Other processes may have to wait meanwhile, so the node must not be asked within the context.
@@ -113,7 +153,7 @@ class Storage(Protocol[P, S]):
         Raises:
             FileError: the disk refuses. Then all changes within the context may be undone.
         """
-        ...
+        return nullcontext(self)
 
     def unsettled(self, slots: Sequence[Slot]) -> Sequence[Slot]:
         """The given slots that may have staged versions.
@@ -121,8 +161,14 @@ class Storage(Protocol[P, S]):
         Raises:
             FileError: the disk refuses.
         """
-        ...
+        return slots
 
+    def expecting(self, slots: Sequence[Slot]) -> Self:
+        """This store, prepared for reading the current versions of these slots in this order."""
+        del slots
+        return self
+
+    @abstractmethod
     def require_place(self, *slots: Slot) -> None:
         """Check that slots can be kept under their names. Otherwise the work on them does not begin.
 
@@ -130,20 +176,20 @@ class Storage(Protocol[P, S]):
             ConfigError: a name cannot be used.
             FileError: the disk refuses.
         """
-        ...
 
+    @abstractmethod
     def dataset(self, slot: Slot) -> DatasetForm | None:
         """The place in which readers find a slot, as OpenLineage names it."""
-        ...
 
+    @abstractmethod
     def prepare(self, table: Table | Batches) -> P:
         """Bring a table into the form that the store keeps. Nothing is written.
 
         Raises:
             UnwritableError: the store cannot hold it.
         """
-        ...
 
+    @abstractmethod
     def adopt(self, written: Any, permitted: PermittedOutput | None = None) -> P:
         """Take a table that the work has written itself.
 
@@ -154,16 +200,16 @@ class Storage(Protocol[P, S]):
             FileError: the table cannot be read.
             UnwritableError: the store does not accept the table.
         """
-        ...
 
+    @abstractmethod
     def stage(self, slot: Slot, prepared: P) -> S:
         """Write a prepared table where no reader looks.
 
         Raises:
             FileError: the disk refuses.
         """
-        ...
 
+    @abstractmethod
     def verify(self, staged: S, permitted: PermittedOutput, declared: Declared) -> Measured:
         """Read a staged version back, and check it against its permit and its declaration.
 
@@ -171,12 +217,12 @@ class Storage(Protocol[P, S]):
             UnwritableError: the version was changed, has more than the permit allows, or breaks its declaration.
             FileError: the version cannot be read.
         """
-        ...
 
+    @abstractmethod
     def describe(self, staged: S) -> Measured:
         """Describe a staged version without checking it. It may not even be a table."""
-        ...
 
+    @abstractmethod
     def promote(self, slot: Slot, staged: S, sidecar: bytes) -> None:
         """Put a staged version that the node has recorded in the place of the version before, at once.
 
@@ -186,8 +232,8 @@ class Storage(Protocol[P, S]):
         Raises:
             FileError: the disk refuses. The version stays staged, and the next process puts it in place.
         """
-        ...
 
+    @abstractmethod
     def put_back(self, slot: Slot, digest: str) -> bool:
         """Put an earlier version with this digest (hex) back in place, at once.
 
@@ -197,18 +243,53 @@ class Storage(Protocol[P, S]):
         Raises:
             FileError: the disk refuses.
         """
-        ...
 
+    @abstractmethod
     def discard(self, staged: S) -> None:
         """Delete a staged version. It is no error if the version is already gone."""
-        ...
 
+    @abstractmethod
     def leave(self, staged: S) -> None:
         """Release a staged version when its writer is done with it.
 
         If the version was neither promoted nor discarded, the next process settles it.
         """
-        ...
+
+    @abstractmethod
+    def put(self, slot: Slot, prepared: P) -> None:
+        """Put a version in place that no policy covers. It has no sidecar."""
+
+    @abstractmethod
+    def find(self, slot: Slot, words: str) -> Found[Any]:
+        """The version that is in place. `words` name the slot in errors.
+
+        Raises:
+            FileMissingError: there is no version.
+            FileError: the version cannot be read.
+        """
+
+    @abstractmethod
+    def unfinished(self, slot: Slot) -> Iterator[Found[Any]]:
+        """Yield the last staged versions, at most `NEXT_MAX`, the oldest first. They are read on demand."""
+
+    @abstractmethod
+    def finish(self, slot: Slot, staged: Found[Any], sidecar: bytes) -> None:
+        """Promote a version that another process has staged, and that the node has recorded.
+
+        That process may still be running, and the record may belong to another staged version with the same content.
+        So a writer that may still be running keeps its staged version.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+
+    @abstractmethod
+    def sweep(self, slot: Slot, staged: Found[Any]) -> None:
+        """Delete a staged version that the node does not know, if its writer must have ended.
+
+        Raises:
+            FileError: the disk refuses.
+        """
 
 
 def portions(new: Iterable[T], prepared: Callable[[T], Prepared]) -> Iterator[list[T]]:

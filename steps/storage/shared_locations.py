@@ -6,9 +6,10 @@ Dagster's `EnvVar` gives it, so no key has to stand in the definitions.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -23,6 +24,10 @@ Locations: TypeAlias = "str | Path | Mapping[str, str | Path]"
 _ADDRESS: Final = re.compile(r"(?!file:)([a-z][a-z0-9+.-]+)://([^/]*)(.*)", re.IGNORECASE | re.DOTALL)
 _NO_STORES: Final = frozenset({"memory", "http", "https", "data", "dir", "local", "filecache", "simplecache"})
 """Protocols of `fsspec` that keep nothing for others, or cannot be written."""
+
+
+class _UnsetError(ConfigError):
+    """A variable that a setting names is not set."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +91,7 @@ def _protocols() -> frozenset[str]:
 
 def locations_setting(value: Any, info: Any) -> Any:
     """A validator of pydantic for `exchange`. Variables that are set are looked at now, and again in each run."""
-    if all(name in os.environ for name in _variables(value)):
+    with contextlib.suppress(_UnsetError):
         shared_locations(value, {}, setting=info.field_name)
     plain = isinstance(value, (str, Path)) and not hasattr(value, "get_value")
     return location(info.field_name, value) if plain and str(value) else value
@@ -150,23 +155,10 @@ def _resolved(value: Any) -> Any:
     return {name: _resolved(each) for name, each in entries.items()}
 
 
-def _variables(value: Any) -> Iterator[str]:
-    """The names of the variables in a setting."""
-    if hasattr(value, "get_value"):
-        yield value.env_var_name
-    elif isinstance(value, Mapping):
-        entries: Mapping[Any, Any] = value  # pyright: ignore[reportUnknownVariableType]
-        if set(entries) == {"env"}:
-            yield str(entries["env"])
-        else:
-            for each in entries.values():
-                yield from _variables(each)
-
-
 def _variable(name: str) -> str:
     value = os.environ.get(name)
     if value is None:
-        raise ConfigError(
+        raise _UnsetError(
             f"the environment variable {name} is not set, and the exchange with partners needs it"
         )
     return value

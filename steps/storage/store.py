@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.input_asset import Found, InputAsset
-from comity.steps.storage.port import Slot, Storage, portions
+from comity.steps.storage.input_asset import InputAsset, StoredAsset
+from comity.steps.storage.port import Found, Slot, Storage, portions
 from comity.steps.storage.unpromoted import IN_PLACE
 
 if TYPE_CHECKING:
@@ -32,44 +32,39 @@ class Store(ABC):
 
     written_kind: ClassVar[type]
     """The type by which the work says that it has written its table itself."""
+    versions: int
 
     @property
-    def is_reversible(self) -> bool:
-        """Whether the store can put back the version before one that was found wrong."""
-        return self.storage(IN_PLACE).reversibility == "versioned"
+    @abstractmethod
+    def in_place(self) -> Storage[Any, Any]:
+        """The place of the assets themselves."""
 
     @abstractmethod
-    def storage(self, folder: str) -> Storage[Any, Any]:
-        """The place of the assets themselves for `IN_PLACE`, otherwise a separate one (`unpromoted.kept_in`)."""
-
-    @abstractmethod
-    def input(self, name: str, path: Sequence[str], *, partners: bool = False) -> InputAsset[Any]:
-        """An asset that is to be read, by its id and by the parts of its name in this store.
+    def of_partner(self, name: str) -> InputAsset[Any]:
+        """The copies of a partner's asset, by its whole id.
 
         Raises:
-            ConfigError: the asset is a partner's, and the store has no copies of that partner.
+            ConfigError: the store has no copies of that partner.
         """
 
     @abstractmethod
-    def parsed(self, asset: InputAsset[Any], found: Found[Any]) -> object:
-        """The table that was read, of Arrow or of pandas."""
-
-    @abstractmethod
-    def media_type(self, found: Found[Any]) -> str:
-        """The media type of a version. It says whether the digest covers the bytes of a file, or a table."""
+    def parsed(self, found: Found[Any], *, partners: bool) -> object:
+        """The table that was read, of Arrow or of pandas. That of a partner may take only so much memory."""
 
     @abstractmethod
     def table_written(self, written: Any) -> object:
         """The table that the work has written itself."""
 
-    @abstractmethod
-    def put(self, storage: Any, slot: Slot, prepared: Any) -> None:
-        """Put a version of an asset that no policy covers in its place."""
+    def storage(self, folder: str) -> Storage[Any, Any]:
+        """The place of the assets themselves for `IN_PLACE`, otherwise a separate one (`unpromoted.kept_in`)."""
+        return self.in_place if folder == IN_PLACE else self.in_place.apart(folder)
 
-    def expecting(self, asset: InputAsset[Any], partitions: Sequence[str]) -> InputAsset[Any]:
-        """The asset, prepared for reading several partitions in this order."""
-        del partitions
-        return asset
+    def own(self, name: str, path: Sequence[str]) -> StoredAsset:
+        """An own asset that is to be read, by its id and by the parts of its name in this store."""
+        return StoredAsset(name, self.in_place, tuple(path))
+
+    def input(self, name: str, path: Sequence[str], *, partners: bool = False) -> InputAsset[Any]:
+        return self.of_partner(name) if partners else self.own(name, path)
 
     def copies(self, member: str, slot: Slot) -> PartnerCopies | None:
         """The copies of a partition for partners; None if the asset is not published.
@@ -88,15 +83,14 @@ class Store(ABC):
         from comity.steps.tables.batches import returned
         from comity.steps.tables.data_frames import kind_of, marked
 
-        storage = self.storage(IN_PLACE)
         if self.is_written(value):
-            return storage.adopt(value)
-        return storage.prepare(marked(returned(value), kind_of(value)))
+            return self.in_place.adopt(value)
+        return self.in_place.prepare(marked(returned(value), kind_of(value)))
 
     def write_ungoverned(self, tables: Mapping[Slot, object]) -> None:
         """Put tables in place that no policy covers. They get no record."""
         prepared = ((slot, self.prepare_ungoverned(table)) for slot, table in tables.items())
         for some in portions(prepared, lambda pair: pair[1]):
-            with self.storage(IN_PLACE).together() as storage:
+            with self.in_place.together() as storage:
                 for slot, table in some:
-                    self.put(storage, slot, table)
+                    storage.put(slot, table)

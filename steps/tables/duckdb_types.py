@@ -41,6 +41,11 @@ def quoted(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
+def literal(text: object) -> str:
+    """A text in SQL."""
+    return "'" + str(text).replace("'", "''") + "'"
+
+
 def is_relation(value: object) -> bool:
     """Whether a value is a query or table of DuckDB."""
     kind: Any = type(value)

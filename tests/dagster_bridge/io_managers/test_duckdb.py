@@ -20,8 +20,7 @@ import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenTable
 from comity.node.client import TermForm
-from comity.steps.storage.files import FileError
-from comity.steps.storage.port import Slot
+from comity.steps.storage.port import FileError, Slot
 from comity.steps.tables.digest import TABLE_MEDIA_TYPE, table_digest
 from dagster_runs import failure, materialize, materialized
 from duckdb_tables import EVERY_TYPE, RELEASED, Own, consumed, frame, returning, writing

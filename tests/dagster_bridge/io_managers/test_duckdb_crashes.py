@@ -16,7 +16,7 @@ import pytest
 
 from comity.dagster_bridge.io_managers.governed_io_manager import Reader
 from comity.steps.storage import duckdb_connection
-from comity.steps.storage.duckdb_input import TableInput
+from comity.steps.storage.input_asset import StoredAsset
 from duckdb_tables import Own, consumed
 from fake_node import FakeNode, execute, fake_home
 from forking import WITHOUT_THREADS
@@ -97,7 +97,7 @@ def shown(own: Own, rows: int = 1) -> int:
 def read_by_a_consumer(own: Own, node: FakeNode, partition: str = "") -> int:
     """What whoever comes next reads, verified."""
     reader = Reader(gate=None, step=None, home=node.home)
-    found = reader.admitted(TableInput("released", own.storage(), ("released",)), partition)
+    found = reader.admitted(StoredAsset("released", own.storage(), ("released",)), partition)
     (value,) = set(found.content.table.column("n").to_pylist())
     return int(value)
 

@@ -19,8 +19,8 @@ from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile
 from comity.dagster_bridge.io_managers.governed_io_manager import Reader
 from comity.node.client import TermForm
 from comity.steps.storage.files import NEXT_FOLDER, AssetFolder, sidecar_of
-from comity.steps.storage.files_input import FileInput
 from comity.steps.storage.files_storage import FilesStorage
+from comity.steps.storage.files_store import Files
 from comity.steps.storage.port import Slot
 from dagster_runs import failure, materialize, materialized
 from fake_node import FakeNode, Refusal, execute, fake_home, restricted
@@ -304,8 +304,7 @@ def nursery(node: FakeNode, own: Own) -> Iterator[Nursery]:
 
 def read_next(own: Own, node: FakeNode) -> int:
     """What whoever comes next reads, verified."""
-    place = AssetFolder(own.base, shared=False, versions=2)
-    asset = FileInput("released", place=place, path=("released",), forms=("csv",))
+    asset = Files(own.base, format="csv").own("released", ("released",))
     found = Reader(gate=None, step=None, home=node.home).admitted(asset, "")
     return int(found.content.file.data.decode().splitlines()[1])
 

@@ -19,17 +19,15 @@ import pytest
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, WrittenFile, WrittenTable
 from comity.node.client import ActuationForm
-from comity.steps.storage.duckdb_input import TableInput
 from comity.steps.storage.duckdb_storage import DuckDBStorage
 from comity.steps.storage.exchange import FolderExchange, in_turn
 from comity.steps.storage.file_system import make_private
-from comity.steps.storage.files import AssetFolder, FileError, kept_versions, sidecar_of, unfinished
-from comity.steps.storage.files_input import FileInput
+from comity.steps.storage.files import AssetFolder, kept_versions, sidecar_of, unfinished
 from comity.steps.storage.files_storage import FilesStorage
 from comity.steps.storage.generations import generation_of
-from comity.steps.storage.input_asset import InputAsset
+from comity.steps.storage.input_asset import StoredAsset
 from comity.steps.storage.locks import alone_in
-from comity.steps.storage.port import Slot, Storage
+from comity.steps.storage.port import FileError, Slot, Storage
 from dagster_runs import materialize
 from duckdb_tables import returning
 from fake_node import MEMBER, FakeNode, execute, fake_home, restricted
@@ -47,14 +45,12 @@ class Kept:
     def __init__(self, folder: Path, store: str, versions: int = 2) -> None:
         self.folder = folder
         self.storage: Storage[Any, Any]
-        self.asset: InputAsset[Any]
         if store == "files":
             place = AssetFolder(folder / "own", shared=False, versions=versions)
             self.storage = FilesStorage(place, "parquet")
-            self.asset = FileInput("released", place=place, path=["released"], forms=("parquet",))
         else:
             self.storage = DuckDBStorage(folder / "own" / "study.duckdb", versions)
-            self.asset = TableInput("released", self.storage, ["released"])
+        self.asset = StoredAsset("released", self.storage, ("released",))
         self.digests: dict[int, str] = {}
 
     def stage(self, number: int) -> Any:
@@ -89,7 +85,6 @@ def test_as_many_versions_are_kept_as_configured(tmp_path: Path, store: str) -> 
     for versions, word in ((2, "versioned"), (0, "swap")):
         kept = Kept(tmp_path / word, store, versions)
         kept.make(1, 2, 3, 4)
-        assert kept.storage.reversibility == word
         assert not kept.storage.put_back(Slot(("other",)), kept.digests[2])
         assert [kept.back(number) for number in (1, 2)] == [False, versions > 0]
 
@@ -166,7 +161,7 @@ def test_a_writer_that_is_late_leaves_the_later_version_in_its_place(kept: Kept,
     kept.make(later)
     kept.storage.promote(RELEASED, late, sidecar(2))
     assert kept.there() == later
-    assert list(kept.asset.unfinished("")) == []
+    assert list(kept.storage.unfinished(RELEASED)) == []
     # It is the version before, and that is what it is put back as.
     assert (kept.back(2), kept.there()) == (True, 2)
     assert (kept.back(1), kept.there()) == (True, 1)
@@ -175,8 +170,8 @@ def test_a_writer_that_is_late_leaves_the_later_version_in_its_place(kept: Kept,
 def test_a_writer_whose_version_was_promoted_by_another_process_changes_nothing(kept: Kept) -> None:
     kept.make(1)
     late = kept.stage(2)
-    (staged,) = kept.asset.unfinished("")
-    kept.asset.finish("", staged, sidecar(2))
+    (staged,) = kept.storage.unfinished(RELEASED)
+    kept.storage.finish(RELEASED, staged, sidecar(2))
     assert kept.there() == 2
     kept.storage.promote(RELEASED, late, sidecar(2))
     assert kept.there() == 2
@@ -190,15 +185,15 @@ def test_what_a_writer_makes_again_with_the_same_content_stays_its_own(kept: Kep
     kept.make(1, 2)
     for is_recorded in (False, True):
         again = kept.stage(2)
-        (staged,) = kept.asset.unfinished("")
-        kept.asset.finish("", staged, sidecar(2))
+        (staged,) = kept.storage.unfinished(RELEASED)
+        kept.storage.finish(RELEASED, staged, sidecar(2))
         if is_recorded:
             kept.storage.promote(RELEASED, again, sidecar(3))
         else:
             kept.storage.discard(again)
         found = kept.asset.find("")
         assert (found.digest, found.sidecar) == (kept.digests[2], sidecar(3 if is_recorded else 2))
-        assert list(kept.asset.unfinished("")) == []
+        assert list(kept.storage.unfinished(RELEASED)) == []
     # One of both gives way to those that follow, and the other is still kept.
     kept.make(4, 5)
     assert kept.back(2)
@@ -376,4 +371,4 @@ def test_what_the_node_knows_nothing_of_goes_after_a_day(node: FakeNode, kept: K
     writers = kept.stage(9)
     assert materialize(node, returning(pd.DataFrame({"n": [1]})), resources=manager(kept)).success
     assert writers is not None
-    assert [found.digest for found in kept.asset.unfinished("")] == [kept.digests[9]]
+    assert [found.digest for found in kept.storage.unfinished(RELEASED)] == [kept.digests[9]]

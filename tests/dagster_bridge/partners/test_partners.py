@@ -15,7 +15,8 @@ from comity.node.client import NodeClient, NodeNotRunningError
 from comity.node.client.forms import GovernanceForm, PartnerAsset, ReadForm, TermForm
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.bucket import BucketExchange
-from comity.steps.storage.files import AssetFolder, FileError, sidecar_of
+from comity.steps.storage.files import AssetFolder, sidecar_of
+from comity.steps.storage.port import FileError
 from dagster_runs import failure
 from fake_node import MEMBER, FakeNode, execute, fake_home
 from s3_server import bucket, s3_server

@@ -97,8 +97,8 @@ def in_arrow(make: Callable[[pa.Table], Any]) -> Caller:
 
 def adopted(form: Any, table: pa.Table, permitted: PermittedOutput, folder: Path, *, narrows: bool) -> Any:
     (pq.write_table if form == "parquet" else pyarrow.csv.write_csv)(table, folder / "written")
-    storage = FilesStorage(AssetFolder(folder / "own", shared=False), form)
-    staged = storage.stage(SLOT, storage.adopt(WrittenFile(folder / "written"), permitted, narrows=narrows))
+    storage = FilesStorage(AssetFolder(folder / "own", shared=False), form, narrows)
+    staged = storage.stage(SLOT, storage.adopt(WrittenFile(folder / "written"), permitted))
     try:
         columns = storage.verify(staged, permitted, NOTHING).columns
         return (pq.read_table if form == "parquet" else pyarrow.csv.read_csv)(staged.beside).select(columns)

@@ -19,8 +19,7 @@ from comity.steps.storage.duckdb_connection import DatabaseBusyError, catalog_of
 from comity.steps.storage.duckdb_large import StoredTable
 from comity.steps.storage.duckdb_storage import DuckDBStorage, WrittenTable
 from comity.steps.storage.duckdb_versions import write_rows
-from comity.steps.storage.files import FileError
-from comity.steps.storage.port import Slot
+from comity.steps.storage.port import FileError, Slot
 from comity.steps.tables.arrow import arrow_table
 from comity.steps.tables.digest import table_digest
 from comity.steps.tables.formats import UnwritableError

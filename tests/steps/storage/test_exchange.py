@@ -22,7 +22,8 @@ from comity.protocol.errors import ConfigError
 from comity.steps.storage import bucket as buckets
 from comity.steps.storage.bucket import BucketExchange
 from comity.steps.storage.exchange import Exchange, FolderExchange
-from comity.steps.storage.files import AssetFolder, FileError
+from comity.steps.storage.files import AssetFolder
+from comity.steps.storage.port import FileError
 from comity.steps.storage.shared_locations import shared_locations
 from s3_server import SECRET, bucket, s3_server
 from sidecars import sidecar

@@ -15,8 +15,9 @@ from hypothesis import strategies as st
 
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.file_names import slot_of_file
-from comity.steps.storage.files import AssetFolder, FileError, read_file, sidecar_of
+from comity.steps.storage.files import AssetFolder, read_file, sidecar_of
 from comity.steps.storage.local_paths import require_room
+from comity.steps.storage.port import FileError
 from sidecars import sidecar
 
 ROOT = Path("/data")

@@ -31,14 +31,10 @@ def test_what_a_writer_that_lives_has_staged_is_left_alone(node: FakeNode, place
     beside, lock = place.stage(path, DATA)
     # However long it takes.
     assert not is_over(beside, time.time() + 86_401)
-    finish_recorded(
-        NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).input("a", ["a"]), ""
-    )
+    finish_recorded(NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).own("a", ["a"]), "")
     assert beside.read_bytes() == DATA
     del lock
-    finish_recorded(
-        NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).input("a", ["a"]), ""
-    )
+    finish_recorded(NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).own("a", ["a"]), "")
     assert staged_in(place) == []
 
 
@@ -51,9 +47,7 @@ def test_what_a_writer_has_staged_that_ends_while_the_node_is_asked_is_left_alon
     writers = [lock]
     del lock
     node.on_read = lambda _: writers.clear()
-    finish_recorded(
-        NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).input("a", ["a"]), ""
-    )
+    finish_recorded(NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).own("a", ["a"]), "")
     assert (writers, beside.read_bytes()) == ([], DATA)
 
 
@@ -97,7 +91,5 @@ def test_a_record_that_comes_beside_the_question_is_heard_of(node: FakeNode, pla
             node.ledger[f"{MEMBER}/a", ""] = (form.digest, "ac" * 32)
 
     node.on_read = recorded
-    finish_recorded(
-        NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).input("a", ["a"]), ""
-    )
+    finish_recorded(NodeClient.of_home(node.home), NamedFile(path.parent, name=path.name).own("a", ["a"]), "")
     assert (path.read_bytes(), unfinished(path), staged_in(place)) == (DATA, [], [])
