@@ -28,7 +28,7 @@ from comity.node.clock import Clock, RestartedClock, SystemClock
 from comity.node.coalition.reach_notes import reach_of, write_note
 from comity.node.core.core import Core
 from comity.node.core.gossiping import Gossiping
-from comity.node.core.presence import Attendance
+from comity.node.core.peers import Attendance
 from comity.node.core.reach import Reach
 from comity.node.core.service import Service
 from comity.node.core.worker import Worker

@@ -12,7 +12,7 @@ from comity.node.client.agent_forms import ROWS_MAX, AgentForm
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.facts.agents import requests_of, start_of_day, suspended_until
-from comity.node.facts.credential_states import credential_state
+from comity.node.facts.revocations import credential_state
 from comity.node.facts.unconfirmed import require_confirmed
 from comity.node.facts.unnamed_runs import realm_under
 from comity.node.store.agent_requests import AgentRequest

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any, Final, TypeVar
 
 import trio
@@ -17,8 +16,8 @@ from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.judge import judge
 from comity.attestation.machines.pursuit import Pursuit, decisive
 from comity.node.agents import tables as catalogue
-from comity.node.agents.calls import Calls
 from comity.node.agents.delegations import Agent
+from comity.node.agents.runners import Calls
 from comity.node.agents.tables import Table
 from comity.node.client.forms import ContextForm, StepAnswer, StepForm
 from comity.node.client.problems import Refused
@@ -67,7 +66,7 @@ class PermittedCall:
         """Call a function in the thread that votes. A cancelled call ends here, unless it has made its version."""
         with trio.CancelScope(shield=bool(self.request.version)):
             async with self.calls.turn(self.agent.subject, is_counted=self.is_counted):
-                return await self.service.call(partial(function, *arguments))
+                return await self.service.call(function, *arguments)
         raise AssertionError("nothing cancels this scope")
 
     def _lists(self, tables: list[Table], asset: str) -> object:

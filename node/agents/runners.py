@@ -1,4 +1,4 @@
-"""The runners of a node: one process for each delegation that is at work. They are started when they are needed."""
+"""The turns of agents' calls in the thread that votes, and the runners: a process for each delegation at work."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ import os
 import shutil
 import sys
 import time
+from collections import defaultdict
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -14,7 +17,6 @@ import msgspec
 import structlog
 import trio
 
-from comity.node.agents.calls import Calls
 from comity.node.client.connections import HOME_VARIABLE, WORKER_VARIABLES
 from comity.node.client.problems import Refused
 from comity.node.client.runner_forms import Done, Job, Program, ProgramEndedError, RunnerSettings
@@ -31,6 +33,10 @@ WALLS: Final = ("limits", "landlock", "seccomp")
 PROGRAM: Final = "comity.steps.agent_queries.runner"
 
 log = structlog.get_logger("comity.node.agents")
+SHARE: Final = 0.1
+"""The part of the thread's time for the uncounted calls of one agent, once it has used `BURST_S`."""
+BURST_S: Final = 5.0
+"""The time in the thread that an agent's uncounted calls get without a pause. It is enough to list 200 tables."""
 
 
 @dataclass(slots=True)
@@ -150,3 +156,44 @@ class Runners:
 
     def _absolute(self, path: str) -> str:
         return str(self._home / Path(path).expanduser()) if path else ""
+
+
+class Calls:
+    """The calls of all agents of a node."""
+
+    def __init__(self) -> None:
+        self._thread = trio.Lock()
+        self._queues: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
+        self._paid_at: defaultdict[str, float] = defaultdict(float)
+        self._waits: dict[str, tuple[trio.CancelScope, trio.Event]] = {}
+
+    @asynccontextmanager
+    async def turn(self, agent: str, *, is_counted: bool) -> AsyncGenerator[None]:
+        """A turn in the thread. Agents queue here, so a vote waits for one of their turns at most."""
+        if is_counted:
+            async with self._thread:
+                yield
+            return
+        async with self._queues[agent]:
+            await trio.sleep_until(self._paid_at[agent] - BURST_S / SHARE)
+            async with self._thread:
+                began = trio.current_time()
+                try:
+                    yield
+                finally:
+                    used_s = trio.current_time() - began
+                    self._paid_at[agent] = max(self._paid_at[agent], began) + used_s / SHARE
+
+    @asynccontextmanager
+    async def waiting(self, request: str) -> AsyncGenerator[None]:
+        """Be the one call that waits for a request. It cancels an earlier call, and a later one cancels it."""
+        while (earlier := self._waits.get(request)) is not None:
+            earlier[0].cancel()
+            await earlier[1].wait()
+        scope, ended = self._waits[request] = trio.CancelScope(), trio.Event()
+        try:
+            with scope:
+                yield
+        finally:
+            del self._waits[request]
+            ended.set()

@@ -33,8 +33,8 @@ from comity.node.client.runner_forms import Done
 from comity.node.core.core import Core
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.causes_shown import causes_shown
-from comity.node.facts.credential_states import credential_state
 from comity.node.facts.entitlements import classes_held
+from comity.node.facts.revocations import credential_state
 from comity.node.intents.drafting.deciders import Version
 from comity.node.messages.catalogue import page_for
 from comity.node.views import lineage as ancestry

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Annotated
 
 import msgspec
@@ -23,21 +22,15 @@ routes = routes_for("agent")
 reader_routes = routes_for("reader")
 
 
-@routes.get(
-    "/agent-credentials/{key}",
-    responses=list_named("AgentCredential"),
-    summary="The credentials of an agent of this organization, by its public key",
-)
+@routes.get("/agent-credentials/{key}", list_named("AgentCredential"))
 async def credentials(at: At, key: RecordId) -> Response:
-    return await at.answer(partial(agent_views.credentials, at.core, id_of(key).hex()))
+    """The credentials of an agent of this organization, by its public key."""
+    return await at.answer(agent_views.credentials, at.core, id_of(key).hex())
 
 
-@routes.post(
-    "/agent-calls",
-    responses=answer_named("ResultAnswer", "AssetsAnswer", "WhyAnswer", "LineageAnswer"),
-    summary="Call a tool of an agent",
-)
+@routes.post("/agent-calls", answer_named("ResultAnswer", "AssetsAnswer", "WhyAnswer", "LineageAnswer"))
 async def call(at: At, form: AgentForm, request: Request) -> Response:
+    """Call a tool of an agent."""
     answer: object = Refused("cancelled", "the caller has closed the connection")
 
     async def until_gone() -> None:
@@ -57,18 +50,13 @@ async def call(at: At, form: AgentForm, request: Request) -> Response:
     return json_answer(answer)
 
 
-@reader_routes.get(
-    "/agents", responses=list_named("AgentSummary"), summary="The agents and their delegations"
-)
+@reader_routes.get("/agents", list_named("AgentSummary"))
 async def agents(at: At) -> Response:
-    return await at.answer(partial(agent_views.agents, at.core))
+    """The agents and their delegations."""
+    return await at.answer(agent_views.agents, at.core)
 
 
-@reader_routes.get(
-    "/agents/{name:path}",
-    responses=answer_named("AgentDetails"),
-    summary="An agent, and what it has asked for",
-)
+@reader_routes.get("/agents/{name:path}", answer_named("AgentDetails"))
 async def agent(
     at: At,
     name: str,
@@ -76,4 +64,5 @@ async def agent(
     since: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)] = 0,
     limit: Annotated[int, msgspec.Meta(ge=1, le=LIMIT_MAX)] = agent_views.CALLS_USUAL,
 ) -> Response:
-    return await at.answer(partial(agent_views.details, at.core, name, before, since, limit))
+    """An agent, and what it has asked for."""
+    return await at.answer(agent_views.details, at.core, name, before, since, limit)

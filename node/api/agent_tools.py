@@ -136,7 +136,7 @@ class _Call(PermittedCall):
         )
         request.rows = len(answer.rows) or answer.rows_made if isinstance(answer, ResultAnswer) else 0
         request.tickets = request.tickets if request.opens or answer.outcome == "defer" else ""
-        await self.at.service.call(partial(requests_of(self.at.core).save, request))
+        await self.at.service.call(requests_of(self.at.core).save, request)
 
     async def _do(self, job: Job, hint: str = "") -> Done:
         done = await self.at.surroundings.runners.do(self.request.credential, job)

@@ -18,15 +18,17 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from comity import __version__
-from comity.node.api import agent_routes as api_agents
-from comity.node.api import audit_routes as api_audit
-from comity.node.api import bridge_routes as api_bridge
-from comity.node.api import evidence_routes as api_evidence
-from comity.node.api import governance_routes as api_governance
-from comity.node.api import launch_routes as api_launches
-from comity.node.api import operator_routes as api_operator
-from comity.node.api import reader_routes as api_reader
-from comity.node.api import subject_routes as api_subjects
+from comity.node.api import (
+    agent_routes,
+    audit_routes,
+    bridge_routes,
+    evidence_routes,
+    governance_routes,
+    launch_routes,
+    operator_routes,
+    reader_routes,
+    subject_routes,
+)
 from comity.node.api.access import ApiAccess
 from comity.node.api.context import RequestContext, json_answer
 from comity.node.api.openapi import document
@@ -37,33 +39,34 @@ from comity.protocol.errors import ComityError, DecodeError, TransportError, Ver
 
 Handler: TypeAlias = Callable[[Request, Exception], Awaitable[Response]]
 
+_OPERATIONS: Final = (
+    *bridge_routes.routes.listed,
+    *launch_routes.routes.listed,
+    *agent_routes.routes.listed,
+    *agent_routes.reader_routes.listed,
+    *audit_routes.routes.listed,
+    *subject_routes.routes.listed,
+    *evidence_routes.routes.listed,
+    *subject_routes.reader_routes.listed,
+    *reader_routes.routes.listed,
+    *governance_routes.trials.listed,
+    *operator_routes.routes.listed,
+    *governance_routes.proposals.listed,
+    *reader_routes.metrics_routes.listed,
+)
+
 log = structlog.get_logger("comity.node.api")
 
 
 def create_app(desk: RequestContext) -> ApiAccess:
     """The application of the local API, behind its access control."""
-    operations = [
-        *api_bridge.routes.listed,
-        *api_launches.routes.listed,
-        *api_agents.routes.listed,
-        *api_agents.reader_routes.listed,
-        *api_audit.routes.listed,
-        *api_subjects.routes.listed,
-        *api_evidence.routes.listed,
-        *api_subjects.reader_routes.listed,
-        *api_reader.routes.listed,
-        *api_governance.trials.listed,
-        *api_operator.routes.listed,
-        *api_governance.proposals.listed,
-        *api_reader.metrics_routes.listed,
-    ]
 
     async def described(request: Request) -> Response:
         del request
         info = {"title": "Comity node", "version": __version__, "description": __doc__ or ""}
-        return json_answer(document(info, operations))
+        return json_answer(document(info, _OPERATIONS))
 
-    app = application([*operations, Operation("GET", "/openapi.json", described)])
+    app = application([*_OPERATIONS, Operation("GET", "/openapi.json", described)])
     app.state.desk = desk
     around = desk.surroundings
     return ApiAccess(app, around.tokens, around.facts.count_request)
@@ -71,14 +74,7 @@ def create_app(desk: RequestContext) -> ApiAccess:
 
 def create_worker_app(desk: RequestContext) -> WorkersAccess:
     """The application for workers: the operations of the bridge and of agents, and no list of the others."""
-    groups = (
-        api_bridge.routes,
-        api_launches.routes,
-        api_agents.routes,
-        api_subjects.routes,
-        api_evidence.routes,
-    )
-    app = application(operation for group in groups for operation in group.listed)
+    app = application(each for each in _OPERATIONS if each.tag in ("bridge", "agent"))
     app.state.desk = desk
     around = desk.surroundings
     return WorkersAccess(app, around.home, desk.core.clock, around.facts)
@@ -115,8 +111,7 @@ async def _on_error(request: Request, exc: Exception) -> Response:
         return _problem(422, Problem("form_invalid", str(exc)))
     if isinstance(exc, TransportError):
         return _problem(503, Problem("no_quorum", str(exc)))
-    log.error("request_failed", path=request.url.path, error=type(exc).__name__, detail=str(exc))
-    return _problem(500, Problem("node_fault", "the node failed at this request", "its log says why"))
+    return await _on_fault(request, exc)
 
 
 async def _on_fault(request: Request, exc: Exception) -> Response:

@@ -1,47 +1,65 @@
-"""The routes on which `comity audit` has the node ask other members. The command reads the store itself."""
+"""The routes on which `comity audit` has the node ask other members. The command reads the store itself.
+
+By the votes that a member has cast, an audit finds the intents that the store lacks (docs/spec/peer.md section 3).
+"""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 import trio
 from starlette.responses import Response
 
+from comity.attestation.authority.verification import verify
 from comity.node.api.context import In, id_of, json_answer, routes_for
 from comity.node.api.openapi import answer_named
 from comity.node.client.audit_forms import FETCH_S, FetchForm
 from comity.node.core.core import Core
-from comity.node.core.votes_cast import check_votes
+from comity.node.core.service import Service
 from comity.protocol.bundle import close
-from comity.protocol.frames import Lost
-from comity.protocol.limits import INT_MAX
+from comity.protocol.envelope import decode_record
+from comity.protocol.errors import DecodeError, VerificationError
+from comity.protocol.execution import Intent
+from comity.protocol.frames import (
+    Answer,
+    AskVotesFrame,
+    FetchFrame,
+    Lost,
+    RecordsFrame,
+    Request,
+    VotesFrame,
+    decode_answer,
+    encode_frame,
+)
+from comity.protocol.limits import FETCH_IDS_MAX, INT_MAX
+
+if TYPE_CHECKING:
+    from comity.node.client.audit_forms import MissingIntent, VotesChecked
 
 routes = routes_for("reader")
 Time = Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)]
 Place = Annotated[str, msgspec.Meta(pattern=r"^(?:[0-9]{1,15}-(?:[0-9a-f]{64})?)?\Z")]
 TOGETHER = 128
 """Records whose dependencies are followed together. Other work waits meanwhile."""
+ON_ITS_WAY_S: Final = 10
+"""A partner's intent that is younger than this may still arrive."""
+ASSETS_NAMED: Final = 5
 
 
-@routes.get(
-    "/members/{member}/votes",
-    responses=answer_named("VotesChecked"),
-    summary="The intents on which another member has voted, and that this node lacks",
-)
+@routes.get("/members/{member}/votes", answer_named("VotesChecked"))
 async def votes(at: In, member: str, since: Time = 0, before: Time = INT_MAX, place: Place = "") -> Response:
+    """The intents on which another member has voted, and that this node lacks."""
     until, _, last = place.partition("-")
     wanted = Lost(int(until) if until else before, since, bytes.fromhex(last) or None)
-    return json_answer(await check_votes(at.service, member, wanted))
+    return json_answer(await _check_votes(at.service, member, wanted))
 
 
-@routes.post(
-    "/fetches",
-    responses=answer_named("Fetched"),
-    summary="Fetch records from other members, with all that they depend on",
-)
+@routes.post("/fetches", answer_named("Fetched"))
 async def fetch(at: In, form: FetchForm) -> Response:
+    """Fetch records from other members, with all that they depend on."""
     ids, missing = [id_of(each) for each in form.ids], 0
     end = trio.current_time() + FETCH_S
     for first in range(0, len(ids), TOGETHER):
@@ -52,3 +70,59 @@ async def fetch(at: In, form: FetchForm) -> Response:
 
 def _missing(core: Core, ids: list[bytes]) -> tuple[bytes, ...]:
     return close(ids, core.holdings.get)[1]
+
+
+async def _check_votes(service: Service, member: str, wanted: Lost) -> VotesChecked:
+    """Ask a member for some of its votes, and name the intents among them that are not held. Nothing is stored.
+
+    An intent counts as missing only if the member shows it, with the signature of its author.
+    """
+    core = service.core
+    said = await _answer(service, member, AskVotesFrame(wanted))
+    if not isinstance(said, VotesFrame):
+        problem = (
+            "its node does not answer" if said is None else "its node runs a release that names no votes"
+        )
+        return {"votes": 0, "missing": [], "next": "", "problem": problem}
+    lacking = set(said.intents) - await service.call(core.store.holds, said.intents)
+    missing: list[MissingIntent] = []
+    while lacking:
+        shown = await _answer(service, member, FetchFrame(tuple(sorted(lacking)[:FETCH_IDS_MAX])))
+        records, count = shown.records if isinstance(shown, RecordsFrame) else (), len(lacking)
+        missing += await service.call(_described, core, records, lacking)
+        if len(lacking) == count:
+            break
+    more = said.more
+    goes_on = more is not None and (more.at, more.before or b"") < (wanted.at, wanted.before or b"")
+    return {
+        "votes": len(said.intents),
+        "missing": missing,
+        "next": f"{more.at}-{(more.before or b'').hex()}" if more is not None and goes_on else "",
+        "problem": "it names intents that it does not show" if lacking else "",
+    }
+
+
+async def _answer(service: Service, member: str, request: Request) -> Answer | None:
+    try:
+        return decode_answer(await service.answer_of(member, encode_frame(request)))
+    except DecodeError:
+        return None
+
+
+def _described(core: Core, records: Sequence[bytes], lacking: set[bytes]) -> list[MissingIntent]:
+    """Describe the genuine intents among some records, and take them from those that are lacking."""
+    found: list[MissingIntent] = []
+    for data in records:
+        try:
+            record = verify(decode_record(data), core.holdings.directory)
+        except (DecodeError, VerificationError):
+            continue
+        header, body = record.header, record.body
+        if record.id not in lacking or not isinstance(body, Intent) or header.coalition != core.coalition:
+            continue
+        lacking.remove(record.id)
+        if header.member == core.identity.member or header.at < core.clock.now() - ON_ITS_WAY_S:
+            assets = [group.asset for group in body.classes[:ASSETS_NAMED]]
+            named = {"intent": record.id.hex(), "member": header.member, "purpose": body.purpose}
+            found.append({**named, "at": header.at, "assets": assets})  # type: ignore[typeddict-item]
+    return found

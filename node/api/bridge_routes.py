@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Annotated, Final
 
 import msgspec
@@ -50,12 +49,11 @@ log = structlog.get_logger("comity.node.api")
 routes = routes_for("bridge")
 
 
-@routes.post(
-    "/steps", responses=answer_named("StepAnswer"), summary="Submit a step's intent, or find it again"
-)
+@routes.post("/steps", answer_named("StepAnswer"))
 async def submit(at: At, form: StepForm) -> Response:
+    """Submit a step's intent, or find it again."""
     await at.admit(form)
-    if await at.service.call(partial(is_under_observation, at.core, form)):
+    if await at.service.call(is_under_observation, at.core, form):
         return json_answer(await _observe(at, form))
     return json_answer(await api_steps.submit(at.service, at.surroundings.config, form))
 
@@ -66,10 +64,10 @@ async def _observe(at: RequestContext, form: StepForm) -> StepAnswer:
     try:
         with trio.move_on_after(PREPARE_S):
             await api_steps.prepare(at.service, form)
-        defaults = await at.service.call(partial(api_steps.defaults_of, core, at.surroundings.config))
-        for each, share in (await at.service.call(partial(observed_shares, core, form, defaults))).items():
+        defaults = await at.service.call(api_steps.defaults_of, core, at.surroundings.config)
+        for each, share in (await at.service.call(observed_shares, core, form, defaults)).items():
             note = at.of(each).observer.note
-            await at.service.call(partial(note, each, share, defaults, at.service.reachable()))
+            await at.service.call(note, each, share, defaults, at.service.reachable())
     except StoreError:
         raise
     except Exception as exc:  # noqa: BLE001  # whatever is wrong here must not stop a step that nobody governs yet
@@ -77,30 +75,34 @@ async def _observe(at: RequestContext, form: StepForm) -> StepAnswer:
     return StepAnswer(intent="", outcome="ungoverned", governed_inputs=[])
 
 
-@routes.get("/steps/{intent}", responses=answer_named("StepAnswer"), summary="The state of an intent")
+@routes.get("/steps/{intent}", answer_named("StepAnswer"))
 async def step(
     at: At, intent: RecordId, wait_s: Annotated[float, msgspec.Meta(ge=0, le=600)] = 0.0
 ) -> Response:
+    """The state of an intent."""
     await at.admit(id_of(intent))
     return json_answer(
         await api_steps.wait(at.service, id_of(intent), min(wait_s, at.surroundings.config.wait_max_s))
     )
 
 
-@routes.post("/reads", responses=answer_named("ReadAnswer"), summary="Whether an input's bytes may be used")
+@routes.post("/reads", answer_named("ReadAnswer"))
 async def read(at: At, form: ReadForm) -> Response:
+    """Whether an input's bytes may be used."""
     await at.admit(form)
     return json_answer(await api_steps.read(at.service, form))
 
 
-@routes.post("/starts", responses=answer_named("StartAnswer"), summary="Begin the work on one output")
+@routes.post("/starts", answer_named("StartAnswer"))
 async def start(at: At, form: StartForm) -> Response:
+    """Begin the work on one output."""
     await at.admit(form)
     return await at.answer(lambda: starts.start(at.core, form, at.sent_since()))
 
 
-@routes.post("/actuations", responses=answer_named("ActuationAnswer"), summary="Record a result")
+@routes.post("/actuations", answer_named("ActuationAnswer"))
 async def actuate(at: At, form: ActuationForm) -> Response:
+    """Record a result."""
     await at.admit(form)
     for each in (form, *form.also):
         if each.subjects:
@@ -115,62 +117,48 @@ async def actuate(at: At, form: ActuationForm) -> Response:
     return await at.answer(recorded)
 
 
-@routes.post("/failures", responses=answer_named("FailureAnswer"), summary="Say that work has failed")
+@routes.post("/failures", answer_named("FailureAnswer"))
 async def failure(at: At, form: FailureForm) -> Response:
+    """Say that work has failed."""
     await at.admit(form)
     if not at.surroundings.config.openlineage_url:
         return json_answer(FailureAnswer(0))
-    return await at.answer(partial(lineage_outbox.note_failure, at.core, form))
+    return await at.answer(lineage_outbox.note_failure, at.core, form)
 
 
-@routes.post(
-    "/discards",
-    responses=answer_named("DiscardAnswer"),
-    summary="Record a staged result that is not promoted",
-)
+@routes.post("/discards", answer_named("DiscardAnswer"))
 async def discard(at: At, form: DiscardForm) -> Response:
+    """Record a staged result that is not promoted."""
     await at.admit(form)
-    return await at.answer(partial(actuations.discard, at.core, form, repeats=at.repeats_s is not None))
+    return await at.answer(actuations.discard, at.core, form, repeats=at.repeats_s is not None)
 
 
-@routes.post(
-    "/refusals", responses=answer_named("RefusalAnswer"), summary="Say why the bridge has refused a step"
-)
+@routes.post("/refusals", answer_named("RefusalAnswer"))
 async def refusal(at: At, form: RefusalForm) -> Response:
+    """Say why the bridge has refused a step."""
     await at.admit(form)
-    return await at.answer(partial(refusals.note_everywhere, at.core, form, at.sent_since()))
+    return await at.answer(refusals.note_everywhere, at.core, form, at.sent_since())
 
 
-@routes.post(
-    "/publications",
-    responses=answer_named("GovernanceForm"),
-    summary="Record that partners get a copy of a version",
-)
+@routes.post("/publications", answer_named("GovernanceForm"))
 async def publication(at: At, form: PublishedForm) -> Response:
+    """Record that partners get a copy of a version."""
     await at.admit(form)
-    return await at.answer(
-        partial(copies.published, at.core, at.surroundings.home, id_of(form.actuation), form)
-    )
+    return await at.answer(copies.published, at.core, at.surroundings.home, id_of(form.actuation), form)
 
 
-@routes.post(
-    "/releases",
-    responses=answer_named("ReleaseAnswer"),
-    summary="Whether a member may get a copy of a version",
-)
+@routes.post("/releases", answer_named("ReleaseAnswer"))
 async def release(at: At, form: ReleaseForm) -> Response:
+    """Whether a member may get a copy of a version."""
     await at.admit(form)
-    return await at.answer(partial(copies.releasable_to, at.core, id_of(form.actuation), form))
+    return await at.answer(copies.releasable_to, at.core, id_of(form.actuation), form)
 
 
-@routes.post(
-    "/explanations",
-    responses=answer_named("ExplainAnswer"),
-    summary="Explain what would be decided, without asking",
-)
+@routes.post("/explanations", answer_named("ExplainAnswer"))
 async def explain(
     at: At, form: StepForm, tier: Annotated[int, msgspec.Meta(ge=0, le=3)] | None = None
 ) -> Response:
+    """Explain what would be decided, without asking."""
     await at.admit(form)
     await api_steps.prepare(at.service, perhaps_read(form))
     reachable = at.service.reachable()
@@ -183,39 +171,33 @@ async def explain(
     return await at.answer(explained)
 
 
-@routes.get(
-    "/governed-assets", responses=answer_named("GovernedForm"), summary="The assets that signed policy covers"
-)
+@routes.get("/governed-assets", answer_named("GovernedForm"))
 async def governed_assets(at: At) -> Response:
-    return await at.answer(partial(node_state.governed_form, at.core))
+    """The assets that signed policy covers."""
+    return await at.answer(node_state.governed_form, at.core)
 
 
-@routes.get(
-    "/partner-assets", responses=list_named("PartnerAsset"), summary="The assets that partners publish"
-)
+@routes.get("/partner-assets", list_named("PartnerAsset"))
 async def partner_assets(at: At) -> Response:
+    """The assets that partners publish."""
     for each in at.service.all():
         await api_steps.look_around(each)
-    answer = await at.answer(partial(remembered_partner_assets, at.core, at.surroundings.home))
-    if left_out := await at.service.call(partial(published_assets.slots_left_out, at.core)):
+    answer = await at.answer(remembered_partner_assets, at.core, at.surroundings.home)
+    if left_out := await at.service.call(published_assets.slots_left_out, at.core):
         answer.headers[LEFT_OUT] = str(min(left_out, LEFT_OUT_MAX + 1))
     return answer
 
 
-@routes.post(
-    "/checks", responses=answer_named("CheckAnswer"), summary="Record the result of a check on a version"
-)
+@routes.post("/checks", answer_named("CheckAnswer"))
 async def check(at: At, form: CheckForm) -> Response:
+    """Record the result of a check on a version."""
     await at.admit(form)
     return await at.answer(lambda: reports.checked_everywhere(at.core, form, at.sent_since()))
 
 
-@routes.post(
-    "/values",
-    responses=answer_named("PermitValues"),
-    summary="The keys and lists that the obligations of a permit name",
-)
+@routes.post("/values", answer_named("PermitValues"))
 async def values(at: At, form: ValuesForm) -> Response:
+    """The keys and lists that the obligations of a permit name."""
     intent = id_in_form(form.intent, "intent")
     await at.admit(intent)
-    return await at.answer(partial(values_of, at.core, at.surroundings.home, intent))
+    return await at.answer(values_of, at.core, at.surroundings.home, intent)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Annotated, Any, Final, Literal, TypeAlias, TypeVar
+from typing import Annotated, Any, Final, Literal, ParamSpec, TypeAlias, TypeVar
 from urllib.parse import unquote
 
 import msgspec
@@ -25,7 +25,7 @@ from comity.node.client.coalition_choice import COALITION
 from comity.node.client.node_client import REPEATS
 from comity.node.client.problems import Problem, Refused, id_in_form
 from comity.node.core.core import Core
-from comity.node.core.presence import Seen
+from comity.node.core.peers import Seen
 from comity.node.core.service import Service
 from comity.node.facts import targets
 from comity.node.home.config import Config
@@ -38,6 +38,7 @@ from comity.node.views import lineage as ancestry
 from comity.protocol.identifiers import DIGEST_BYTES
 
 T = TypeVar("T")
+P = ParamSpec("P")
 RecordId: TypeAlias = Annotated[
     str, msgspec.Meta(extra_json_schema={"pattern": f"^[0-9A-Fa-f]{{{2 * DIGEST_BYTES}}}$"})
 ]
@@ -122,10 +123,10 @@ class RequestContext:
             Refused: `outside_of_token`; `governance_missing`: the request needs a coalition that is out.
         """
         if self.core.coalitions.out:
-            await self.service.call(partial(require_none_out, self.core, asked))
+            await self.service.call(require_none_out, self.core, asked)
         if self.worker is not None:
             for core in self.core.coalitions:
-                await self.service.call(partial(require_within, core, self.worker, asked))
+                await self.service.call(require_within, core, self.worker, asked)
 
     def of(self, core: Core) -> RequestContext:
         """The same request, in another coalition of the node.
@@ -147,7 +148,7 @@ class RequestContext:
             Refused: `not_a_member`, `coalition_missing`, `governance_missing`.
         """
         await self.surroundings.open_joined()
-        return self.of(await self.service.call(partial(core_named, self.core, coalition)))
+        return self.of(await self.service.call(core_named, self.core, coalition))
 
     async def about(self, subject: str = "") -> RequestContext:
         """The same request, in the only coalition that knows a record, an asset or a run.
@@ -157,7 +158,7 @@ class RequestContext:
         """
         if not self.core.coalitions.are_several:
             return self
-        return self.of(await self.service.call(partial(core_knowing, self.core, subject)))
+        return self.of(await self.service.call(core_knowing, self.core, subject))
 
     async def meant(self, request: Request, subject: str = "") -> RequestContext:
         """The same request, in the coalition that it names, or else as `about` finds it."""
@@ -168,9 +169,9 @@ class RequestContext:
         """The time since which the same request may have been answered before; None if it is no repetition."""
         return None if self.repeats_s is None else int(self.core.clock.now() - self.repeats_s) - 1
 
-    async def answer(self, function: Callable[[], object]) -> Response:
+    async def answer(self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Response:
         """Call a function of the core in the worker's thread, and answer with its result."""
-        return json_answer(await self.service.call(function))
+        return json_answer(await self.service.call(function, *args, **kwargs))
 
     async def held(self, record_id: bytes) -> bytes:
         """The same id. If the record is missing here, it is fetched from members that are online."""
@@ -194,7 +195,7 @@ async def in_turns(service: Service, reading: Iterator[T | None]) -> T:
 async def brought(service: Service, name: str, partition: str | None = None) -> bytes:
     """The record that a name stands for. Its dependencies are fetched from members that are online."""
     core = service.core
-    target = await service.call(partial(targets.target_of, core, name, partition))
+    target = await service.call(targets.target_of, core, name, partition)
     reading = ancestry.read_ahead(core, target)
     while await service.call(partial(next, reading, "end")) is None:
         pass

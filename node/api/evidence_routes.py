@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from starlette.responses import Response
 
 from comity.node.api.context import At, json_answer, routes_for
@@ -21,16 +19,15 @@ from comity.protocol.frames import AskChallengeFrame
 routes = routes_for("bridge")
 
 
-@routes.post(
-    "/challenges", responses=list_named("Challenged"), summary="Challenges for the evidence of a step"
-)
+@routes.post("/challenges", list_named("Challenged"))
 async def challenges(at: At, form: ChallengesForm) -> Response:
+    """Challenges for the evidence of a step."""
     intent = id_in_form(form.intent, "intent")
     await at.admit(intent)
     await at.service.call(lambda: pursuit_of(at.core.coalitions.holder(intent, at.core), intent))
     answers: list[Challenged] = []
-    for core, own in await at.service.call(partial(together, at.core, intent)):
-        if not await at.service.call(partial(evidence.appraises_devices, core)):
+    for core, own in await at.service.call(together, at.core, intent):
+        if not await at.service.call(evidence.appraises_devices, core):
             continue
         service, key = at.service.of(core), core.identity.author.signer.key_id.hex()
         if form.certificate:
@@ -42,8 +39,9 @@ async def challenges(at: At, form: ChallengesForm) -> Response:
     return json_answer(answers)
 
 
-@routes.post("/evidence", responses=answer_named("EvidenceAnswer"), summary="Give an intent new evidence")
+@routes.post("/evidence", answer_named("EvidenceAnswer"))
 async def give(at: At, form: EvidenceForm) -> Response:
+    """Give an intent new evidence."""
     intent = id_in_form(form.intent, "intent")
     await at.admit(intent)
 

@@ -5,7 +5,6 @@ A trial stores and sends nothing.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Annotated
 
 import msgspec
@@ -24,14 +23,11 @@ trials = routes_for("reader")
 proposals = routes_for("operator")
 
 
-@trials.post(
-    "/policy-trials/explanations",
-    responses=answer_named("ExplainAnswer"),
-    summary="Explain what would be decided under a draft of policies",
-)
+@trials.post("/policy-trials/explanations", answer_named("ExplainAnswer"))
 async def explain(
     at: In, form: StepTrialForm, tier: Annotated[int, msgspec.Meta(ge=0, le=3)] | None = None
 ) -> Response:
+    """Explain what would be decided under a draft of policies."""
     await prepare(at.service, perhaps_read(form.step))
     reachable = at.service.reachable()
 
@@ -43,28 +39,19 @@ async def explain(
     return await at.answer(explained)
 
 
-@trials.post(
-    "/policy-trials/decisions",
-    responses=answer_named("DecisionTrialAnswer"),
-    summary="Judge past decisions again, under a draft of policies",
-)
+@trials.post("/policy-trials/decisions", answer_named("DecisionTrialAnswer"))
 async def decisions(at: In, form: DecisionTrialForm) -> Response:
-    return await at.answer(partial(try_decisions, at.core, form))
+    """Judge past decisions again, under a draft of policies."""
+    return await at.answer(try_decisions, at.core, form)
 
 
-@proposals.post(
-    "/proposals",
-    responses=answer_named("EpochProposal"),
-    summary="Propose the next epoch, or hand in more signatures for it",
-)
+@proposals.post("/proposals", answer_named("EpochProposal"))
 async def propose(at: In, form: ProposalForm) -> Response:
-    return await at.answer(partial(proposing.propose, at.core, form))
+    """Propose the next epoch, or hand in more signatures for it."""
+    return await at.answer(proposing.propose, at.core, form)
 
 
-@proposals.post(
-    "/proposals/withdrawals",
-    responses=answer_named("EpochProposal"),
-    summary="Withdraw a proposal of the next epoch, or decline one of another member",
-)
+@proposals.post("/proposals/withdrawals", answer_named("EpochProposal"))
 async def withdraw(at: In, form: DeclineForm) -> Response:
-    return await at.answer(partial(proposing.withdraw, at.core, id_of(form.draft), form.reason))
+    """Withdraw a proposal of the next epoch, or decline one of another member."""
+    return await at.answer(proposing.withdraw, at.core, id_of(form.draft), form.reason)

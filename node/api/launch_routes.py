@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from itertools import islice
 
 import trio
@@ -34,40 +33,34 @@ from comity.node.intents.runs.launches import RefusedRepeats
 routes = routes_for("bridge")
 
 
-@routes.post(
-    "/launches",
-    responses=answer_named("LaunchAnswer"),
-    summary="Ask for the steps of a run before it is launched",
-)
+@routes.post("/launches", answer_named("LaunchAnswer"))
 async def launch(at: At, form: LaunchForm) -> Response:
+    """Ask for the steps of a run before it is launched."""
     await at.admit(form)
     return json_answer(await ask_for_run(at.service, at.surroundings.config, form, at.repeats))
 
 
-@routes.post("/launches/standings", responses=list_named("RunStanding"), summary="The state of held runs")
+@routes.post("/launches/standings", list_named("RunStanding"))
 async def standings(at: At, form: StandingsForm) -> Response:
+    """The state of held runs."""
     if len(form.runs) > RUNS_ASKED_MAX:
         raise Refused("form_invalid", f"runs: at most {RUNS_ASKED_MAX}", 422)
-    return json_answer([await at.service.call(partial(_standing, at, run)) for run in form.runs])
+    return json_answer([await at.service.call(_standing, at, run) for run in form.runs])
 
 
 @routes.get(
-    "/launches/held",
-    responses={200: content_of("application/json", {"type": "array", "items": {"type": "string"}})},
-    summary="The runs that the node remembers as held",
+    "/launches/held", {200: content_of("application/json", {"type": "array", "items": {"type": "string"}})}
 )
 async def held(at: At) -> Response:
-    return await at.answer(partial(_longest_unheard, at))
+    """The runs that the node remembers as held."""
+    return await at.answer(_longest_unheard, at)
 
 
-@routes.post(
-    "/launches/ended",
-    responses=answer_named("EndedRunAnswer"),
-    summary="End a held run, and withdraw its intents that no other run waits for",
-)
+@routes.post("/launches/ended", answer_named("EndedRunAnswer"))
 async def ended(at: At, form: EndedRunForm) -> Response:
+    """End a held run, and withdraw its intents that no other run waits for."""
     await at.admit(form)
-    return await at.answer(partial(holding.end, at.core, form.run))
+    return await at.answer(holding.end, at.core, form.run)
 
 
 def _standing(at: RequestContext, run: str) -> RunStanding:
@@ -97,8 +90,7 @@ async def ask_for_run(
             raise
     defaults = await service.call(lambda: defaults_of(core, config))
     answers = [
-        await service.call(partial(launches.submit_unit, core, form, unit, defaults, repeats))
-        for unit in form.steps
+        await service.call(launches.submit_unit, core, form, unit, defaults, repeats) for unit in form.steps
     ]
     settled = await _decided(service, answers, min(form.wait_s, config.wait_max_s))
     decided = await service.call(
@@ -110,11 +102,11 @@ async def ask_for_run(
         ]
     )
     pairs: list[tuple[LaunchedStep, StepAnswer]] = list(zip(form.steps, decided, strict=True))
-    await service.call(partial(launches.note_refusals, core, form, pairs, defaults, repeats))
-    held_already = await service.call(partial(holding.remember, core, form, pairs))
+    await service.call(launches.note_refusals, core, form, pairs, defaults, repeats)
+    held_already = await service.call(holding.remember, core, form, pairs)
     reachable = service.reachable()
     later: list[ExplainAnswer] = [
-        await service.call(partial(launches.explain_unit, core, form, unit, defaults, reachable))
+        await service.call(launches.explain_unit, core, form, unit, defaults, reachable)
         for unit in form.later
     ]
     return LaunchAnswer(decided, later, held_already)

@@ -100,7 +100,7 @@ def _described(operation: Operation, path: str) -> dict[str, Any]:
     name = re.sub(r"\W", "_", f"{operation.function.__name__}{path}")
     found: dict[str, Any] = {
         "tags": [operation.tag],
-        "summary": operation.summary,
+        "summary": (operation.function.__doc__ or "").removesuffix("."),
         "operationId": f"{name}_{operation.method.lower()}",
         "responses": {
             str(status): {"description": HTTPStatus(status).phrase, **response}

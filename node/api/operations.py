@@ -8,7 +8,8 @@
 - anything else: a value of the query. `msgspec.Meta` bounds it, and explains it in the OpenAPI document. An underscore
   at the end of a name is left out, so that a value may be named `class`.
 
-Annotations are read at the first request, or for the OpenAPI document. So a node starts quickly.
+Annotations are read at the first request, or for the OpenAPI document. So a node starts quickly. The
+docstring of a function is its summary in that document.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import inspect
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field, is_dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Final, TypeAlias, TypeVar, cast, get_type_hints
 
 import msgspec
@@ -122,14 +123,13 @@ class Operation:
 
     Attributes:
         check: refuses requests before their parameters are read.
-        responses: the answers by status, for the OpenAPI document. Likewise `summary`, and `tag`, which names a role.
+        responses: the answers by status, for the OpenAPI document. Likewise `tag`, which names a role.
     """
 
     method: str
     path: str
     function: Function
     check: Callable[[Request], None] | None = None
-    summary: str = ""
     responses: Mapping[int, Any] = field(default_factory=dict[int, Any])
     tag: str = ""
 
@@ -161,24 +161,13 @@ class Operations:
     responses: Mapping[int, Any] = field(default_factory=dict[int, Any])
     listed: list[Operation] = field(default_factory=list[Operation])
 
-    def get(
-        self, path: str, *, summary: str = "", responses: Mapping[int, Any] | None = None
-    ) -> Callable[[FunctionT], FunctionT]:
-        return self._add("GET", path, summary, responses)
+    def get(self, path: str, responses: Mapping[int, Any] | None = None) -> Callable[[FunctionT], FunctionT]:
+        return partial(self._add, "GET", path, responses or {})
 
-    def post(
-        self, path: str, *, summary: str = "", responses: Mapping[int, Any] | None = None
-    ) -> Callable[[FunctionT], FunctionT]:
-        return self._add("POST", path, summary, responses)
+    def post(self, path: str, responses: Mapping[int, Any] | None = None) -> Callable[[FunctionT], FunctionT]:
+        return partial(self._add, "POST", path, responses or {})
 
-    def _add(
-        self, method: str, path: str, summary: str, responses: Mapping[int, Any] | None
-    ) -> Callable[[FunctionT], FunctionT]:
-        described = {**(responses or {}), **self.responses}
-
-        def added(function: FunctionT) -> FunctionT:
-            made = Operation(method, self.prefix + path, function, self.check, summary, described, self.tag)
-            self.listed.append(made)
-            return function
-
-        return added
+    def _add(self, method: str, path: str, responses: Mapping[int, Any], function: FunctionT) -> FunctionT:
+        described = {**responses, **self.responses}
+        self.listed.append(Operation(method, self.prefix + path, function, self.check, described, self.tag))
+        return function

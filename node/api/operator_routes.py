@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import binascii
 from dataclasses import dataclass
-from functools import partial
 from typing import Annotated
 
 import msgspec
@@ -36,18 +35,15 @@ class RecordForm:
     record: str
 
 
-@routes.post(
-    "/records",
-    responses=answer_named("TakenRecord"),
-    summary="Hand in a signed record, such as an approval, a credential or a revocation",
-)
+@routes.post("/records", answer_named("TakenRecord"))
 async def submit(at: At, form: RecordForm) -> Response:
+    """Hand in a signed record, such as an approval, a credential or a revocation."""
     try:
         data = base64.b64decode(form.record, validate=True)
     except (binascii.Error, ValueError) as exc:
         raise Refused("form_invalid", "record: not base64", 422) from exc
     at = await _for_record(at, data)
-    return await at.answer(partial(submit_record, at.core, data))
+    return await at.answer(submit_record, at.core, data)
 
 
 async def _for_record(at: RequestContext, data: bytes) -> RequestContext:
@@ -59,46 +55,36 @@ async def _for_record(at: RequestContext, data: bytes) -> RequestContext:
         return at
 
 
-@routes.get(
-    "/withheld",
-    responses=answer_named("WithheldPage"),
-    summary="The rows that obligations left out of this organization's tables, and their values",
-)
+@routes.get("/withheld", answer_named("WithheldPage"))
 async def withheld(
     at: In, asset: str = "", skip: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)] = 0
 ) -> Response:
+    """The rows that obligations left out of this organization's tables, and their values."""
     days = at.surroundings.config.withheld_days
-    return await at.answer(partial(withheld_page, at.core, days, asset, skip))
+    return await at.answer(withheld_page, at.core, days, asset, skip)
 
 
-@routes.post(
-    "/intents/withdrawals", responses=answer_named("WithdrawalAnswer"), summary="Withdraw an undecided intent"
-)
+@routes.post("/intents/withdrawals", answer_named("WithdrawalAnswer"))
 async def withdraw(at: At, form: WithdrawalForm) -> Response:
+    """Withdraw an undecided intent."""
     at = await at.about(form.record)
-    return await at.answer(partial(steps.withdraw, at.core, id_of(form.record)))
+    return await at.answer(steps.withdraw, at.core, id_of(form.record))
 
 
-@routes.post(
-    "/verifications",
-    responses=answer_named("VerificationAnswer"),
-    summary="Report for this organization what was found in a version",
-)
+@routes.post("/verifications", answer_named("VerificationAnswer"))
 async def verify(at: At, form: VerificationForm, request: Request) -> Response:
+    """Report for this organization what was found in a version."""
     # If a version fails in one coalition, the node says so in the others. Partners learn why only in their own.
-    knowing = await at.service.call(partial(cores_knowing, at.core, form.name)) if at.service.beside else []
+    knowing = await at.service.call(cores_knowing, at.core, form.name) if at.service.beside else []
     if form.outcome == "failed" and knowing and COALITION not in request.headers:
         at = at.of(min(knowing, key=lambda each: not each.is_alone))
     else:
         at = await at.meant(request, form.name)
-    return await at.answer(partial(reports.verify_version, at.core, form))
+    return await at.answer(reports.verify_version, at.core, form)
 
 
-@routes.post(
-    "/verifications/withdrawals",
-    responses=answer_named("WithdrawalAnswer"),
-    summary="Withdraw a report of this node about a version",
-)
+@routes.post("/verifications/withdrawals", answer_named("WithdrawalAnswer"))
 async def withdraw_verification(at: At, form: WithdrawalForm) -> Response:
+    """Withdraw a report of this node about a version."""
     at = await at.about(form.record)
-    return await at.answer(partial(reports.withdraw, at.core, id_of(form.record)))
+    return await at.answer(reports.withdraw, at.core, id_of(form.record))

@@ -107,7 +107,7 @@ async def _listed(
     at: RequestContext, entries: Callable[[Core, Selection], Listed], chosen: Selection
 ) -> Response:
     """Answer with one page of a list."""
-    page = await at.service.call(partial(entries, at.core, chosen))
+    page = await at.service.call(entries, at.core, chosen)
     answer = json_answer(page.rows)
     if page.next:
         answer.headers[NEXT] = page.next
@@ -116,238 +116,180 @@ async def _listed(
     return answer
 
 
-@routes.get(
-    "/status", responses=answer_named("NodeStatus"), summary="The state of the node and its connections"
-)
+@routes.get("/status", answer_named("NodeStatus"))
 async def status(at: In) -> Response:
+    """The state of the node and its connections."""
     connected, seen = at.service.connected(), at.surroundings.seen()
-    return await at.answer(partial(views.status, at.core, connected, at.surroundings.listens(), seen))
+    return await at.answer(views.status, at.core, connected, at.surroundings.listens(), seen)
 
 
-@routes.get(
-    "/coalition", responses=answer_named("Coalition"), summary="The members of the coalition and its rules"
-)
+@routes.get("/coalition", answer_named("Coalition"))
 async def coalition(at: In) -> Response:
-    return await at.answer(partial(views.coalition, at.core, at.surroundings.addresses()))
+    """The members of the coalition and its rules."""
+    return await at.answer(views.coalition, at.core, at.surroundings.addresses())
 
 
-@routes.get(
-    "/credentials", responses=_page_named("CredentialEntry"), summary="The credentials that this node holds"
-)
+@routes.get("/credentials", _page_named("CredentialEntry"))
 async def credentials(at: In, chosen: Chosen) -> Response:
+    """The credentials that this node holds."""
     return await _listed(at, lists.credentials, chosen)
 
 
-@routes.get(
-    "/revocations",
-    responses=_page_named("RevocationEntry"),
-    summary="The newest revocations, and which members have acknowledged them",
-)
+@routes.get("/revocations", _page_named("RevocationEntry"))
 async def taken_back(at: In, chosen: Chosen) -> Response:
+    """The newest revocations, and which members have acknowledged them."""
     return await _listed(at, lists.revocations, chosen)
 
 
-@routes.get("/intents", responses=_page_named("IntentSummary"), summary="The newest intents")
+@routes.get("/intents", _page_named("IntentSummary"))
 async def intents(at: In, chosen: Chosen) -> Response:
+    """The newest intents."""
     return await _listed(at, lists.intents, chosen)
 
 
-@routes.get(
-    "/intents/{intent}",
-    responses=answer_named("IntentDetails"),
-    summary="One intent, with votes, causes and needs",
-)
+@routes.get("/intents/{intent}", answer_named("IntentDetails"))
 async def intent(at: In, intent: RecordId) -> Response:
-    shown = await at.service.call(partial(views.intent, at.core, await at.held(id_of(intent))))
+    """One intent, with votes, causes and needs."""
+    shown = await at.service.call(views.intent, at.core, await at.held(id_of(intent)))
     return json_answer(shown | await statement_shown(at.service, id_of(intent)))
 
 
-@routes.get("/decisions", responses=_page_named("DecisionSummary"), summary="The newest permits and refusals")
+@routes.get("/decisions", _page_named("DecisionSummary"))
 async def decisions(at: In, chosen: Chosen) -> Response:
+    """The newest permits and refusals."""
     return await _listed(at, lists.decisions, chosen)
 
 
-@routes.get(
-    "/decisions/{decision}",
-    responses=answer_named("DecisionDetails"),
-    summary="One decision, or the newest decision on an intent",
-)
+@routes.get("/decisions/{decision}", answer_named("DecisionDetails"))
 async def decision(at: In, decision: RecordId) -> Response:
-    return await at.answer(partial(views.decision, at.core, id_of(decision)))
+    """One decision, or the newest decision on an intent."""
+    return await at.answer(views.decision, at.core, id_of(decision))
 
 
-@routes.get(
-    "/workings/{named}",
-    responses=answer_named("DecisionWorkings"),
-    summary="How the votes of a decision or an intent, or one vote, came about",
-)
+@routes.get("/workings/{named}", answer_named("DecisionWorkings"))
 async def workings_of(at: In, named: RecordId) -> Response:
+    """How the votes of a decision or an intent, or one vote, came about."""
     return json_answer(await _workings(at, id_of(named)))
 
 
-@routes.get(
-    "/waiting", responses=_page_named("WaitingIntent"), summary="Everything that waits, and what would help"
-)
+@routes.get("/waiting", _page_named("WaitingIntent"))
 async def waiting(at: In, chosen: Chosen) -> Response:
+    """Everything that waits, and what would help."""
     return await _listed(at, lists.waiting, chosen)
 
 
-@routes.get("/records/{record}", responses=answer_named("RecordDetails"), summary="One record, decoded")
+@routes.get("/records/{record}", answer_named("RecordDetails"))
 async def record(at: In, record: RecordId) -> Response:
-    return await at.answer(partial(views.record, at.core, await at.held(id_of(record))))
+    """One record, decoded."""
+    return await at.answer(views.record, at.core, await at.held(id_of(record)))
 
 
-@routes.get(
-    "/proposals",
-    responses=list_named("EpochProposal"),
-    summary="The proposals of the next epoch, with who has signed them",
-)
+@routes.get("/proposals", list_named("EpochProposal"))
 async def proposals(at: In) -> Response:
-    return await at.answer(partial(proposing.proposals, at.core))
+    """The proposals of the next epoch, with who has signed them."""
+    return await at.answer(proposing.proposals, at.core)
 
 
-@routes.get(
-    "/departures/{member}",
-    responses=answer_named("Departure"),
-    summary="The data, credentials and intents that are concerned if a member leaves",
-)
+@routes.get("/departures/{member}", answer_named("Departure"))
 async def departures(at: In, member: str) -> Response:
-    return await at.answer(partial(departure, at.core, member))
+    """The data, credentials and intents that are concerned if a member leaves."""
+    return await at.answer(departure, at.core, member)
 
 
-@routes.get(
-    "/transitions",
-    responses=_page_named("TransitionEntry"),
-    summary="Statements by which owners release data or allow a lower trust tier",
-)
+@routes.get("/transitions", _page_named("TransitionEntry"))
 async def transitions(at: In, chosen: Chosen) -> Response:
+    """Statements by which owners release data or allow a lower trust tier."""
     return await _listed(at, lists.transitions, chosen)
 
 
-@routes.get(
-    "/releases",
-    responses=_page_named("ReleaseEntry"),
-    summary="The agreements to copies for partners, and the copies that wait for one",
-)
+@routes.get("/releases", _page_named("ReleaseEntry"))
 async def copies_agreed(at: In, chosen: Chosen) -> Response:
+    """The agreements to copies for partners, and the copies that wait for one."""
     return await _listed(at, lists.releases, chosen)
 
 
-@routes.get(
-    "/ids/{beginning}",
-    responses=list_named("NamedRecord"),
-    summary="The records whose id begins with these digits",
-)
+@routes.get("/ids/{beginning}", list_named("NamedRecord"))
 async def ids(at: At, beginning: str) -> Response:
+    """The records whose id begins with these digits."""
     return await at.answer(
         lambda: [found for core in at.core.coalitions for found in targets.ids_from(core, beginning)]
     )
 
 
-@routes.get(
-    "/lineage/{name:path}",
-    responses=answer_named("Lineage", "PartitionList"),
-    summary="The lineage of an asset or a version",
-)
+@routes.get("/lineage/{name:path}", answer_named("Lineage", "PartitionList"))
 async def lineage(at: In, name: str, chosen: Chosen, partition: str | None = None) -> Response:
-    slots = await at.service.call(partial(targets.slots_of, at.core, name)) if partition is None else []
+    """The lineage of an asset or a version."""
+    slots = await at.service.call(targets.slots_of, at.core, name) if partition is None else []
     if len(slots) > 1:
-        return await at.answer(partial(ancestry.partitions, at.core, slots))
+        return await at.answer(ancestry.partitions, at.core, slots)
     target = await at.brought(name, partition)
-    return await at.answer(partial(lists.lineage, at.core, target, chosen))
+    return await at.answer(lists.lineage, at.core, target, chosen)
 
 
-@routes.get(
-    "/bundles/{name:path}",
-    summary="A bundle that anybody can verify",
-    responses={200: {"content": {BUNDLE_TYPE: {}}}},
-)
+@routes.get("/bundles/{name:path}", {200: {"content": {BUNDLE_TYPE: {}}}})
 async def bundle(at: In, name: str, partition: str | None = None) -> Response:
+    """A bundle that anybody can verify."""
     target = await at.brought(name, partition)
-    data = await at.service.call(partial(ancestry.bundle, at.core, target))
+    data = await at.service.call(ancestry.bundle, at.core, target)
     return Response(data, media_type=BUNDLE_TYPE)
 
 
-@routes.get(
-    "/verifications/{name:path}",
-    responses=answer_named("VersionReports"),
-    summary="The reports for and against a version",
-)
+@routes.get("/verifications/{name:path}", answer_named("VersionReports"))
 async def said(at: In, name: str, partition: str | None = None) -> Response:
+    """The reports for and against a version."""
     target = await at.brought(name, partition)
-    return await at.answer(partial(said_of, at.core, target))
+    return await at.answer(said_of, at.core, target)
 
 
-@routes.get(
-    "/why/{name:path}",
-    responses=answer_named("Reasons"),
-    summary="The intents behind a run, an asset or an id, with their decisions",
-)
+@routes.get("/why/{name:path}", answer_named("Reasons"))
 async def because(at: In, name: str) -> Response:
+    """The intents behind a run, an asset or an id, with their decisions."""
     named = _whole_id(name)
     if named is not None:
         await at.held(named)
-    found = await at.service.call(partial(why, at.core, name))
-    if apart := await at.service.call(partial(undecidable, at.core, at.surroundings.seen())):
+    found = await at.service.call(why, at.core, name)
+    if apart := await at.service.call(undecidable, at.core, at.surroundings.seen()):
         found["undecidable"] = apart
     return json_answer(found)
 
 
-@routes.get(
-    "/uses/{name:path}",
-    responses=answer_named("AssetUses"),
-    summary="The uses of an asset with their purposes, and the copies that partners got",
-)
+@routes.get("/uses/{name:path}", answer_named("AssetUses"))
 async def uses(at: In, name: str, since: Time = 0, before: Time = INT_MAX) -> Response:
+    """The uses of an asset with their purposes, and the copies that partners got."""
     period = asset_uses.Period(since, before)
     return json_answer(await in_turns(at.service, asset_uses.uses(at.core, name, period)))
 
 
-@routes.get(
-    "/made-from/{name:path}",
-    responses=answer_named("AssetsMade"),
-    summary="The assets that were made from an asset, directly or through several steps",
-)
+@routes.get("/made-from/{name:path}", answer_named("AssetsMade"))
 async def made_from(at: In, name: str, since: Time = 0, before: Time = INT_MAX) -> Response:
+    """The assets that were made from an asset, directly or through several steps."""
     period = asset_uses.Period(since, before)
     return json_answer(await in_turns(at.service, asset_uses.made_from(at.core, name, period)))
 
 
-@routes.get(
-    "/observations",
-    responses=answer_named("ObservationReport"),
-    summary="How steps under observation would have been decided",
-)
+@routes.get("/observations", answer_named("ObservationReport"))
 async def observations(at: In, pattern: str = "", since: Annotated[int, msgspec.Meta(ge=0)] = 0) -> Response:
-    return await at.answer(partial(observation_report, at.core, pattern, since))
+    """How steps under observation would have been decided."""
+    return await at.answer(observation_report, at.core, pattern, since)
 
 
-@routes.get(
-    "/owner-policies",
-    responses=list_named("OwnerPolicyEntry"),
-    summary="How owners consent to the use of their data",
-)
+@routes.get("/owner-policies", list_named("OwnerPolicyEntry"))
 async def consents(at: In) -> Response:
-    return await at.answer(partial(owner_words.owner_policies, at.core))
+    """How owners consent to the use of their data."""
+    return await at.answer(owner_words.owner_policies, at.core)
 
 
-@routes.post(
-    "/page-links",
-    responses=answer_named("PageLink"),
-    summary="A link that lets one browser into the web page, once",
-)
+@routes.post("/page-links", answer_named("PageLink"))
 async def page_link(at: At, request: Request) -> Response:
+    """A link that lets one browser into the web page, once."""
     role: PageRole = "operator" if request.scope["state"]["role"] == "operator" else "reader"
     made: PageLink = {"link": at.surroundings.page_link(role), "role": role, "seconds": int(CODE_S)}
     return json_answer(made)
 
 
-@metrics_routes.get(
-    PATH,
-    summary="The metrics of the node, for Prometheus",
-    responses={200: content_of(CONTENT_TYPE_LATEST, {"type": "string"})},
-)
+@metrics_routes.get(PATH, {200: content_of(CONTENT_TYPE_LATEST, {"type": "string"})})
 async def metrics(at: At) -> Response:
+    """The metrics of the node, for Prometheus."""
     return Response(await at.surroundings.facts.text(), media_type=CONTENT_TYPE_LATEST)
 
 
@@ -367,10 +309,10 @@ async def _workings(at: RequestContext, named: bytes) -> DecisionWorkings:
     """
     core, service = at.core, at.service
     await service.bring(partial(workings.missing_for, core, named), FETCH_S)
-    found = await service.call(partial(workings.round_of, core, named))
+    found = await service.call(workings.round_of, core, named)
     return {
         "intent": found.intent.hex(),
         "decision": found.decision.hex() if found.decision is not None else "",
         "votes_missing": [vote.hex() for vote in found.lost],
-        "workings": [await service.call(partial(workings.working_of, core, group)) for group in found.groups],
+        "workings": [await service.call(workings.working_of, core, group) for group in found.groups],
     }

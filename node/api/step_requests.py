@@ -76,7 +76,7 @@ async def wait(service: Service, intent: bytes, wait_s: float) -> StepAnswer:
     answered = await service.call(answer)
     if _is_final(answered) or wait_s <= 0:
         return answered
-    intents = await service.call(partial(together, core, intent))
+    intents = await service.call(together, core, intent)
     with trio.move_on_after(wait_s):
         async with trio.open_nursery() as nursery:
 
@@ -89,7 +89,7 @@ async def wait(service: Service, intent: bytes, wait_s: float) -> StepAnswer:
 
             for deciding, own in intents:
                 nursery.start_soon(follow, service.of(deciding), own)
-    return await service.call(partial(answer, by_asset=True))
+    return await service.call(answer, by_asset=True)
 
 
 async def read(service: Service, form: ReadForm) -> ReadAnswer:
@@ -101,8 +101,8 @@ async def read(service: Service, form: ReadForm) -> ReadAnswer:
     """
     core = service.core
     for each in service.all() if not form.intent else ():
-        await fetch_heads(each, await service.call(partial(_read_slots, each.core, form)))
-    answer = await service.call(partial(reads.read, core, form))
+        await fetch_heads(each, await service.call(_read_slots, each.core, form))
+    answer = await service.call(reads.read, core, form)
     hint = "" if answer.admitted else drafts.observed_hint(core, asset_id(core, form.asset))
     if hint and answer.causes:
         first, *others = answer.causes
@@ -121,7 +121,7 @@ async def prepare(service: Service, *forms: StepForm) -> None:
     sidecars = [entry.sidecar for form in forms for entry in form.inputs if entry.sidecar]
     for sidecar in dict.fromkeys(sidecars):
         try:
-            await service.call(partial(admit_sidecar, core, sidecar))
+            await service.call(admit_sidecar, core, sidecar)
         except DecodeError as exc:
             raise Refused("sidecar_unreadable", str(exc), 422) from exc
     services = service.all()
@@ -146,8 +146,8 @@ def _is_attested_in(core: Core, forms: Iterable[StepForm]) -> bool:
 async def look_around(service: Service) -> None:
     """Ask the partners that are online for the assets that policies name."""
     core = service.core
-    names = await service.call(partial(published_names, core))
-    realm = await service.call(partial(usual_realm, core))
+    names = await service.call(published_names, core)
+    realm = await service.call(usual_realm, core)
     slots = [InputSlot(name, "", realm, known=True) for name in names[:NAMES_LOOKED_AT_MAX]]
     await fetch_heads(service, slots)
 
@@ -242,7 +242,7 @@ async def challenges_of(
 
             async def ask(member: str) -> None:
                 answer = await service.answer_of(member, encode_frame(frame))
-                if (taken := await service.call(partial(taken_challenge, core, member, answer))) is not None:
+                if (taken := await service.call(taken_challenge, core, member, answer)) is not None:
                     found.append(taken)
                 if len(found) >= challengers_needed(epoch) and not frame.certificate:
                     nursery.cancel_scope.cancel()

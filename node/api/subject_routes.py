@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Annotated
 
 import msgspec
@@ -23,13 +22,10 @@ routes = routes_for("bridge")
 reader_routes = routes_for("reader")
 
 
-@routes.post(
-    "/subject-keys",
-    responses=answer_named("IndexKeyAnswer"),
-    summary="The key for the index of subjects of one version",
-)
+@routes.post("/subject-keys", answer_named("IndexKeyAnswer"))
 async def key(at: At, form: IndexKeyForm) -> Response:
-    await at.admit(await at.service.call(partial(_intent_of, at.core, form.start)))
+    """The key for the index of subjects of one version."""
+    await at.admit(await at.service.call(_intent_of, at.core, form.start))
     home, salt = at.surroundings.home, subject_indexes.salt_of(form.start, form.partition)
 
     def derived() -> IndexKeyAnswer:
@@ -40,26 +36,20 @@ async def key(at: At, form: IndexKeyForm) -> Response:
     return await at.answer(derived)
 
 
-@routes.post(
-    "/subject-indexes",
-    responses=answer_named("IndexPartAnswer"),
-    summary="Keep a part of the index of subjects of one version",
-)
+@routes.post("/subject-indexes", answer_named("IndexPartAnswer"))
 async def part(at: At, form: IndexPartForm) -> Response:
-    await at.admit(await at.service.call(partial(_intent_of, at.core, form.start)))
+    """Keep a part of the index of subjects of one version."""
+    await at.admit(await at.service.call(_intent_of, at.core, form.start))
     complete = await trio.to_thread.run_sync(subject_indexes.keep_part, at.surroundings.home, form)
     return json_answer(IndexPartAnswer(complete))
 
 
-@reader_routes.get(
-    "/indexed-versions",
-    responses=answer_named("IndexedPage"),
-    summary="The versions of this organization that have an index of subjects",
-)
+@reader_routes.get("/indexed-versions", answer_named("IndexedPage"))
 async def versions(
     at: In, asset: str = "", after: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)] = 0
 ) -> Response:
-    return await at.answer(partial(indexed_page, at.core, asset, after))
+    """The versions of this organization that have an index of subjects."""
+    return await at.answer(indexed_page, at.core, asset, after)
 
 
 def _intent_of(core: Core, start: str) -> bytes:

@@ -8,7 +8,6 @@ the core.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import singledispatch
 
 from comity.node.client.forms import (
     ActuationForm,
@@ -42,97 +41,81 @@ def require_within(core: Core, worker: WorkerToken, asked: object) -> None:
     Raises:
         Refused: `outside_of_token`, with the asset or the realm, the name of the token, and what to do.
     """
-    _check(asked, core, worker)
+    match asked:
+        case bytes():
+            _require_intent(core, worker, asked)
+        case StepForm():
+            _require_step(core, worker, asked)
+        case LaunchForm():
+            for unit in (*asked.steps, *asked.later):
+                _require_step(core, worker, step_form(asked, unit))
+        case StartForm() | DiscardForm() | ActuationForm():
+            for each in (asked, *asked.also) if isinstance(asked, ActuationForm) else (asked,):
+                _require_intent(core, worker, id_in_form(each.intent, "intent"))
+                _require_assets(core, worker, (each.asset,))
+        case ReadForm(intent=""):
+            _require_assets(core, worker, (asked.asset,))
+            _require_realm(worker, asked.realm or worker.realm)
+        case ReadForm() | FailureForm():
+            # The node admits only the inputs that the intent names.
+            _require_intent(core, worker, id_in_form(asked.intent, "intent"))
+        case CheckForm() | PublishedForm() | ReleaseForm():
+            _require_version(core, worker, id_in_form(asked.actuation, "actuation"))
+        case RefusalForm():
+            _require_refusal(core, worker, asked)
+        case EndedRunForm() | HeldRun():
+            _require_held(core, worker, asked if isinstance(asked, HeldRun) else held_run(core, asked.run))
+        case _:
+            # A form without a case of its own is a mistake of a route. Nobody may get through by it.
+            raise TypeError(f"no bounds are known for {type(asked).__name__}")
 
 
 def is_within(core: Core, worker: WorkerToken, asked: object) -> bool:
     """Whether a worker may ask for this."""
     try:
-        _check(asked, core, worker)
+        require_within(core, worker, asked)
     except Refused:
         return False
     return True
 
 
-@singledispatch
-def _check(asked: object, core: Core, worker: WorkerToken) -> None:
-    """A form without a function of its own is a mistake of a route. Nobody may get through by it."""
-    del core, worker
-    raise TypeError(f"no bounds are known for {type(asked).__name__}")
+def _require_step(core: Core, worker: WorkerToken, form: StepForm) -> None:
+    if form.outputs and not is_observed(core, form) and is_governed(core, form):
+        _require_assets(core, worker, (output.asset for output in form.outputs))
+        _require_realm(worker, realm_foreseen(core, form.credential, form.ticket))
 
 
-@_check.register
-def _(asked: StepForm, core: Core, worker: WorkerToken) -> None:
-    if not asked.outputs or is_observed(core, asked) or not is_governed(core, asked):
-        return
-    _require_assets(core, worker, (output.asset for output in asked.outputs))
-    _require_realm(worker, realm_foreseen(core, asked.credential, asked.ticket))
-
-
-@_check.register
-def _(asked: LaunchForm, core: Core, worker: WorkerToken) -> None:
-    for unit in (*asked.steps, *asked.later):
-        _check(step_form(asked, unit), core, worker)
-
-
-@_check.register
-def _(asked: bytes, core: Core, worker: WorkerToken) -> None:
-    """The id of an intent. If it is not held here, the route says so."""
-    record = core.holdings.get(asked, Intent)
+def _require_intent(core: Core, worker: WorkerToken, intent: bytes) -> None:
+    """If the intent is not held here, the route says so."""
+    record = core.holdings.get(intent, Intent)
     if record is None:
         return
     _require_assets(core, worker, (group.asset for group in record.body.classes))
     credential = core.holdings.get(record.body.credential, Credential)
-    known = credential is not None
     # In a less harmful way the work has another realm than its credential.
-    _require_realm(worker, realm_under(credential.body) if known and credential else record.header.realm)
+    _require_realm(worker, realm_under(credential.body) if credential is not None else record.header.realm)
 
 
-@_check.register(StartForm)
-@_check.register(DiscardForm)
-def _(asked: StartForm | DiscardForm, core: Core, worker: WorkerToken) -> None:
-    _check(id_in_form(asked.intent, "intent"), core, worker)
-    _require_assets(core, worker, (asked.asset,))
-
-
-@_check.register
-def _(asked: ActuationForm, core: Core, worker: WorkerToken) -> None:
-    for each in (asked, *asked.also):
-        _check(id_in_form(each.intent, "intent"), core, worker)
-        _require_assets(core, worker, (each.asset,))
-
-
-@_check.register
-def _(asked: FailureForm, core: Core, worker: WorkerToken) -> None:
-    _check(id_in_form(asked.intent, "intent"), core, worker)
-
-
-@_check.register
-def _(asked: ReadForm, core: Core, worker: WorkerToken) -> None:
-    if asked.intent:
-        # The node admits only the inputs that the intent names.
-        _check(id_in_form(asked.intent, "intent"), core, worker)
-    else:
-        _require_assets(core, worker, (asked.asset,))
-        if asked.realm:
-            _require_realm(worker, asked.realm)
-
-
-@_check.register(CheckForm)
-@_check.register(PublishedForm)
-@_check.register(ReleaseForm)
-def _(asked: CheckForm | PublishedForm | ReleaseForm, core: Core, worker: WorkerToken) -> None:
-    made = core.holdings.get(id_in_form(asked.actuation, "actuation"), Actuation)
+def _require_version(core: Core, worker: WorkerToken, version: bytes) -> None:
+    made = core.holdings.get(version, Actuation)
     if made is not None:
         _require_assets(core, worker, (made.body.asset,))
-        _check(made.body.intent, core, worker)
+        _require_intent(core, worker, made.body.intent)
 
 
-@_check.register
-def _(asked: RefusalForm, core: Core, worker: WorkerToken) -> None:
-    _require_assets(core, worker, asked.assets)
-    known = _read_in(core, worker, asked.run) if asked.inputs else frozenset[bytes]()
-    for read in asked.inputs:
+def _require_held(core: Core, worker: WorkerToken, held: HeldRun | None) -> None:
+    for step in held.steps if held is not None else ():
+        if step.intent:
+            _require_intent(core, worker, bytes.fromhex(step.intent))
+        else:
+            _require_assets(core, worker, (str(each["asset"]) for each in step.assets))
+            _require_realm(worker, step.realm)
+
+
+def _require_refusal(core: Core, worker: WorkerToken, form: RefusalForm) -> None:
+    _require_assets(core, worker, form.assets)
+    known = _read_in(core, worker, form.run) if form.inputs else frozenset[bytes]()
+    for read in form.inputs:
         made = core.holdings.get(id_in_form(read.actuation, "actuation"), Actuation)
         if made is not None and made.id not in known:
             _require_assets(core, worker, (made.body.asset,))
@@ -144,23 +127,6 @@ def _read_in(core: Core, worker: WorkerToken, run: str) -> frozenset[bytes]:
     rows = core.store.intents(run=run[:RUN_CHARS]) if run.isprintable() else ()
     intents = (core.holdings.get(row.intent, Intent) for row in rows if is_within(core, worker, row.intent))
     return frozenset[bytes]().union(*(intent.body.inputs() for intent in intents if intent is not None))
-
-
-@_check.register
-def _(asked: EndedRunForm, core: Core, worker: WorkerToken) -> None:
-    held = held_run(core, asked.run)
-    if held is not None:
-        _check(held, core, worker)
-
-
-@_check.register
-def _(asked: HeldRun, core: Core, worker: WorkerToken) -> None:
-    for step in asked.steps:
-        if step.intent:
-            _check(bytes.fromhex(step.intent), core, worker)
-        else:
-            _require_assets(core, worker, (str(each["asset"]) for each in step.assets))
-            _require_realm(worker, step.realm)
 
 
 def _require_assets(core: Core, worker: WorkerToken, names: Iterable[str]) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Generic, Self, TypeVar, cast
 
+from comity.attestation.judgement.case import CompiledPolicy
 from comity.attestation.machines.holdings import SLOT_RIVALS_MAX, Admission, Holdings
 from comity.attestation.machines.launches import RUNS_PER_TICKET_MAX
 from comity.node.client.coalition_choice import Belonging, Part
@@ -74,6 +75,12 @@ class BaseCore(ABC):
     def is_alone(self) -> bool:
         """Whether this organization is the only member of the coalition."""
         return list(self.holdings.epoch.members) == [self.identity.member]
+
+    @property
+    def policies(self) -> Sequence[CompiledPolicy]:
+        """The policies in force; empty until they have arrived."""
+        governance = self.holdings.governance()
+        return governance.bundles if governance is not None else ()
 
     def _load(self, record_id: bytes) -> SignedRecord | None:
         found = self.store.get([record_id])
@@ -143,6 +150,10 @@ class Coalitions(Generic[C]):
 
     def beside(self, core: C) -> list[C]:
         return [each for each in self._cores if each.coalition != core.coalition]
+
+    def with_copy(self, core: C) -> list[C]:
+        """All cores, with `core` in the place of the one that it may be a copy of."""
+        return [core if each.coalition == core.coalition else each for each in self._cores]
 
     def present(self) -> list[C]:
         """The cores of the coalitions that the organization takes part in, or else all."""

@@ -10,7 +10,7 @@ import heapq
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final, ParamSpec, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 import structlog
@@ -48,6 +48,7 @@ from comity.protocol.toml_values import date_of
 from comity.protocol.ways import APART
 
 T = TypeVar("T")
+P = ParamSpec("P")
 
 PULL_TIMEOUT_S: Final = 10.0
 PULL_EVERY_S: Final = 3.0
@@ -125,11 +126,11 @@ class Service:
 
     # What programs beside the node call
 
-    async def call(self, function: Callable[[], T]) -> T:
+    async def call(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a function in the worker's thread, and send the messages that it leaves in the outbox."""
 
         def run() -> tuple[T, list[tuple[Service, list[Outgoing]]]]:
-            result, own = function(), _drained(self._core)
+            result, own = function(*args, **kwargs), _drained(self._core)
             # Each core may leave work for those after it.
             others = (each for each in (*self.beside, self) if self.beside and each.core.has_work)
             return result, [(self, own), *((each, _drained(each.core)) for each in others)]
@@ -306,7 +307,7 @@ class Service:
             nursery.start_soon(self._watch_peers)
             nursery.start_soon(self._maintain)
             try:
-                await self.call(partial(lost_since, self._core))
+                await self.call(lost_since, self._core)
                 task_status.started()
                 await self._failed.wait()
             finally:
@@ -438,7 +439,7 @@ class Service:
         position = 0
         try:
             while position < len(records):
-                position = await self.call(partial(admit_few, self._core, records, position, name))
+                position = await self.call(admit_few, self._core, records, position, name)
         finally:
             await self.call(self._core.tell_news)
 
@@ -502,11 +503,11 @@ class Service:
             if data is None:
                 return
             try:
-                page = await self.call(partial(self._core.open_page, data))
+                page = await self.call(self._core.open_page, data)
                 await self._admit(name, page.records)
-                if not await self.call(partial(close_page, self._core, name, page)):
+                if not await self.call(close_page, self._core, name, page):
                     await self._fetch_authorities(name)
-                    await self.call(partial(end_round, self._core, member_of(name), page))
+                    await self.call(end_round, self._core, member_of(name), page)
                     self.read_to_end[member_of(name)] = self._core.clock.now()
                     return
             except DecodeError as exc:
@@ -517,16 +518,16 @@ class Service:
     async def _regain(self, name: PeerName, until: float) -> None:
         """Fetch records of this organization that the store has lost, in the time between two pulls."""
         while trio.current_time() < until:
-            lost = await self.call(partial(lost_to_ask_for, self._core, name))
+            lost = await self.call(lost_to_ask_for, self._core, name)
             if lost is None:
                 return
             data = await self._ask_peer(name, encode_frame(FeedFrame(lost=lost)), PULL_TIMEOUT_S)
             try:
-                answer = await self.call(partial(decode_answer, data)) if data is not None else None
+                answer = await self.call(decode_answer, data) if data is not None else None
                 if not isinstance(answer, RecordsFrame):
                     return
                 await self._admit(name, answer.records)
-                await self.call(partial(note_regained, self._core, name, lost, answer.records))
+                await self.call(note_regained, self._core, name, lost, answer.records)
             except DecodeError as exc:
                 log.warning("records_unreadable", peer=name, detail=str(exc))
                 return

@@ -10,7 +10,15 @@ from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.claims import causes_in, mode_without_claim, outcomes_on, permitted_classes
 from comity.attestation.judgement.tally import refused_classes
 from comity.attestation.machines.pursuit import Pursuit
-from comity.node.client.forms import LeftOut, PermittedOutput, SlotForm, StepAnswer, TermForm, WayTried
+from comity.node.client.forms import (
+    LeftOut,
+    PermittedOutput,
+    RefusalForm,
+    SlotForm,
+    StepAnswer,
+    TermForm,
+    WayTried,
+)
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_by
@@ -37,6 +45,8 @@ UNSETTLED: Final = frozenset({"defer", "held"})
 WITHDRAWN: Final = cause_form(Cause(code="intent_revoked", parameters={"kind": "intent"}))
 """The cause given for a withdrawn intent. Voters give the same one."""
 UNGOVERNED: Final = StepAnswer(intent="", outcome="ungoverned", governed_inputs=[])
+COPY: Final = "copy_"
+"""How the codes begin that say why partners get no copy of a version that was made."""
 
 
 def pursuit_of(core: Core, intent: bytes) -> Pursuit:
@@ -215,3 +225,7 @@ def reason_of(tried: Sequence[WayTried]) -> str:
     if chosen.outcome == "confirm":
         return "without a person's word no way would be permitted; it is the least harmful that lacks nothing else"
     return "no way would be permitted, and what is said of the most harmful one says the most"
+
+
+def is_of_copy(form: RefusalForm) -> bool:
+    return any(code.startswith(COPY) for code in form.codes)

@@ -63,7 +63,5 @@ def causes_by_mode(core: Core, causes: Iterable[Cause]) -> list[tuple[Mode, Caus
 
 def rule_modes(core: Core) -> dict[tuple[str, str], Mode]:
     """By the id of a rule in force, and by the reason that it gives: the mode that it asks for."""
-    governance = core.holdings.governance()
-    bundles = governance.bundles if governance is not None else ()
-    rules = (rule for bundle in bundles for rule in bundle.rules.rules)
+    rules = (rule for bundle in core.policies for rule in bundle.rules.rules)
     return {(rule.id, rule.effects.reason): rule.effects.mode for rule in rules}

@@ -15,13 +15,13 @@ from comity.attestation.authority.findings import Finding
 from comity.attestation.authority.signing import key_id
 from comity.attestation.judgement.approvals import OWN_INTENT, approving_chain
 from comity.attestation.machines.gathering import chain_of
+from comity.attestation.machines.pursuit import ENDED
 from comity.attestation.policy.engine import classes_above
 from comity.node.client.problems import id_in_form
 from comity.node.core.core import Core
-from comity.node.facts.credential_states import credential_state, replaced_since
 from comity.node.facts.fair_shares import newest_of_each
 from comity.node.facts.permit_use import is_stopped
-from comity.node.facts.revocations import state_of
+from comity.node.facts.revocations import credential_state, replaced_since, state_of
 from comity.node.facts.standings import standing_of
 from comity.node.messages.sentences import NOT_COUNTED, cause_sentence
 from comity.node.store.queries import about_of_all
@@ -48,7 +48,6 @@ WORDS_MAX: Final = 8
 PEOPLE_MAX: Final = 16
 """People of one member whose statements on one intent are read: more than are asked for one."""
 
-_OVER: Final = frozenset({"permitted", "refused", "expired", "withdrawn"})
 _WORDS: Final = {
     OWN_INTENT: (
         "it is your own intent, or the intent of somebody who delegated to you or to whom you delegated: "
@@ -190,7 +189,7 @@ def _judged(
 def _why_closed(core: Core, intent: VerifiedRecord[Intent]) -> str:
     """The reason why nobody's approval would change anything; empty if an approval may help."""
     # A permitted intent that cannot begin any more is asked for again, and then needs a new approval.
-    if standing_of(core, intent) in _OVER and not is_stopped(core, intent):
+    if standing_of(core, intent) in (*ENDED, "permitted") and not is_stopped(core, intent):
         return "over"
     return "closed" if core.clock.now() >= intent.body.expires else ""
 

@@ -37,8 +37,7 @@ def foreseen(core: Core, context: ContextForm | None, tier: int = 0) -> Grants:
 
 def rules_read_freshness(core: Core) -> bool:
     """Whether a rule of the coalition or of an owner may depend on `context.fresh`."""
-    governance = core.holdings.governance()
-    texts = [bundle.policy.rules for bundle in governance.bundles] if governance is not None else []
+    texts = [bundle.policy.rules for bundle in core.policies]
     texts += [record.body.rules for record in core.holdings.every(OwnerPolicy)]
     return any("fresh" in text for text in texts)
 

@@ -82,9 +82,8 @@ def _partner_asset(made: VerifiedRecord[Actuation], state: GovernanceState) -> P
 
 def published_names(core: Core) -> list[str]:
     """The ids of partners' assets that a policy names without a wildcard, except for the member."""
-    governance = core.holdings.governance()
     names: set[str] = set()
-    for bundle in governance.bundles if governance is not None else ():
+    for bundle in core.policies:
         for rule in bundle.policy.assets:
             member, _, path = rule.pattern.partition("/")
             if not path or "*" in path:

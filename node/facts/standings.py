@@ -1,4 +1,4 @@
-"""The standing of other members' intents, as this node knows it, and what they need from this organization's people.
+"""The standing of intents as this node knows it, and which newer request has replaced one. Nothing is stored.
 
 A partner's intent is pursued at its own node. This node has only the records that reached it: decisions on the intent,
 and the votes, this organization's among them.
@@ -13,10 +13,11 @@ from comity.attestation.judgement.case import Governance
 from comity.attestation.machines.pursuit import UNDECIDED
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
+from comity.node.core.heads import has_newer_inputs
 from comity.node.facts.causes_shown import causes_shown, with_modes
 from comity.node.facts.revocations import state_of
 from comity.node.messages.terms import need_form
-from comity.protocol.execution import Actuation, Intent, ItemClass, Permit, Refusal, Vote
+from comity.protocol.execution import Actuation, Intent, ItemClass, Permit, Refusal, Start, Vote
 from comity.protocol.kinds import KIND_OF
 from comity.protocol.outcome import Cause, Need, union
 from comity.protocol.records import B
@@ -184,3 +185,60 @@ def _classes_of_inputs(core: Core, group: ItemClass) -> set[str]:
     wanted = group.all_inputs()
     states = (made.header.governance for i in wanted if (made := core.holdings.get(i, Actuation)) is not None)
     return {name for state in states if state is not None for name in state.data_classes}
+
+
+def is_same_work(old: VerifiedRecord[Intent], new: VerifiedRecord[Intent], *, by_generation: bool) -> bool:
+    """Whether two intents of a run exclude each other. With the same code, a run may also ask for a part of a step."""
+
+    def slots(intent: Intent) -> set[tuple[str, str, int]]:
+        items = ((group.asset, item) for group in intent.classes for item in group.items)
+        return {(asset, item.partition, item.generation if by_generation else 0) for asset, item in items}
+
+    before, now = slots(old.body), slots(new.body)
+    is_rewritten = old.body.code.digest != new.body.code.digest
+    return old.header.realm == new.header.realm and (before == now or (is_rewritten and bool(before & now)))
+
+
+def replaced_by(core: Core, intent: VerifiedRecord[Intent]) -> str:
+    """The id of the intent that counts in place of a withdrawn or permitted one; empty if this node knows none."""
+    standing = standing_of(core, intent)
+    if standing not in (WITHDRAWN, "permitted"):
+        return ""
+    found = [
+        other
+        for other in _of_same_run(core, intent)
+        if standing_of(core, other) != WITHDRAWN
+        and (other.header.at > intent.header.at or standing == WITHDRAWN or is_open(core, other))
+        # After a version was made, the next request is for the next generation and replaces nothing.
+        and is_same_work(
+            intent, other, by_generation=standing != WITHDRAWN or other.header.at < intent.header.at
+        )
+    ]
+    return max(found, key=lambda other: (other.header.at, other.id)).id.hex() if found else ""
+
+
+def _of_same_run(core: Core, intent: VerifiedRecord[Intent]) -> list[VerifiedRecord[Intent]]:
+    row, run = core.store.intent(intent.id), intent.body.run.run
+    if not run:
+        return []
+    if row is not None:
+        ids = {each.intent for each in core.store.intents(run=row.run, step=row.step)}
+        ids |= {each.intent for each in core.store.of_run(row.run) if each.intent}
+    else:
+        ids = set(core.store.asking(core.coalition, run=run, member=intent.member, since=intent.header.at))
+    return core.holdings.get_all(ids - {intent.id}, Intent)
+
+
+def is_outdated(core: Core, intent: VerifiedRecord[Intent]) -> bool:
+    """Whether an input has a newer version, and the intent is open, or permitted and not known to have begun."""
+    if not is_open(core, intent):
+        if standing_of(core, intent) != "permitted":
+            return False
+        permits = core.store.about(intent.id, "permit", member=intent.member)
+        if any(
+            isinstance(each.body, Start | Actuation)
+            for permit in permits
+            for each in core.holdings.under(permit.id)
+        ):
+            return False
+    return has_newer_inputs(core.store, core.holdings, intent)

@@ -29,7 +29,7 @@ from comity.node.api.operations import Operations
 from comity.node.api.socket_server import open_port, serve
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.problems import Refused
-from comity.node.core.presence import Seen
+from comity.node.core.peers import Seen
 from comity.node.core.service import Service
 from comity.node.core.statements import statement_shown
 from comity.node.facts.entitlements import approvals_by, held_by

@@ -17,7 +17,7 @@ from prometheus_client import generate_latest
 from comity.attestation.machines.pursuit import UNDECIDED, Pursuit
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import Core
-from comity.node.core.presence import Seen
+from comity.node.core.peers import Seen
 from comity.node.core.service import Service
 from comity.node.facts.held_runs import held_runs
 from comity.node.telemetry.log_lines import lines_dropped

@@ -6,7 +6,7 @@ from typing import Final
 
 from comity.node.clock import DAY_S
 from comity.node.core.core import Core
-from comity.node.facts.credential_states import credential_state, replaced_since
+from comity.node.facts.revocations import credential_state, replaced_since
 from comity.protocol.governance import Credential
 
 SUBJECT_KINDS: Final[tuple[str, ...]] = ("agent", "automation", "person")

@@ -15,7 +15,7 @@ from comity.attestation.machines.nodes_in_force import certificates_in_force, en
 from comity.gossip.transport import Fault, PeerFault
 from comity.node.core.coalitions import certificate_end
 from comity.node.core.core import Core
-from comity.node.core.presence import Seen
+from comity.node.core.peers import Seen
 from comity.protocol import accountability
 from comity.protocol.governance import Address, NodeCertificate
 from comity.protocol.identifiers import member_of

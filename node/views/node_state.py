@@ -18,23 +18,23 @@ from comity.node.client.plain_values import plain, plain_output, plain_term, pla
 from comity.node.client.problems import Refused, not_found
 from comity.node.coalition.tolerance import tolerance
 from comity.node.core.core import Core
-from comity.node.core.presence import Seen
+from comity.node.core.peers import Seen
 from comity.node.core.reach import EVERY_ASSET
 from comity.node.facts.answers import answer, claimed_outputs
 from comity.node.facts.causes_shown import causes_shown, with_modes
-from comity.node.facts.credential_states import credential_state, replaced_since
 from comity.node.facts.declined import classes_wanted, declined, partner_told
 from comity.node.facts.entitlements import approvals_shown, classes_held
 from comity.node.facts.permit_use import is_stopped
-from comity.node.facts.replaced import is_outdated, replaced_by
-from comity.node.facts.revocations import state_of
+from comity.node.facts.revocations import credential_state, replaced_since, state_of
 from comity.node.facts.standings import (
     data_classes_of,
     inputs_shown,
     is_open,
+    is_outdated,
     mode_of,
     newest_decision,
     own_vote,
+    replaced_by,
     standing_of,
 )
 from comity.node.messages.terms import need_form, obligation_form

@@ -33,9 +33,7 @@ def transitions(core: Core) -> list[TransitionEntry]:
 
 def owner_policies(core: Core) -> list[OwnerPolicyEntry]:
     """The newest owner policy of each member, this organization's first."""
-    governance = core.holdings.governance()
-    bundles = governance.bundles if governance is not None else ()
-    known = {rule.data_class for bundle in bundles for rule in bundle.policy.assets}
+    known = {rule.data_class for bundle in core.policies for rule in bundle.policy.assets}
     newest: dict[str, VerifiedRecord[OwnerPolicy]] = {}
     for record in core.holdings.every(OwnerPolicy):
         held = newest.get(record.member)

@@ -10,27 +10,27 @@ import contextlib
 import difflib
 import uuid
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from graphlib import TopologicalSorter
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.attestation.judgement.claims import permitted_classes
+from comity.node.client.forms import RefusalForm
 from comity.node.client.plain_values import plain_term
 from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
+from comity.node.facts.answers import COPY, is_of_copy
 from comity.node.facts.assets import asset_id
 from comity.node.facts.held_runs import HeldRun, held_run, held_runs
-from comity.node.facts.outdated_versions import said_outdated
 from comity.node.facts.published_assets import published_names
-from comity.node.facts.refusals import COPY, refusals_of
 from comity.node.facts.revocations import marks_of
 from comity.node.facts.standings import newest_decision
 from comity.node.facts.targets import ID_DIGITS_MIN, is_whole_id, named_by_id, partitions_listed, slots_of
 from comity.node.facts.unnamed_runs import usual_realm
-from comity.node.facts.versions import run_behind, verdicts_on
+from comity.node.facts.versions import run_behind, said_outdated, verdicts_on
 from comity.node.messages.terms import cause_form
 from comity.node.store.head_names import filed_as
 from comity.node.store.rows import Head
@@ -69,6 +69,7 @@ NEAR_AMONG_MAX: Final = 500
 """The number of newest intents, and of heads below each trust domain, among which similar names are looked for."""
 NAME_BYTES_MAX: Final = 1_024
 """The size of a name: an asset with its partition."""
+REFUSALS_SHOWN_MAX: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,11 +175,11 @@ def _refused(core: Core, asked: Asked) -> list[BridgeRefusal]:
         # The bridge may refuse something in the second of the intent.
         times = [each.header.at - 1 for each in asked.intents[:1]]
         since = max([*times, newest.header.at if newest is not None else 0])
-        told = refusals_of(core, lambda form: asked.name in form.assets, since)
+        told = _refusals_of(core, lambda form: asked.name in form.assets, since)
         is_told = any(code.startswith(COPY) for each in told for code in each["codes"])
         return told if is_told or newest is None else [*told, *copies_lacking(core, newest)]
     runs = {asked.name} if asked.kind == "run" else {each.body.run.run for each in asked.intents}
-    return refusals_of(core, lambda form: form.run in runs)
+    return _refusals_of(core, lambda form: form.run in runs)
 
 
 def _wrong(core: Core, head: Head | None) -> WrongVersionDetails | None:
@@ -498,3 +499,19 @@ def _why_discarded(core: Core, made: AnyRecord) -> list[Term]:
     if made.header.outcome != "staged":
         return []
     return [plain_term(cause_form(check)) for each in verdicts_on(core, made) for check in each.body.checks]
+
+
+def _refusals_of(core: Core, concerns: Callable[[RefusalForm], bool], since: int = 0) -> list[BridgeRefusal]:
+    """The newest refusals that concern a run or an asset, since the asset's newest version was made.
+
+    The refusal of a copy follows the version, mostly within the same second.
+    """
+    found = [
+        (at, form)
+        for at, form in reversed(core.refusals)
+        if (at > since or (at == since and is_of_copy(form))) and concerns(form)
+    ]
+    return [
+        {"at": at, "run": form.run, "step": form.step, "message": form.message, "codes": form.codes}
+        for at, form in found[:REFUSALS_SHOWN_MAX]
+    ]

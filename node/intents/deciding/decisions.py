@@ -58,7 +58,7 @@ from comity.node.intents.drafting.authorities import Defaults, realm_foreseen
 from comity.node.intents.drafting.drafts import (
     case_of,
 )
-from comity.node.intents.drafting.lists import with_lists
+from comity.node.intents.drafting.lists import require_lists_of_step, with_lists
 from comity.node.intents.drafting.shares import (
     Part,
     drafted,
@@ -66,7 +66,6 @@ from comity.node.intents.drafting.shares import (
     is_under_observation,
     shares_in_one_way,
 )
-from comity.node.intents.drafting.unconfirmed_lists import require_lists_of_step
 from comity.protocol.execution import Intent
 from comity.protocol.outcome import Obligation
 from comity.protocol.ways import way_in

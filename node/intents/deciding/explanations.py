@@ -46,9 +46,8 @@ from comity.node.intents.deciding.meet import distinct, met_outputs
 from comity.node.intents.drafting.authorities import Defaults, defaults_in, realm_foreseen
 from comity.node.intents.drafting.column_notes import with_notes
 from comity.node.intents.drafting.drafts import case_of, columns_made, missing_inputs
-from comity.node.intents.drafting.lists import with_lists
+from comity.node.intents.drafting.lists import require_lists_of_step, with_lists
 from comity.node.intents.drafting.shares import shares
-from comity.node.intents.drafting.unconfirmed_lists import require_lists_of_step
 from comity.node.intents.drafting.ways import Chosen, draft_least_harmful, outcome_of
 from comity.node.messages.sentences import cause_sentence, need_sentence
 from comity.node.messages.terms import need_form
@@ -66,6 +65,64 @@ GOVERNED_STEP_TIER: Final = 1
 """The tier of a governed step, whose process is measured: software evidence (docs/spec/evidence.md section 3)."""
 _NOBODY: Final = sha256(b"")
 _WAITING: Final = frozenset({"input_without_lineage", "crossing_not_agreed"})
+
+
+def explain_step(
+    core: Core,
+    form: StepForm,
+    defaults: Defaults,
+    reachable: frozenset[str],
+    tier: int | None = None,
+    *,
+    supposes_inputs: bool = False,
+) -> ExplainAnswer:
+    """Explain a step. `core` may be a copy under a draft of policies.
+
+    Args:
+        reachable: the members that could vote now, this node's own among them.
+        tier: the tier of the context to assume. None: the tier that the form's own evidence gives. If the form has no
+            evidence, it is the tier of a governed step, because nothing is measured here.
+        supposes_inputs: whether inputs that were not made yet are supposed. By default, the step waits for them.
+
+    Raises:
+        Refused: the step cannot become an intent.
+    """
+
+    def explained(deciding: Core, share: StepForm) -> ExplainAnswer:
+        lacking = dict.fromkeys(not_made(deciding, share) if supposes_inputs else ())
+        try:
+            case, chosen = supposed_case(deciding, share, defaults_in(deciding, defaults), lacking, tier)
+        except Refused as exc:
+            if exc.code != "input_without_lineage":
+                raise
+            return _waiting(exc, "the input first: ")
+        return replace(
+            _answer(deciding, case, explain(case), reachable),
+            tier=case.granted.tier,
+            way=chosen.way,
+            ways=list(chosen.tried),
+            way_reason=reason_of(chosen.tried),
+            inputs_supposed=sorted(lacking),
+        )
+
+    form = as_read = with_lists(core, form)
+    cores = core.coalitions.with_copy(core)
+    for each in cores:
+        as_read = _as_read(each, as_read)
+    try:
+        forms = shares(cores, as_read, defaults)
+    except Refused as exc:
+        if exc.code not in _WAITING:
+            raise
+        return _waiting(exc)
+    said = _met(forms, [explained(each, share) for each, share in forms.items()])
+    # A trial of a draft says what its rules would decide.
+    if said.outcome in PERMITTED and core in core.coalitions:
+        try:
+            require_lists_of_step(core, form, (term for each in said.outputs for term in each.obligations))
+        except Refused as exc:
+            return _waiting(exc)
+    return said
 
 
 def perhaps_read(form: StepForm) -> StepForm:
@@ -99,47 +156,6 @@ def _as_read(core: Core, form: StepForm) -> StepForm:
     return replace(form, inputs=inputs)
 
 
-def _explain_share(
-    core: Core,
-    form: StepForm,
-    defaults: Defaults,
-    reachable: frozenset[str],
-    tier: int | None = None,
-    *,
-    supposes_inputs: bool = False,
-) -> ExplainAnswer:
-    """Explain the share of a step that one coalition decides on.
-
-    Args:
-        supposes_inputs: whether inputs that were not made yet are supposed. By default, the step waits for them.
-        reachable: the members that could vote now, this node's own among them.
-        tier: the tier of the context to assume. None: the tier that the form's own evidence gives. If the form has no
-            evidence, it is the tier of a governed step, because nothing is measured here.
-
-    Raises:
-        Refused: the step cannot become an intent.
-    """
-    lacking = not_made(core, form) if supposes_inputs else {}
-    try:
-        case, chosen = supposed_case(core, form, defaults, dict.fromkeys(lacking), tier)
-    except Refused as exc:
-        if exc.code != "input_without_lineage":
-            raise
-        cause = TermForm(exc.code, message=exc.message)
-        return ExplainAnswer(
-            outcome="defer", causes=[cause], needs=[TermForm("input", message=f"the input first: {exc.hint}")]
-        )
-    tried = list(chosen.tried)
-    return replace(
-        _answer(core, case, explain(case), reachable),
-        tier=case.granted.tier,
-        way=chosen.way,
-        ways=tried,
-        way_reason=reason_of(tried),
-        inputs_supposed=sorted(lacking),
-    )
-
-
 def supposed_case(
     core: Core,
     form: StepForm,
@@ -151,7 +167,7 @@ def supposed_case(
 
     Args:
         supposed: inputs that count as made, by their whole asset ids. None: in the state that policy gives them.
-        tier: as for `_explain_share`.
+        tier: as for `explain_step`.
 
     Raises:
         Refused: the step cannot become an intent.
@@ -323,68 +339,21 @@ def reach_of(core: Core, judgement: Judgement, reachable: frozenset[str]) -> Rea
     needs: list[TermForm] = []
     for member in silent:
         named: dict[str, int | str] = {"member": member}
-        if member in epoch.members:
-            causes.append(TermForm("owner_silent", named, message=cause_sentence("owner_silent", named)))
-            needs.append(TermForm("consent", named, message=need_sentence("consent", named)))
-        else:
-            causes.append(TermForm("owner_departed", named, message=cause_sentence("owner_departed", named)))
-            needs.append(TermForm("membership", named, message=need_sentence("membership", named)))
+        cause_code, need = (
+            ("owner_silent", "consent") if member in epoch.members else ("owner_departed", "membership")
+        )
+        causes.append(TermForm(cause_code, named, message=cause_sentence(cause_code, named)))
+        needs.append(TermForm(need, named, message=need_sentence(need, named)))
     return Reach(causes=tuple(causes), needs=tuple(needs), outcome="defer")
 
 
-def explain_step(
-    core: Core,
-    form: StepForm,
-    defaults: Defaults,
-    reachable: frozenset[str],
-    tier: int | None = None,
-    *,
-    supposes_inputs: bool = False,
-) -> ExplainAnswer:
-    """Explain a step. The arguments are those of `_explain_share`. `core` may be a copy under a draft of policies.
-
-    Raises:
-        Refused: the step cannot become an intent.
-    """
-    form = with_lists(core, form)
-    said = _explained(core, form, defaults, reachable, tier, supposes_inputs=supposes_inputs)
-    # A trial of a draft says what its rules would decide.
-    if said.outcome in PERMITTED and core in core.coalitions:
-        try:
-            require_lists_of_step(core, form, (term for each in said.outputs for term in each.obligations))
-        except Refused as exc:
-            return _waiting(exc)
-    return said
-
-
-def _explained(
-    core: Core,
-    form: StepForm,
-    defaults: Defaults,
-    reachable: frozenset[str],
-    tier: int | None,
-    *,
-    supposes_inputs: bool,
-) -> ExplainAnswer:
-    cores = [core if each.coalition == core.coalition else each for each in core.coalitions]
-    for each in cores:
-        form = _as_read(each, form)
-    try:
-        forms = shares(cores, form, defaults)
-    except Refused as exc:
-        if exc.code not in _WAITING:
-            raise
-        return _waiting(exc)
-    said = [
-        _explain_share(
-            each, share, defaults_in(each, defaults), reachable, tier, supposes_inputs=supposes_inputs
-        )
-        for each, share in forms.items()
-    ]
+def _met(forms: Mapping[Core, StepForm], said: Sequence[ExplainAnswer]) -> ExplainAnswer:
+    """The meet of the explanations of a step's shares."""
     if len(said) <= 1:
         return said[0] if said else ExplainAnswer(outcome="ungoverned")
     asked = [
-        frozenset((asset_id(core, o.asset), o.partition) for o in share.outputs) for share in forms.values()
+        frozenset((asset_id(core, o.asset), o.partition) for o in share.outputs)
+        for core, share in forms.items()
     ]
     outputs = list(met_outputs(asked, [each.outputs for each in said]).values())
     # Each coalition that defers needs one of its lifts.
@@ -409,9 +378,9 @@ def _explained(
     )
 
 
-def _waiting(refusal: Refused) -> ExplainAnswer:
+def _waiting(refusal: Refused, advice: str = "") -> ExplainAnswer:
     cause = TermForm(refusal.code, message=refusal.message)
-    return ExplainAnswer("defer", causes=[cause], needs=[TermForm("input", message=refusal.hint)])
+    return ExplainAnswer("defer", causes=[cause], needs=[TermForm("input", message=advice + refusal.hint)])
 
 
 def _outcome(

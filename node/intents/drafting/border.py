@@ -27,8 +27,7 @@ from comity.node.client.problems import Refused
 from comity.node.client.sql.columns import ALL_COLUMNS
 from comity.node.core.core import Core
 from comity.node.facts.assets import governance_in
-from comity.node.facts.outdated_versions import require_up_to_date
-from comity.node.facts.versions import lineage_problem
+from comity.node.facts.versions import lineage_problem, require_up_to_date
 from comity.node.intents.drafting.authorities import Defaults, defaults_in
 from comity.node.intents.drafting.deciders import Division, Version
 from comity.node.intents.drafting.drafts import Share, case_of, columns_made, draft

@@ -25,8 +25,8 @@ from comity.node.core.core import Core
 from comity.node.core.heads import generation_made, is_previewed, replaced, standing_heads
 from comity.node.facts.assets import asset_id, columns_listed, governance_in, named_here
 from comity.node.facts.bounds import require_bounds
-from comity.node.facts.outdated_versions import columns_outdated, require_up_to_date
 from comity.node.facts.unnamed_runs import realm_under
+from comity.node.facts.versions import columns_outdated, require_up_to_date
 from comity.node.intents.drafting.attestations import attestation
 from comity.node.intents.drafting.authorities import Defaults, credential_of, ticket_of
 from comity.node.intents.drafting.column_notes import with_notes

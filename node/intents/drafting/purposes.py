@@ -34,9 +34,7 @@ def common_purpose(cores: Sequence[Core], named: str, default: str) -> tuple[str
 
 def _purposes_named(core: Core) -> set[str]:
     """The purposes that the policies in force list."""
-    governance = core.holdings.governance()
-    bundles = governance.bundles if governance is not None else ()
-    return {each.name for bundle in bundles for each in bundle.policy.purposes}
+    return {each.name for bundle in core.policies for each in bundle.policy.purposes}
 
 
 def require_purpose(core: Core, purpose: str, credential: Credential, *, is_known: bool = False) -> None:

@@ -138,11 +138,10 @@ def _drafts(
 
 def _ways_named(core: Core, form: StepForm, defaults: Defaults) -> list[frozenset[str]]:
     """The ways for the purpose of a step, by each policy that names some."""
-    governance = core.holdings.governance()
     purpose = purpose_of(core, form.purpose or defaults.purpose)
     return [
         frozenset(entry.ways)
-        for bundle in (governance.bundles if governance is not None else ())
+        for bundle in core.policies
         for entry in bundle.policy.purposes
         if entry.name == purpose and entry.ways
     ]

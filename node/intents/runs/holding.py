@@ -32,7 +32,7 @@ from comity.node.facts.held_runs import (
     held_runs,
     store_of_runs,
 )
-from comity.node.facts.replaced import is_same_work
+from comity.node.facts.standings import is_same_work
 from comity.node.intents.deciding.decisions import answer
 from comity.node.intents.deciding.filing import withdraw
 from comity.node.intents.drafting.authorities import realm_foreseen

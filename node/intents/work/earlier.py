@@ -112,14 +112,11 @@ class StepValues:
         """Whether the lineage has to be read. Most projects replace no values."""
         terms = (term for some in self._terms.values() for term in some)
         read = (made for each in self._outputs.values() for _, made in each.read.values())
-        governing = (
-            found for core in self._core.coalitions if (found := core.holdings.governance()) is not None
-        )
         return (
             self._is_agents
             or any(term.code in VALUE_OBLIGATIONS for term in terms)
             or any(made.body.pseudonym_keys for made in read)
-            or any(PSEUDONYM in each.policy.rules for found in governing for each in found.bundles)
+            or any(PSEUDONYM in each.policy.rules for core in self._core.coalitions for each in core.policies)
         )
 
     def _lists(self, asset: str) -> set[tuple[str, str]]:

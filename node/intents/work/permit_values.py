@@ -20,8 +20,7 @@ from comity.node.facts.permit_use import require_nothing_adverse
 from comity.node.home import data_keys, subject_indexes
 from comity.node.home.home import Home
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting.lists import list_read
-from comity.node.intents.drafting.unconfirmed_lists import require_lists
+from comity.node.intents.drafting.lists import list_read, require_lists
 from comity.node.intents.work.earlier import StepValues, realm_of_keys
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError

@@ -40,6 +40,7 @@ from comity.node.client import (
 )
 from comity.node.client.forms import FailureForm, InputRead, RefusalForm
 from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.subject_client import permit_values
 from comity.node.home.config import read_config
 from comity.node.home.home import Home
 from comity.node.home.worker_certificates import server_files, trusted_by_workers
@@ -148,6 +149,7 @@ def outside(intent: str, start: str, actuation: str) -> dict[str, Callable[[Node
         "/v1/publications": lambda its: its.published(PublishedForm(actuation, "/copy", "/exchange")),
         "/v1/releases": lambda its: its.releasable(ReleaseForm(actuation, NORTH)),
         "/v1/launches": lambda its: its.launch(launch),
+        "/v1/values": lambda its: permit_values(its, intent),
     }
 
 
