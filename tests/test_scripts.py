@@ -38,7 +38,18 @@ def test_bench_names_what_there_is(arguments: list[str]) -> None:
     assert "usage: scripts/bench NAME" in done.stderr
     # What the benchmarks use is none.
     listed = done.stderr.partition("benchmarks:")[2].split()
-    assert listed == ["agent", "attest", "audit", "bridge", "decide", "grow", "home", "lineage", "values"]
+    assert listed == [
+        "agent",
+        "attest",
+        "audit",
+        "bridge",
+        "cost",
+        "decide",
+        "grow",
+        "home",
+        "lineage",
+        "values",
+    ]
 
 
 def used_by(folder: Path, beside: Path | None = None) -> set[str]:

@@ -31,10 +31,13 @@ ROWS: Final = 100
 """Rows of each day."""
 AT_FIRST_USE: Final = (
     "duckdb",
-    "comity.steps.project_stores.stored_table",
+    "pyarrow.parquet",
+    "comity.dagster_bridge.gate.stored_table",
+    "comity.protocol.records",
     "comity.steps.tables.columns",
     "comity.steps.storage.content_digest",
     "comity.steps.tables.kept_types",
+    "comity.steps.tables.subjects",
 )
 """Modules that the bridge imports within the first step. An ungoverned run has imported all of its modules before."""
 

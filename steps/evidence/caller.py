@@ -69,7 +69,8 @@ def _constant(value: Any) -> str:
 def _require_as_loaded(root: Path) -> None:
     """Check that no loaded module below a folder was edited since an earlier step, unless it was loaded again."""
     below = f"{root.resolve()}{os.sep}"
-    for module in [module for module in list(sys.modules.values()) if issubclass(type(module), ModuleType)]:
+    modules: list[object] = list(sys.modules.values())
+    for module in [module for module in modules if issubclass(type(module), ModuleType)]:
         # Reading an attribute of a module that is loaded lazily would load it.
         names: Mapping[str, object] = object.__getattribute__(module, "__dict__")
         file = names.get("__file__")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
 import sysconfig
@@ -40,8 +41,7 @@ class LoadedFiles:
     def __init__(self) -> None:
         self._since_ns = own_distributions().taken_from_ns or time.time_ns() - COARSE_NS
         self._looked_at, self._found = -AGAIN_S, ""
-        library = f"{sysconfig.get_path('stdlib')}{os.sep}"
-        others = (path for path in module_files() if not is_installed(path) and not path.startswith(library))
+        _, others = _installed_and_others(module_files())
         self._digests = {path: digest for path in others if (digest := digest_of(path))}
 
     def changed(self) -> str:
@@ -56,7 +56,8 @@ class LoadedFiles:
 
     def _changed(self) -> Iterator[str]:
         yield from (path for path, digest in self._digests.items() if digest_of(path) != digest)
-        touched = [path for path in module_files() if is_installed(path) and is_touched(path, self._since_ns)]
+        installed, _ = _installed_and_others(module_files())
+        touched = [path for path in installed if is_touched(path, self._since_ns)]
         suspects = {os.path.realpath(path) for path in touched}
         yield from (path for path in touched if not Path(path).exists())
         if touched and measure_distributions(sys.path, suspects) != own_distributions():
@@ -76,6 +77,13 @@ def require_unchanged(code: CodeMeasurement, loaded: LoadedFiles | None) -> None
             raise ConfigError(f"{changed}, which the process has loaded, was changed during the work")
     except ConfigError as exc:
         raise UnwritableError(TermForm("context_drifted", message=str(exc))) from exc
+
+
+@functools.lru_cache(maxsize=1)
+def _installed_and_others(paths: frozenset[str]) -> tuple[list[str], list[str]]:
+    """The files of installed packages, and the other files without those of the standard library."""
+    installed, library = list(filter(is_installed, paths)), f"{sysconfig.get_path('stdlib')}{os.sep}"
+    return installed, [path for path in paths.difference(installed) if not path.startswith(library)]
 
 
 def is_installed(path: str) -> bool:

@@ -10,6 +10,7 @@ import contextlib
 import functools
 import glob
 import hashlib
+import operator
 import os
 import platform
 import re
@@ -118,6 +119,8 @@ class DistributionsMeasurement:
 
 _taken_over: list[DistributionsMeasurement] = []
 """The measurement of the run's process, if this process has taken it over."""
+_last_modules: tuple[list[object], frozenset[str]] = [], frozenset()
+"""The modules that `module_files` saw last, and their files."""
 
 
 def code_root(definitions: Path) -> Path:
@@ -375,49 +378,43 @@ def _digest(domain: str, name: str, listed: list[list[str | bytes]]) -> str:
 
 def module_files() -> frozenset[str]:
     """The files of the modules that this process has loaded."""
+    global _last_modules  # noqa: PLW0603  # a step asks four times, and there are thousands of modules
     modules: dict[str, object] = dict(sys.modules)
-    return _files_of(_Modules(tuple(modules), tuple(map(id, modules.values())), modules))
-
-
-@dataclass(frozen=True, slots=True)
-class _Modules:
-    """The loaded modules as the key of a cache. It holds them, so that no other module gets one of their ids."""
-
-    names: tuple[str, ...]
-    ids: tuple[int, ...]
-    by_name: Mapping[str, object] = field(compare=False)
-
-
-@functools.lru_cache(maxsize=1)
-def _files_of(modules: _Modules) -> frozenset[str]:
-    # Reading an attribute of a module that is loaded lazily would load it.
-    names = (
-        object.__getattribute__(module, "__dict__").get("__file__")
-        for name, module in modules.by_name.items()
-        if issubclass(type(module), ModuleType) and name != "__main__"
-    )
-    return frozenset(name for name in names if isinstance(name, str))
+    known, files = _last_modules
+    if len(modules) != len(known) or not all(map(operator.is_, modules.values(), known)):
+        # Reading an attribute of a module that is loaded lazily would load it.
+        names = [
+            object.__getattribute__(module, "__dict__").get("__file__")
+            for name, module in modules.items()
+            if issubclass(type(module), ModuleType) and name != "__main__"
+        ]
+        files = frozenset(name for name in names if isinstance(name, str))
+        _last_modules = list(modules.values()), files
+    return files
 
 
 def _loaded(root: Path, main: Path | None) -> frozenset[str]:
     """The files below a directory that this process has loaded as modules, by their path from there."""
-    return _below(str(root.absolute()), module_files() | {str(main)} if main else module_files())
+    loaded = _below(str(root.absolute()), module_files())
+    return loaded | _below.__wrapped__(str(root.absolute()), frozenset({str(main)})) if main else loaded
 
 
 @functools.lru_cache(maxsize=1)
 def _below(root: str, paths: frozenset[str]) -> frozenset[str]:
-    base, real = f"{_real(root)}{os.sep}", set[str]()
+    base, below = f"{_real(root)}{os.sep}", set[str]()
     for path in paths:
         folder, _, file = path.rpartition(os.sep)
-        real.add(f"{_real(folder) if folder.startswith(os.sep) else os.path.realpath(folder)}{os.sep}{file}")
-    return frozenset(path.removeprefix(base) for path in real if path.startswith(base))
+        real = (_real(folder) if folder.startswith(os.sep) else os.path.realpath(folder)) + os.sep
+        if real.startswith(base):
+            below.add(real.removeprefix(base) + file)
+    return frozenset(below)
 
 
 @functools.cache
 def _real(folder: str) -> str:
     """An absolute folder without links, resolved once: a loaded module stays the same if a link changes."""
     parent, _, name = folder.rpartition(os.sep)
-    if not parent or name in ("", ".", "..") or Path(folder).is_symlink():
+    if not parent or name in ("", ".", "..") or os.path.islink(folder):  # noqa: PTH114  # hundreds
         return os.path.realpath(folder)
     return f"{_real(parent).rstrip(os.sep)}{os.sep}{name}"
 

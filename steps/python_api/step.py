@@ -306,10 +306,11 @@ class Step:
         if version.became != "promoted":
             way = course.answer.way_reason or f"the step runs in {course.answer.apart}"
             sentences.append(f"{asset.name} does not replace the version before: {way}")
-        if version.copied.given is not None:
-            sentences.append(version.copied.given.in_words())
-        form = RefusalForm(course.form.run, course.name, [asset.name], "")
-        for sentence in filter(None, [*sentences, tell_not_copied(course.client, form, [version.copied])[0]]):
+        if (copied := version.copied) is not None:
+            form = RefusalForm(course.form.run, course.name, [asset.name], "")
+            sentences.append(copied.given.in_words() if copied.given is not None else "")
+            sentences.append(tell_not_copied(course.client, form, [copied])[0])
+        for sentence in filter(None, sentences):
             log.warning("Comity: %s", sentence)
         rows, columns = (content.rows, tuple(content.columns)) if content is not None else (0, ())
         withheld = (tuple(kept.columns_withheld), kept.rows_withheld) if kept is not None else ((), 0)
