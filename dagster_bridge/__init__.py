@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from comity.dagster_bridge.partners.assets import partner_assets
     from comity.dagster_bridge.partners.sensor import partner_sensor
     from comity.steps.node_access.requester import Requester, TicketFacts
-    from comity.steps.storage.duckdb_storage import WrittenTable
+    from comity.steps.storage.duckdb.storage import WrittenTable
     from comity.steps.storage.port import WrittenFile
 
 __all__ = [
@@ -69,7 +69,7 @@ _MODULES: Final = {
     "TicketFacts": "steps.node_access.requester",
     "WriteRefused": "dagster_bridge.gate.failures",
     "WrittenFile": "steps.storage.port",
-    "WrittenTable": "steps.storage.duckdb_storage",
+    "WrittenTable": "steps.storage.duckdb.storage",
     "govern": "dagster_bridge.gate.govern",
     "partner_assets": "dagster_bridge.partners.assets",
     "partner_sensor": "dagster_bridge.partners.sensor",

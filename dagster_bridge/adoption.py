@@ -21,10 +21,10 @@ from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY, asset_nam
 from comity.dagster_bridge.dagster_facts.column_facts import column_notes
 from comity.dagster_bridge.dagster_facts.instance import project_instance
 from comity.dagster_bridge.dagster_facts.project_managers import ValuesThrough
-from comity.dagster_bridge.dev_selection import ProjectError, selections_of
 from comity.dagster_bridge.gate.gate import GateOptions, options_of
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
-from comity.dagster_bridge.project_program import definitions_in
+from comity.dagster_bridge.projects.program import definitions_in
+from comity.dagster_bridge.projects.selection import ProjectError, selections_of
 from comity.node.client import NodeClient, OutputForm, PermittedOutput, ReadForm, StepAnswer, StepForm
 from comity.node.client.forms import ColumnNoteForm, StepOutcome
 from comity.node.client.version_answers import AdoptedAsset, AdoptionReport, NotAdopted

@@ -45,7 +45,7 @@ from comity.steps.node_access.attesting_client import own_device, with_device
 from comity.steps.node_access.node_place import NodePlace, chosen_place
 from comity.steps.node_access.requester import Requester, who_asks
 from comity.steps.project_stores.kept_content import DataPlace
-from comity.steps.storage.local_paths import local_path
+from comity.steps.storage.disk.local_paths import local_path
 
 
 def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by position

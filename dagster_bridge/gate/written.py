@@ -57,7 +57,7 @@ def copies_metadata(
     step: GovernedStep, context: dg.OutputContext, name: str, written: Sequence[NewVersion]
 ) -> Metadata:
     """Warn if a wildcard has published an asset, or if partners get no copy. Returns the same as metadata."""
-    from comity.steps.storage.partner_copies import tell_not_copied
+    from comity.steps.storage.exchange.partner_copies import tell_not_copied
 
     metadata: Metadata = {}
     copies = [version.copied for version in written if version.copied is not None]

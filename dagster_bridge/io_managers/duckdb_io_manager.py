@@ -9,10 +9,10 @@ from pydantic import Field, field_validator
 
 from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager
 from comity.dagster_bridge.ungoverned_tests import place_of
-from comity.steps.storage.duckdb_connection import BUSY_MAX_S, BUSY_MOST_S
-from comity.steps.storage.duckdb_storage import WrittenTable
-from comity.steps.storage.duckdb_store import DuckDB
-from comity.steps.storage.local_paths import local_setting
+from comity.steps.storage.disk.local_paths import local_setting
+from comity.steps.storage.duckdb.connection import BUSY_MAX_S, BUSY_MOST_S
+from comity.steps.storage.duckdb.storage import WrittenTable
+from comity.steps.storage.duckdb.store import DuckDB
 
 
 class GovernedDuckDBIOManager(GovernedIOManager):

@@ -14,11 +14,11 @@ from pydantic import Field, field_validator
 from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager, Reader
 from comity.dagster_bridge.ungoverned_tests import place_of
 from comity.steps.node_access.governed_assets import read_governed_assets
-from comity.steps.storage.files_store import PARTNER_BYTES_MAX, Files
+from comity.steps.storage.disk.local_paths import local_setting
+from comity.steps.storage.exchange.shared_locations import locations_setting
+from comity.steps.storage.files.store import PARTNER_BYTES_MAX, Files
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.local_paths import local_setting
 from comity.steps.storage.port import Found, Slot, WrittenFile
-from comity.steps.storage.shared_locations import locations_setting
 
 log = logging.getLogger("comity.dagster_bridge")
 

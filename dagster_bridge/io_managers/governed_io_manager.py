@@ -44,9 +44,9 @@ from comity.steps.course.reading import verified
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import NodePlace, client_of, node_place
 from comity.steps.permits.obligations import changes_values, withheld_groups
-from comity.steps.storage.file_system import make_private
+from comity.steps.storage.disk.file_system import make_private
+from comity.steps.storage.exchange.partner_copies import CopyFailedError
 from comity.steps.storage.input_asset import InputAsset, StoredAsset
-from comity.steps.storage.partner_copies import CopyFailedError
 from comity.steps.storage.port import (
     FileError,
     FileMissingError,

@@ -25,11 +25,11 @@ from comity.steps.evidence.measurement import CELLS
 from comity.steps.node_access.governed_assets import WORKER_WAIT_S, read_governed_assets
 from comity.steps.node_access.node_place import NodePlace, client_of, is_local, node_place
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.storage.exchange import EVERYBODY, Exchange
-from comity.steps.storage.file_names import slot_of_file
-from comity.steps.storage.files import read_file
+from comity.steps.storage.disk.asset_folder import read_file
+from comity.steps.storage.disk.file_names import slot_of_file
+from comity.steps.storage.exchange.location import EVERYBODY, Exchange
+from comity.steps.storage.exchange.shared_locations import Locations, Shared, shared_locations
 from comity.steps.storage.port import FileError
-from comity.steps.storage.shared_locations import Locations, Shared, shared_locations
 from comity.steps.tables.formats import FORMATS
 
 CACHE_FILE: Final = "partner-assets.json"

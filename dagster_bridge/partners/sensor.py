@@ -16,8 +16,8 @@ from comity.dagster_bridge.partners.assets import client_and_place, newest_of_pa
 from comity.node.client import NodeClient, NodeError, PartnerAsset
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.node_place import is_local
+from comity.steps.storage.exchange.shared_locations import Locations, shared_locations
 from comity.steps.storage.port import FileError
-from comity.steps.storage.shared_locations import Locations, shared_locations
 
 INTERVAL_S: Final = 30
 """The interval of Dagster's own sensors. Each look only asks the organization's own node."""

@@ -78,7 +78,7 @@ when { context.external_effect } unless { context.approvals.contains("data-prote
 
 
 class MadeTable(msgspec.Struct, frozen=True):
-    """An asset that a project makes, as `comity.dagster_bridge.project_tables` describes it."""
+    """An asset that a project makes, as `comity.dagster_bridge.projects.tables` describes it."""
 
     asset: str
     group: str

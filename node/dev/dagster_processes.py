@@ -35,7 +35,7 @@ LOAD_S: Final = 300.0
 RUN_S_MAX: Final = 24 * 3_600.0
 """One run of `--once` or `--materialize` may take a day."""
 ASK_S: Final = 2.0
-_PROGRAM: Final = "comity.dagster_bridge.project_program"
+_PROGRAM: Final = "comity.dagster_bridge.projects.program"
 """Runs as a program. Nothing here imports it."""
 _LOCATION: Final = f'''\
 """Made by `comity dev` at every start: the definitions of a project, governed by a throw-away node."""

@@ -24,7 +24,7 @@ from comity.protocol.identifiers import Realm, has_form
 from comity.protocol.ways import APART
 
 APART_FOLDER: Final = ".apart"
-"""The folder in which Comity's IO managers and `comity exec` keep previews (steps/storage/files.py)."""
+"""The folder in which Comity's IO managers and `comity exec` keep previews (steps/storage/disk/asset_folder.py)."""
 SEEN_MAX: Final = 64
 """Versions that the statement on a preview names."""
 

@@ -26,7 +26,7 @@ from comity.node.client import ActuationForm, NodeClient, OutputForm, StartForm,
 from comity.node.dev.processes import comity_words, end_processes, environment, start_process
 from comity.node.home.config import read_config, write_config
 from comity.protocol.identifiers import sha256
-from comity.steps.storage.files import AssetFolder
+from comity.steps.storage.disk.asset_folder import AssetFolder
 from command_line import comity
 from demo_main.mcp_session import Session
 from houses import short_folder

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from comity.steps.storage.files import sidecar_of
+from comity.steps.storage.disk.asset_folder import sidecar_of
 from demo_main.lineage import Lineage, read_lineage
 from demo_main.patients import corrected
 from demo_main.phases_work import RELEASED, require_made, spelled

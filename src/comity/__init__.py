@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     )
     from comity.steps.python_api.assets import Asset
     from comity.steps.python_api.step import Step, Version, step
-    from comity.steps.storage.duckdb_store import DuckDB
-    from comity.steps.storage.files_store import Files
+    from comity.steps.storage.duckdb.store import DuckDB
+    from comity.steps.storage.files.store import Files
     from comity.steps.storage.port import WrittenFile
 
 __version__ = "0.3.0"
@@ -50,8 +50,8 @@ __all__ = [
 _MODULES = {
     "Asset": "steps.python_api.assets",
     "ConfigError": "protocol.errors",
-    "DuckDB": "steps.storage.duckdb_store",
-    "Files": "steps.storage.files_store",
+    "DuckDB": "steps.storage.duckdb.store",
+    "Files": "steps.storage.files.store",
     "WrittenFile": "steps.storage.port",
     **dict.fromkeys(("Step", "Version", "step"), "steps.python_api.step"),
 }

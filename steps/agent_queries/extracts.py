@@ -24,8 +24,8 @@ from comity.steps.course.course import Course
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.permits.names import any_case, as_permitted
 from comity.steps.permits.restriction import restricted
-from comity.steps.storage.files import read_own
-from comity.steps.storage.files_store import Files
+from comity.steps.storage.disk.asset_folder import read_own
+from comity.steps.storage.files.store import Files
 from comity.steps.storage.port import Measured, Slot
 from comity.steps.storage.unpromoted import kept_in
 from comity.steps.tables.arrow import arrow_table, pa, pq

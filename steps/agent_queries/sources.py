@@ -17,11 +17,7 @@ from comity.node.client.runner_forms import Opened
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import assets_as_written
 from comity.steps.storage.content_digest import content_digest
-from comity.steps.storage.duckdb_connection import opened
-from comity.steps.storage.duckdb_storage import DuckDBStorage
-from comity.steps.storage.duckdb_versions import rows_of
-from comity.steps.storage.exchange import name_of
-from comity.steps.storage.files import (
+from comity.steps.storage.disk.asset_folder import (
     APART_FOLDER,
     SIDECAR_ENDING,
     AssetFolder,
@@ -29,7 +25,11 @@ from comity.steps.storage.files import (
     read_file,
     read_own,
 )
-from comity.steps.storage.large_files import LargeFile, ReadFile
+from comity.steps.storage.disk.large_files import LargeFile, ReadFile
+from comity.steps.storage.duckdb.connection import opened
+from comity.steps.storage.duckdb.storage import DuckDBStorage
+from comity.steps.storage.duckdb.versions import rows_of
+from comity.steps.storage.exchange.location import name_of
 from comity.steps.storage.port import FileError, Measured, Slot
 from comity.steps.storage.unpromoted import is_kept_apart
 from comity.steps.tables.arrow import ReadBounds, Table, pa, parse_table, written_table

@@ -30,7 +30,7 @@ from comity.steps.tables.formats import UnwritableError
 if TYPE_CHECKING:
     from comity.node.client.version_answers import OutputState
     from comity.steps.permits.restriction import Restricted
-    from comity.steps.storage.partner_copies import Copied
+    from comity.steps.storage.exchange.partner_copies import Copied
 
 _FORMS_BYTES: Final = 1_048_576
 """Size of the versions in one request after which no further one joins. The node takes four times as much."""

@@ -13,7 +13,7 @@ from comity.steps.exec.plan import PlannedInput, PlannedOutput, ProcessPlan
 from comity.steps.node_access.asset_names import name_problem, own_members
 from comity.steps.node_access.governed_assets import GovernedAssets, read_governed_assets
 from comity.steps.node_access.node_place import node_place
-from comity.steps.storage.files import actuation_beside, kept_versions, sidecar_of
+from comity.steps.storage.disk.asset_folder import actuation_beside, kept_versions, sidecar_of
 from comity.steps.storage.port import words_of
 
 

@@ -47,9 +47,9 @@ from comity.steps.node_access.node_place import client_of, node_place
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import authority, preview_of
 from comity.steps.permits.obligations import require_met_by_work
-from comity.steps.storage.files import AssetFolder, read_file
+from comity.steps.storage.disk.asset_folder import AssetFolder, read_file
+from comity.steps.storage.files.named_file import NamedFile, require_whole
 from comity.steps.storage.input_asset import finish_recorded
-from comity.steps.storage.named_file import NamedFile, require_whole
 from comity.steps.storage.port import FileError, FileMissingError, Measured, Slot
 from comity.steps.storage.unpromoted import kept_in
 from comity.steps.tables.formats import UnwritableError

@@ -28,6 +28,7 @@ class ProcessMeasurement:
     """The digest (hex) of command and files. `context` is None if it is not known what the command loads."""
 
     digest: str
+    files: int
     context: ContextForm | None
 
 
@@ -56,7 +57,7 @@ def measure_process(command: Sequence[str], folder: Path, names: Sequence[str]) 
     context = None
     if is_this_python(program_of(command)):
         context = measure_context(CodeMeasurement(folder, digest, len(listed)))
-    return ProcessMeasurement(digest, context)
+    return ProcessMeasurement(digest, len(listed), context)
 
 
 def is_this_python(program: Path) -> bool:

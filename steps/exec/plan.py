@@ -13,9 +13,9 @@ import msgspec
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import is_whole
 from comity.protocol.toml_document import TomlDocument
-from comity.steps.storage.files import NAME_BYTES_MAX, SIDECAR_ENDING, sidecar_of
-from comity.steps.storage.local_paths import local_path, require_room
-from comity.steps.storage.named_file import NamedFile
+from comity.steps.storage.disk.asset_folder import NAME_BYTES_MAX, SIDECAR_ENDING, sidecar_of
+from comity.steps.storage.disk.local_paths import local_path, require_room
+from comity.steps.storage.files.named_file import NamedFile
 from comity.steps.storage.port import WrittenFile
 from comity.steps.storage.store import VERSIONS_KEPT, VERSIONS_MAX
 from comity.steps.tables.formats import FORMATS, MEDIA_TYPES

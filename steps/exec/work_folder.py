@@ -17,10 +17,10 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Final
 
-from comity.steps.storage.file_system import PRIVATE
-from comity.steps.storage.files import NEXT_FOLDER
-from comity.steps.storage.large_files import LargeFile, ReadFile
-from comity.steps.storage.locks import WriterLock, is_left
+from comity.steps.storage.disk.asset_folder import NEXT_FOLDER
+from comity.steps.storage.disk.file_system import PRIVATE
+from comity.steps.storage.disk.large_files import LargeFile, ReadFile
+from comity.steps.storage.disk.locks import WriterLock, is_left
 from comity.steps.storage.port import FileError
 
 _WORK: Final = "work-"

@@ -21,7 +21,7 @@ from comity.node.client.local_node import (
 )
 from comity.node.client.node_client import TIMEOUT_S
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.local_paths import local_path
+from comity.steps.storage.disk.local_paths import local_path
 
 NodePlace: TypeAlias = Path | WorkerAccess | LocalNode
 

@@ -12,10 +12,10 @@ from comity.node.client import ColumnNoteForm
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.asset_names import name_problem
 from comity.steps.node_access.preview_choice import require_filled
-from comity.steps.storage.duckdb_store import DuckDB
-from comity.steps.storage.files_store import Files
-from comity.steps.storage.local_paths import local_path
-from comity.steps.storage.named_file import NamedFile
+from comity.steps.storage.disk.local_paths import local_path
+from comity.steps.storage.duckdb.store import DuckDB
+from comity.steps.storage.files.named_file import NamedFile
+from comity.steps.storage.files.store import Files
 from comity.steps.storage.port import Slot
 from comity.steps.storage.store import Store
 from comity.steps.tables.formats import FORMATS

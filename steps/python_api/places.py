@@ -21,7 +21,7 @@ from comity.steps.project_stores.kept_content import PICKLE, KeptInput, loaded_c
 from comity.steps.project_stores.stored_table import Given, distinct_values, placed_content
 from comity.steps.python_api.assets import Asset
 from comity.steps.storage.declared import Declared
-from comity.steps.storage.files import AssetFolder, read_file
+from comity.steps.storage.disk.asset_folder import AssetFolder, read_file
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.loaded_content import with_older_rows
 from comity.steps.storage.port import FileMissingError, Found, Measured

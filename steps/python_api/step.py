@@ -39,7 +39,7 @@ from comity.steps.node_access.preview_choice import authority
 from comity.steps.node_access.requester import TicketFacts, encoded_ticket, who_asks
 from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, store_at
 from comity.steps.python_api.places import InStore, Place, WithCaller, WithLocalNode
-from comity.steps.storage.partner_copies import CopyFailedError, tell_not_copied
+from comity.steps.storage.exchange.partner_copies import CopyFailedError, tell_not_copied
 from comity.steps.storage.port import FileError, FileMissingError, Found
 from comity.steps.storage.store import Store
 from comity.steps.tables.data_frames import PANDAS, Wanted

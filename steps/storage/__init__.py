@@ -1,4 +1,4 @@
-"""Versions of assets in files and in DuckDB.
+"""Versions of assets in Comity's two stores, `files` and `duckdb`, and their `exchange` with partners.
 
-Begin with `port`, which says what a store has to do.
+Begin with `store`, which is what a step sees, and with `port`, which says what the place of a store has to do.
 """

@@ -12,7 +12,7 @@ from comity.steps.storage.port import Found, Slot, Storage, portions
 from comity.steps.storage.unpromoted import IN_PLACE
 
 if TYPE_CHECKING:
-    from comity.steps.storage.partner_copies import PartnerCopies
+    from comity.steps.storage.exchange.partner_copies import PartnerCopies
 
 VERSIONS_KEPT: Final = 2
 VERSIONS_MAX: Final = 1_000

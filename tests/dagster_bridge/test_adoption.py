@@ -12,7 +12,7 @@ import trio
 
 from api_calls import solo
 from comity.dagster_bridge.adoption import adopt
-from comity.dagster_bridge.dev_selection import ProjectError
+from comity.dagster_bridge.projects.selection import ProjectError
 from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
 from dagster_runs import NO_COMPUTE_LOGS, failure, materialized
 from fake_node import FakeNode, execute, fake_home, restricted

@@ -13,7 +13,7 @@ import pandas as pd
 import pyarrow as pa
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, WrittenTable
-from comity.steps.storage.duckdb_storage import DuckDBStorage
+from comity.steps.storage.duckdb.storage import DuckDBStorage
 from comity.steps.storage.port import Slot
 from dagster_runs import failure, materialize
 from fake_node import FakeNode

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from comity.steps.storage.files import NEXT_FOLDER, sidecar_of
+from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, sidecar_of
 from comity_process import DEVNULL, PIPE, ComityProcess
 from fake_node import MEMBER, FakeNode
 from houses import environment

@@ -24,7 +24,8 @@ import pyarrow as pa
 from comity.node.client import NodeClient, PermittedOutput, StartForm, StepAnswer
 from comity.steps.course.starts import BegunOutput
 from comity.steps.course.versions import NewVersion, record, stage, verify
-from comity.steps.storage import duckdb_connection, duckdb_storage
+from comity.steps.storage.duckdb import connection as duckdb_connection
+from comity.steps.storage.duckdb import storage as duckdb_storage
 from comity.steps.storage.port import Slot
 from comity.steps.tables import digest as table_digest
 

@@ -28,7 +28,7 @@ NOT_NEEDED = (
     "comity.node.client.sql",
     "comity.protocol.envelope",
     "comity.protocol.execution",
-    "comity.steps.storage.partner_copies",
+    "comity.steps.storage.exchange.partner_copies",
 )
 DEFINITIONS = """\
 import atexit, json, sys

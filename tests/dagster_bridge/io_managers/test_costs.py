@@ -14,7 +14,9 @@ import pytest
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.node.client.forms import ActuationAnswer, ActuationForm
-from comity.steps.storage import duckdb_connection, duckdb_versions, port
+from comity.steps.storage import port
+from comity.steps.storage.duckdb import connection as duckdb_connection
+from comity.steps.storage.duckdb import versions as duckdb_versions
 from dagster_runs import failure, materialize
 from duckdb_tables import Own
 from fake_node import Decide, FakeNode, Refusal, execute, ungoverned

@@ -189,7 +189,7 @@ def test_partitions_of_other_types_are_not_made_alike(node: FakeNode, own: Own) 
 
 
 def test_more_partitions_than_a_view_shows_say_so(own: Own, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comity.steps.storage.duckdb_versions.PARTITIONS_SHOWN", 2)
+    monkeypatch.setattr("comity.steps.storage.duckdb.versions.PARTITIONS_SHOWN", 2)
     storage = own.storage()
     for key in "abc":
         slot = Slot(("released",), key)
@@ -242,7 +242,7 @@ import importlib.util
 found = importlib.util.find_spec
 importlib.util.find_spec = lambda name, *more: None if name == "duckdb" else found(name, *more)
 import comity.dagster_bridge as bridge
-from comity.steps.storage.duckdb_storage import DuckDBStorage
+from comity.steps.storage.duckdb.storage import DuckDBStorage
 from comity.steps.storage.port import Slot
 from comity.protocol.errors import ConfigError
 from pathlib import Path
@@ -272,7 +272,7 @@ def test_a_table_that_is_larger_than_memory_allows_is_refused(
 ) -> None:
     storage = own.storage()
     storage.promote(RELEASED, storage.stage(RELEASED, storage.prepare(EVERY_TYPE)), b"{}")
-    monkeypatch.setattr("comity.steps.storage.duckdb_versions.FILE_BYTES_MAX", 10)
+    monkeypatch.setattr("comity.steps.storage.duckdb.versions.FILE_BYTES_MAX", 10)
     with pytest.raises(FileError, match="more than 10 bytes"):
         storage.current(RELEASED)
 

@@ -15,7 +15,7 @@ import pyarrow as pa
 import pytest
 
 from comity.dagster_bridge.io_managers.governed_io_manager import Reader
-from comity.steps.storage import duckdb_connection
+from comity.steps.storage.duckdb import connection as duckdb_connection
 from comity.steps.storage.input_asset import StoredAsset
 from duckdb_tables import Own, consumed
 from fake_node import FakeNode, execute, fake_home

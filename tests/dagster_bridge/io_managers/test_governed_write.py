@@ -18,9 +18,9 @@ import pytest
 from comity.dagster_bridge import GovernedFilesIOManager, WrittenFile
 from comity.dagster_bridge.io_managers.governed_io_manager import Reader
 from comity.node.client import TermForm
-from comity.steps.storage.files import NEXT_FOLDER, AssetFolder, sidecar_of
-from comity.steps.storage.files_storage import FilesStorage
-from comity.steps.storage.files_store import Files
+from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, AssetFolder, sidecar_of
+from comity.steps.storage.files.storage import FilesStorage
+from comity.steps.storage.files.store import Files
 from comity.steps.storage.port import Slot
 from dagster_runs import failure, materialize, materialized
 from fake_node import FakeNode, Refusal, execute, fake_home, restricted
@@ -218,8 +218,8 @@ import os, signal, sys
 from pathlib import Path
 from types import SimpleNamespace
 import pandas as pd
-from comity.steps.storage.files import AssetFolder
-from comity.steps.storage.files_storage import FilesStorage
+from comity.steps.storage.disk.asset_folder import AssetFolder
+from comity.steps.storage.files.storage import FilesStorage
 from comity.steps.course.versions import NewVersion, record, release, stage, verify
 from comity.steps.course.starts import BegunOutput
 from comity.steps.storage.port import Slot

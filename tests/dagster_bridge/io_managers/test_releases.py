@@ -20,9 +20,9 @@ from comity.node.client import NodeClient
 from comity.node.client.node_errors import problem_of
 from comity.node.client.problems import Problem
 from comity.protocol.governance import Release
-from comity.steps.storage.files import AssetFolder
-from comity.steps.storage.partner_copies import PartnerCopies
-from comity.steps.storage.shared_locations import shared_locations
+from comity.steps.storage.disk.asset_folder import AssetFolder
+from comity.steps.storage.exchange.partner_copies import PartnerCopies
+from comity.steps.storage.exchange.shared_locations import shared_locations
 from command_line import comity
 from dagster_runs import materialized
 from houses import RunningHouse, found, inhabited

@@ -16,9 +16,9 @@ from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.node.client import VerificationForm
 from comity.protocol.governance import Release
 from comity.protocol.sidecar import decode_sidecar
-from comity.steps.storage.bucket import BucketExchange
-from comity.steps.storage.files import kept_versions
-from comity.steps.storage.files_storage import FilesStorage
+from comity.steps.storage.disk.asset_folder import kept_versions
+from comity.steps.storage.exchange.bucket import BucketExchange
+from comity.steps.storage.files.storage import FilesStorage
 from dagster_runs import failure, materialized, run_beside
 from houses import RunningHouse
 from s3_server import bucket, s3_server

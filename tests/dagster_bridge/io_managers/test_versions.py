@@ -19,14 +19,14 @@ import pytest
 
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, WrittenFile, WrittenTable
 from comity.node.client import ActuationForm
-from comity.steps.storage.duckdb_storage import DuckDBStorage
-from comity.steps.storage.exchange import FolderExchange, in_turn
-from comity.steps.storage.file_system import make_private
-from comity.steps.storage.files import AssetFolder, kept_versions, sidecar_of, unfinished
-from comity.steps.storage.files_storage import FilesStorage
+from comity.steps.storage.disk.asset_folder import AssetFolder, kept_versions, sidecar_of, unfinished
+from comity.steps.storage.disk.file_system import make_private
+from comity.steps.storage.disk.locks import alone_in
+from comity.steps.storage.duckdb.storage import DuckDBStorage
+from comity.steps.storage.exchange.location import FolderExchange, in_turn
+from comity.steps.storage.files.storage import FilesStorage
 from comity.steps.storage.generations import generation_of
 from comity.steps.storage.input_asset import StoredAsset
-from comity.steps.storage.locks import alone_in
 from comity.steps.storage.port import FileError, Slot, Storage
 from dagster_runs import materialize
 from duckdb_tables import returning

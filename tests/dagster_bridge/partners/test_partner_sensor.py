@@ -19,7 +19,7 @@ from comity.dagster_bridge.partners.sensor import REQUESTS_MAX, _cursor, _met, _
 from comity.node.client import NodeClient
 from comity.node.client.forms import GovernanceForm, PartnerAsset
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.files import AssetFolder, sidecar_of
+from comity.steps.storage.disk.asset_folder import AssetFolder, sidecar_of
 from fake_node import FakeNode
 
 NORTH, SOUTH = "clinic-north.example/released", "clinic-south.example/released"

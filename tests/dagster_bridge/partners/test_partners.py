@@ -14,8 +14,8 @@ from comity.dagster_bridge import Requester, TicketFacts, govern, partner_assets
 from comity.node.client import NodeClient, NodeNotRunningError
 from comity.node.client.forms import GovernanceForm, PartnerAsset, ReadForm, TermForm
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.bucket import BucketExchange
-from comity.steps.storage.files import AssetFolder, sidecar_of
+from comity.steps.storage.disk.asset_folder import AssetFolder, sidecar_of
+from comity.steps.storage.exchange.bucket import BucketExchange
 from comity.steps.storage.port import FileError
 from dagster_runs import failure
 from fake_node import MEMBER, FakeNode, execute, fake_home

@@ -23,7 +23,7 @@ from comity.steps.agent_queries.sandbox import RESULT, Sandbox
 from comity.steps.agent_queries.sources import Wanted, sources_at, table_in
 from comity.steps.permits.restriction import restricted
 from comity.steps.storage.content_digest import content_digest
-from comity.steps.storage.files import read_file
+from comity.steps.storage.disk.asset_folder import read_file
 from comity.steps.tables.arrow import arrow_table, table_bytes
 from comity.steps.tables.data_frames import kind_of, marked
 from comity.steps.tables.formats import UnwritableError

@@ -28,7 +28,7 @@ from comity.steps.dbt.narrowing import narrow
 from comity.steps.dbt.plan import Plan, read_plan, write_plan
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.restriction import _restricted_whole, restricted
-from comity.steps.storage.files_storage import written_cells
+from comity.steps.storage.files.storage import written_cells
 from comity.steps.tables import batches
 from comity.steps.tables.formats import UnwritableError
 from dbt_adapter import Adapted, quoted

@@ -24,7 +24,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.values import Change
 from comity.steps.dbt.changed_rows import Changer
 from comity.steps.permits.restriction import restricted
-from comity.steps.storage.files_storage import written_cells
+from comity.steps.storage.files.storage import written_cells
 from comity.steps.tables.data_frames import in_kind, kind_of
 
 ONE = UUID("5b1f0c3e-7a2d-4e9b-8c41-d06fa3be92c7")

@@ -20,7 +20,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.toml_document import TomlDocument, parse_toml
 from comity.steps.exec.measurement import is_this_python, measure_process
 from comity.steps.exec.plan import read_plan
-from comity.steps.storage.files import kept_versions, sidecar_of
+from comity.steps.storage.disk.asset_folder import kept_versions, sidecar_of
 from comity_process import DEVNULL, PIPE, ComityProcess
 from exec_runs import INTENT, PATIENTS, Bench
 from fake_node import MEMBER, FakeNode, Refusal, deferred, execute, refused, restricted, ungoverned

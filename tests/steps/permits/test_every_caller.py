@@ -25,9 +25,9 @@ from comity.steps.permits.restriction import restricted
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.stored_table import Given, within_permit
 from comity.steps.storage.declared import NOTHING
-from comity.steps.storage.duckdb_storage import DuckDBStorage, WrittenTable
-from comity.steps.storage.files import AssetFolder
-from comity.steps.storage.files_storage import FilesStorage
+from comity.steps.storage.disk.asset_folder import AssetFolder
+from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
+from comity.steps.storage.files.storage import FilesStorage
 from comity.steps.storage.port import Measured, Slot, WrittenFile
 from comity.steps.tables import batches
 from comity.steps.tables.formats import UnwritableError

@@ -17,7 +17,7 @@ import pytest
 
 from comity.node.client import PermittedOutput
 from comity.steps.storage.declared import NOTHING
-from comity.steps.storage.duckdb_storage import WrittenTable
+from comity.steps.storage.duckdb.storage import WrittenTable
 from comity.steps.tables import batches
 from comity.steps.tables.digest import LargeDigest, table_form
 from comity.steps.tables.formats import UnwritableError

@@ -15,10 +15,10 @@ import pytest
 from comity.node.client import PermittedOutput, StartAnswer
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.declared import NOTHING
-from comity.steps.storage.duckdb_connection import DatabaseBusyError, catalog_of, opened, translated
-from comity.steps.storage.duckdb_large import StoredTable
-from comity.steps.storage.duckdb_storage import DuckDBStorage, WrittenTable
-from comity.steps.storage.duckdb_versions import write_rows
+from comity.steps.storage.duckdb.connection import DatabaseBusyError, catalog_of, opened, translated
+from comity.steps.storage.duckdb.large import StoredTable
+from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
+from comity.steps.storage.duckdb.versions import write_rows
 from comity.steps.storage.port import FileError, Slot
 from comity.steps.tables.arrow import arrow_table
 from comity.steps.tables.digest import table_digest
@@ -444,8 +444,8 @@ KILLED = """
 import os, signal, sys
 from pathlib import Path
 import pyarrow as pa
-from comity.steps.storage import duckdb_storage
-from comity.steps.storage.duckdb_connection import transaction
+from comity.steps.storage.duckdb import storage as duckdb_storage
+from comity.steps.storage.duckdb.connection import transaction
 from comity.steps.storage.port import Slot
 
 os.umask(0o022)

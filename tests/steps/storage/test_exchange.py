@@ -19,12 +19,12 @@ from fsspec.implementations.local import LocalFileSystem
 
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.protocol.errors import ConfigError
-from comity.steps.storage import bucket as buckets
-from comity.steps.storage.bucket import BucketExchange
-from comity.steps.storage.exchange import Exchange, FolderExchange
-from comity.steps.storage.files import AssetFolder
+from comity.steps.storage.disk.asset_folder import AssetFolder
+from comity.steps.storage.exchange import bucket as buckets
+from comity.steps.storage.exchange.bucket import BucketExchange
+from comity.steps.storage.exchange.location import Exchange, FolderExchange
+from comity.steps.storage.exchange.shared_locations import shared_locations
 from comity.steps.storage.port import FileError
-from comity.steps.storage.shared_locations import shared_locations
 from s3_server import SECRET, bucket, s3_server
 from sidecars import sidecar
 

@@ -14,9 +14,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.file_names import slot_of_file
-from comity.steps.storage.files import AssetFolder, read_file, sidecar_of
-from comity.steps.storage.local_paths import require_room
+from comity.steps.storage.disk.asset_folder import AssetFolder, read_file, sidecar_of
+from comity.steps.storage.disk.file_names import slot_of_file
+from comity.steps.storage.disk.local_paths import require_room
 from comity.steps.storage.port import FileError
 from sidecars import sidecar
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from comity.node.client import NodeClient, ReadForm
-from comity.steps.storage.files import NEXT_FOLDER, AssetFolder, is_over, unfinished
+from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, AssetFolder, is_over, unfinished
+from comity.steps.storage.disk.locks import WriterLock, is_left, lock_of, part_of
+from comity.steps.storage.files.named_file import NamedFile
 from comity.steps.storage.input_asset import finish_recorded
-from comity.steps.storage.locks import WriterLock, is_left, lock_of, part_of
-from comity.steps.storage.named_file import NamedFile
 from fake_node import MEMBER, FakeNode
 
 DATA = b"n\n1\n"

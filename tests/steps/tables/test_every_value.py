@@ -14,7 +14,7 @@ import polars as pl
 import pyarrow as pa
 import pytest
 
-from comity.steps.storage.duckdb_storage import DuckDBStorage
+from comity.steps.storage.duckdb.storage import DuckDBStorage
 from comity.steps.storage.port import Slot
 from comity.steps.tables.arrow import arrow_table, parse_table, table_bytes
 from comity.steps.tables.data_frames import Wanted, kind_of, marked

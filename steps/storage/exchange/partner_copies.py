@@ -31,12 +31,12 @@ from comity.node.client import (
 from comity.protocol.errors import DecodeError
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.sidecar import decode_sidecar
-from comity.steps.storage.exchange import EVERYBODY, Exchange, FolderExchange, in_turn
-from comity.steps.storage.files import NEXT_FOLDER, AssetFolder, read_file
+from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, AssetFolder, read_file
+from comity.steps.storage.disk.large_files import Written
+from comity.steps.storage.exchange.location import EVERYBODY, Exchange, FolderExchange, in_turn
+from comity.steps.storage.exchange.shared_locations import Shared
 from comity.steps.storage.input_asset import decoded_sidecar
-from comity.steps.storage.large_files import Written
 from comity.steps.storage.port import FileError
-from comity.steps.storage.shared_locations import Shared
 
 NOTE_BYTES_MAX: Final = 64
 _NOTE_ENDING: Final = ".copied"

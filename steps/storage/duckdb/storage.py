@@ -15,10 +15,12 @@ from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ConfigError
 from comity.steps.permits.checking import Result, require_within, result_in
 from comity.steps.permits.obligations import as_met, withholds
-from comity.steps.storage import duckdb_large, duckdb_versions
 from comity.steps.storage.dataset_names import table_dataset
 from comity.steps.storage.declared import Declared, require_declared
-from comity.steps.storage.duckdb_connection import (
+from comity.steps.storage.disk.asset_folder import APART_FOLDER, LEFT_OVER_S, NEXT_MAX
+from comity.steps.storage.duckdb import large as duckdb_large
+from comity.steps.storage.duckdb import versions as duckdb_versions
+from comity.steps.storage.duckdb.connection import (
     BUSY_MAX_S,
     Connection,
     catalog_of,
@@ -26,8 +28,8 @@ from comity.steps.storage.duckdb_connection import (
     transaction,
     translated,
 )
-from comity.steps.storage.duckdb_large import StoredTable
-from comity.steps.storage.duckdb_versions import (
+from comity.steps.storage.duckdb.large import StoredTable
+from comity.steps.storage.duckdb.versions import (
     DEFAULT_SCHEMA,
     OWN_SCHEMA,
     PARTITION_COLUMN,
@@ -38,7 +40,6 @@ from comity.steps.storage.duckdb_versions import (
     table_of,
     versions_of,
 )
-from comity.steps.storage.files import APART_FOLDER, LEFT_OVER_S, NEXT_MAX
 from comity.steps.storage.generations import generation_of
 from comity.steps.storage.port import (
     TOGETHER_BYTES,

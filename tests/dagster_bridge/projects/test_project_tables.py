@@ -6,14 +6,11 @@ from typing import Any
 
 import dagster as dg
 import pandas as pd
-from dagster_dbt.asset_utils import (
-    DAGSTER_DBT_MANIFEST_METADATA_KEY,
-    DAGSTER_DBT_UNIQUE_ID_METADATA_KEY,
-)
+from dagster_dbt.asset_utils import DAGSTER_DBT_MANIFEST_METADATA_KEY, DAGSTER_DBT_UNIQUE_ID_METADATA_KEY
 from dagster_dbt.dagster_dbt_translator import DbtManifestWrapper
 
 from comity.dagster_bridge import GovernedFilesIOManager
-from comity.dagster_bridge.project_tables import MadeTable, tables_of
+from comity.dagster_bridge.projects.tables import MadeTable, tables_of
 
 SCHEMA = dg.TableSchema([dg.TableColumn("email"), dg.TableColumn("time")])
 

@@ -22,7 +22,7 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Final
 
-from comity.steps.storage.file_system import PRIVATE
+from comity.steps.storage.disk.file_system import PRIVATE
 
 ALONE_MAX_S: Final = 600.0
 """How long to wait for another process. It renames files, or copies one version if the file system has no links."""

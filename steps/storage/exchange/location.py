@@ -20,8 +20,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, Protocol
 
-from comity.steps.storage.file_system import PRIVATE
-from comity.steps.storage.files import (
+from comity.steps.storage.disk.asset_folder import (
     NEXT_FOLDER,
     SIDECAR_BYTES_MAX,
     SIDECAR_ENDING,
@@ -30,9 +29,10 @@ from comity.steps.storage.files import (
     read_sidecar,
     sidecar_of,
 )
+from comity.steps.storage.disk.file_system import PRIVATE
+from comity.steps.storage.disk.large_files import ReadFile, Written, copy_of
+from comity.steps.storage.disk.locks import alone_in
 from comity.steps.storage.generations import digest_in, generation_of
-from comity.steps.storage.large_files import ReadFile, Written, copy_of
-from comity.steps.storage.locks import alone_in
 from comity.steps.storage.port import FileError
 from comity.steps.tables.open_file import OpenFile
 

@@ -10,15 +10,15 @@ from typing import Any, ClassVar, Final
 
 from comity.node.client import NodeClient
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.exchange import Exchange, name_of
-from comity.steps.storage.file_names import PARTITION_PREFIX
-from comity.steps.storage.files import AssetFolder
-from comity.steps.storage.files_storage import FilesStorage, FormattedFile
-from comity.steps.storage.large_files import LargeFile, opened_large
-from comity.steps.storage.local_paths import local_path
-from comity.steps.storage.partner_copies import NOT_PUBLISHED, Copied, PartnerCopies, published_by
+from comity.steps.storage.disk.asset_folder import AssetFolder
+from comity.steps.storage.disk.file_names import PARTITION_PREFIX
+from comity.steps.storage.disk.large_files import LargeFile, opened_large
+from comity.steps.storage.disk.local_paths import local_path
+from comity.steps.storage.exchange.location import Exchange, name_of
+from comity.steps.storage.exchange.partner_copies import NOT_PUBLISHED, Copied, PartnerCopies, published_by
+from comity.steps.storage.exchange.shared_locations import Locations, Shared, shared_locations
+from comity.steps.storage.files.storage import FilesStorage, FormattedFile
 from comity.steps.storage.port import FileError, FileMissingError, Found, Slot, WrittenFile, words_of
-from comity.steps.storage.shared_locations import Locations, Shared, shared_locations
 from comity.steps.storage.store import VERSIONS_KEPT, Store, require_versions
 from comity.steps.tables.formats import FORMATS, Format
 

@@ -38,14 +38,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.file_names import (
+from comity.steps.storage.disk.file_names import (
     NUMBER_DIGITS,
     checked_part,
     named_after,
     partition_parts,
     short_name,
 )
-from comity.steps.storage.file_system import (
+from comity.steps.storage.disk.file_system import (
     GROUP,
     PRIVATE,
     SHARED,
@@ -56,9 +56,17 @@ from comity.steps.storage.file_system import (
     take_group,
     take_rights,
 )
+from comity.steps.storage.disk.large_files import LargeFile, ReadFile, Written, copy_of, opened_large
+from comity.steps.storage.disk.locks import (
+    LOCK_ENDING,
+    WriterLock,
+    alone_in,
+    is_left,
+    lock_of,
+    part_of,
+    take_away,
+)
 from comity.steps.storage.generations import Generation, generation_of, made_in, number_after
-from comity.steps.storage.large_files import LargeFile, ReadFile, Written, copy_of, opened_large
-from comity.steps.storage.locks import LOCK_ENDING, WriterLock, alone_in, is_left, lock_of, part_of, take_away
 from comity.steps.storage.port import FileError
 from comity.steps.tables.open_file import OpenFile
 

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.bucket import BucketExchange
-from comity.steps.storage.exchange import EVERYBODY, Exchange, FolderExchange
-from comity.steps.storage.local_paths import local_path
+from comity.steps.storage.disk.local_paths import local_path
+from comity.steps.storage.exchange.bucket import BucketExchange
+from comity.steps.storage.exchange.location import EVERYBODY, Exchange, FolderExchange
 
 Locations: TypeAlias = "str | Path | Mapping[str, str | Path]"
 """One location for all partners, or the location of each, by member."""

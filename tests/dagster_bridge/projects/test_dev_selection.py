@@ -3,7 +3,7 @@
 import dagster as dg
 import pytest
 
-from comity.dagster_bridge.dev_selection import Part, ProjectError, part_of
+from comity.dagster_bridge.projects.selection import Part, ProjectError, part_of
 
 
 class Wanted(dg.Config):

@@ -14,7 +14,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.files import sidecar_of
+from comity.steps.storage.disk.asset_folder import sidecar_of
 
 _ELSEWHERE: Final = re.compile(
     r"(:memory:|(?:md|motherduck|ducklake):|[a-z][a-z0-9+.-]+:(?=/))", re.IGNORECASE

@@ -18,7 +18,7 @@ from comity.steps.permits.names import replaced_names
 from comity.steps.permits.obligations import all_obliged, as_met, changes_values, withholds
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.declared import Declared, require_declared
-from comity.steps.storage.files import (
+from comity.steps.storage.disk.asset_folder import (
     NEXT_MAX,
     AssetFolder,
     holds,
@@ -28,9 +28,9 @@ from comity.steps.storage.files import (
     read_sidecar,
     unfinished,
 )
-from comity.steps.storage.large_files import Hashing, LargeFile, ReadFile, Written, copy_of, opened_large
-from comity.steps.storage.local_paths import require_room
-from comity.steps.storage.locks import WriterLock, take_away
+from comity.steps.storage.disk.large_files import Hashing, LargeFile, ReadFile, Written, copy_of, opened_large
+from comity.steps.storage.disk.local_paths import require_room
+from comity.steps.storage.disk.locks import WriterLock, take_away
 from comity.steps.storage.port import (
     TOGETHER_BYTES,
     FileError,

@@ -25,9 +25,9 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.duckdb_connection import Connection, asked
-from comity.steps.storage.duckdb_engines import use_all_cores
-from comity.steps.storage.files import FILE_BYTES_MAX, NAME_BYTES_MAX, SIDECAR_BYTES_MAX
+from comity.steps.storage.disk.asset_folder import FILE_BYTES_MAX, NAME_BYTES_MAX, SIDECAR_BYTES_MAX
+from comity.steps.storage.duckdb.connection import Connection, asked
+from comity.steps.storage.duckdb.engines import use_all_cores
 from comity.steps.storage.generations import generation_of, number_after
 from comity.steps.storage.port import FileError, Slot
 from comity.steps.tables.duckdb_types import literal, quoted

@@ -24,10 +24,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.exchange import copies_among
-from comity.steps.storage.files import SIDECAR_BYTES_MAX, SIDECAR_ENDING
+from comity.steps.storage.disk.asset_folder import SIDECAR_BYTES_MAX, SIDECAR_ENDING
+from comity.steps.storage.disk.large_files import ReadFile, Written
+from comity.steps.storage.exchange.location import copies_among
 from comity.steps.storage.generations import digest_in
-from comity.steps.storage.large_files import ReadFile, Written
 from comity.steps.storage.port import FileError
 
 PIECE_BYTES: Final = 16 * 1_048_576

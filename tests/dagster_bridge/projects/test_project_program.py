@@ -11,7 +11,7 @@ import dagster as dg
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager
-from comity.dagster_bridge.project_program import (
+from comity.dagster_bridge.projects.program import (
     ProjectError,
     described,
     governed_project,

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.duckdb_connection import BUSY_MAX_S, BUSY_MOST_S
-from comity.steps.storage.duckdb_storage import DuckDBStorage, KeptTable, WrittenTable
+from comity.steps.storage.disk.local_paths import local_path
+from comity.steps.storage.duckdb.connection import BUSY_MAX_S, BUSY_MOST_S
+from comity.steps.storage.duckdb.storage import DuckDBStorage, KeptTable, WrittenTable
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.local_paths import local_path
 from comity.steps.storage.port import Found
 from comity.steps.storage.store import VERSIONS_KEPT, Store, require_versions
 

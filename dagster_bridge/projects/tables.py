@@ -21,7 +21,7 @@ from comity.dagster_bridge.dagster_facts.asset_facts import EXTERNAL_EFFECT
 from comity.dagster_bridge.dagster_facts.column_facts import COLUMN_SCHEMA, DBT_ID, DBT_MANIFEST
 from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, function_of
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER
-from comity.steps.storage.partner_copies import published_by
+from comity.steps.storage.exchange.partner_copies import published_by
 
 _COLUMNS: Final = (COLUMN_SCHEMA, "dataframe_columns")
 """Metadata with all columns of a table that was made. Dagster's IO managers for databases use the second name."""

@@ -1,6 +1,6 @@
 """The program that loads a Dagster project for `comity init` and `comity dev`, without changing the project's files.
 
-    python -m comity.dagster_bridge.project_program REQUEST
+    python -m comity.dagster_bridge.projects.program REQUEST
 
 | the JSON object has | with the arguments of | the answer is |
 |---|---|---|
@@ -33,7 +33,11 @@ import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY
 from comity.dagster_bridge.dagster_facts.internals import ops_of, remove_gate, variables_in
-from comity.dagster_bridge.dev_selection import (
+from comity.dagster_bridge.gate.govern import govern
+from comity.dagster_bridge.gate.governed_step import CONTENT
+from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial, with_samples
+from comity.dagster_bridge.io_managers.files_io_manager import GovernedFilesIOManager
+from comity.dagster_bridge.projects.selection import (
     Part,
     ProjectError,
     add_partition,
@@ -41,17 +45,13 @@ from comity.dagster_bridge.dev_selection import (
     part_of,
     partition_lacking,
 )
-from comity.dagster_bridge.gate.govern import govern
-from comity.dagster_bridge.gate.governed_step import CONTENT
-from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial, with_samples
-from comity.dagster_bridge.io_managers.files_io_manager import GovernedFilesIOManager
-from comity.dagster_bridge.project_tables import tables_of
+from comity.dagster_bridge.projects.tables import tables_of
 from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
 from comity.node.client.local_node import local_node_for
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.measurement import code_root
 from comity.steps.project_stores.kept_content import DATA
-from comity.steps.storage.files import SIDECAR_ENDING
+from comity.steps.storage.disk.asset_folder import SIDECAR_ENDING
 
 LoadAssets: TypeAlias = Callable[[Sequence[ModuleType]], Sequence[Any]]
 
@@ -459,7 +459,7 @@ def _own_frames(exc: BaseException) -> list[traceback.FrameSummary]:
 def _is_own(file: str) -> bool:
     """Whether a file is one of the project: neither installed, nor of Python, nor of Comity."""
     others = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
-    others.append(str(Path(__file__).parents[1]) + os.sep)
+    others.append(str(Path(__file__).parents[2]) + os.sep)
     return not file.startswith(("<", *others))
 
 

@@ -12,10 +12,10 @@ from comity.node.client.forms import DatasetForm
 from comity.steps.permits.obligations import limits
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.declared import Declared
-from comity.steps.storage.exchange import FolderExchange
-from comity.steps.storage.files import FILE_BYTES_MAX, AssetFolder
-from comity.steps.storage.files_storage import FilesStorage, StagedFile
-from comity.steps.storage.files_store import Files, PartnerInput
+from comity.steps.storage.disk.asset_folder import FILE_BYTES_MAX, AssetFolder
+from comity.steps.storage.exchange.location import FolderExchange
+from comity.steps.storage.files.storage import FilesStorage, StagedFile
+from comity.steps.storage.files.store import Files, PartnerInput
 from comity.steps.storage.input_asset import StoredAsset
 from comity.steps.storage.port import Measured, Slot
 from comity.steps.storage.store import VERSIONS_MAX

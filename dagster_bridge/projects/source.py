@@ -15,11 +15,11 @@ from comity.dagster_bridge.dagster_facts.internals import variables_in
 from comity.dagster_bridge.dagster_facts.project_managers import ValuesThrough, for_partition
 from comity.dagster_bridge.gate.gate import options_of
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
-from comity.dagster_bridge.project_program import definitions_in
+from comity.dagster_bridge.projects.program import definitions_in
 from comity.protocol.spelling import asset_spelled
 from comity.steps.agent_queries.sources import Wanted, table_in
 from comity.steps.project_stores.kept_content import UNREAD, DataPlace, loaded_content
-from comity.steps.storage.files import read_own
+from comity.steps.storage.disk.asset_folder import read_own
 from comity.steps.storage.port import Measured
 from comity.steps.tables.data_frames import AS_STORED
 
