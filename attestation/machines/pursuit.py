@@ -25,7 +25,7 @@ Standing: TypeAlias = Literal["asking", "permitted", "refused", "deferred", "hel
 It is a local state, and the node goes on by itself under the same intent."""
 WAITING: Final[frozenset[Standing]] = frozenset({"deferred", "held"})
 """The standings of intents that wait for news, or for the time of their next ask."""
-UNDECIDED: Final[frozenset[Standing]] = WAITING | {"asking"}
+UNDECIDED: Final[frozenset[Standing]] = frozenset({"asking", *WAITING})
 """The standings of intents that may still be decided."""
 ENDED: Final[frozenset[Standing]] = frozenset({"refused", "expired", "withdrawn"})
 """The standings that never change again. A permitted intent is not among them: it may be asked for again."""

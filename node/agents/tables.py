@@ -114,7 +114,7 @@ class Table:
 
 def partitions_of(agent: Agent, asset: str) -> list[str]:
     """The partitions of an asset that have a version in the realm of an agent, in any coalition."""
-    heads = (standing_heads(c.store, c.holdings, asset, realm=agent.realm) for c in agent.core.coalitions)
+    heads = (standing_heads(c, asset, realm=agent.realm) for c in agent.core.coalitions)
     return sorted({head.partition for some in heads for head in some})
 
 

@@ -164,7 +164,7 @@ class InputSlot:
 
 def _slot(core: Core, name: str, partition: str, realm: str) -> InputSlot:
     asset = asset_id(core, name)
-    known = bool(standing_heads(core.store, core.holdings, asset, partition, realm))
+    known = bool(standing_heads(core, asset, partition, realm))
     return InputSlot(asset, partition, realm, known)
 
 

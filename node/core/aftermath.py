@@ -13,11 +13,9 @@ import structlog
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.passed_checks import ASSET_CHECK
 from comity.attestation.machines.aftermath import FAILED, against, is_wrong, mark, take_back
-from comity.attestation.machines.holdings import Holdings
 from comity.node.core.coalitions import BaseCore
 from comity.node.core.crossed import crossed_into, key_of
 from comity.node.core.heads import standing_heads
-from comity.node.store.queries import Store
 from comity.protocol.contradictions import slot_of
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation, Observation, Verification
@@ -42,8 +40,9 @@ def aftermath_to_publish(core: BaseCore) -> list[SignedRecord]:
     author, now = core.identity.author, core.clock.now()
     wrong, made = unsettled.take(holdings, store)
     for version in wrong:
-        newest = newest_of(store, holdings, version)
-        answer = take_back(holdings, author, version, now, is_newest=newest == version.id)
+        heads = standing_heads(core, version.body.asset, version.body.partition, version.header.realm)
+        is_newest = any(head.actuation == version.id for head in heads)
+        answer = take_back(holdings, author, version, now, is_newest=is_newest)
         if answer is not None:
             log.warning(
                 "version_taken_back",
@@ -63,13 +62,6 @@ def aftermath_to_publish(core: BaseCore) -> list[SignedRecord]:
                 log.info("version_unmarked", asset=version.body.asset, actuation=version.id.hex())
             said.append(each)
     return said
-
-
-def newest_of(store: Store, holdings: Holdings, version: VerifiedRecord[Actuation]) -> bytes | None:
-    """The version that counts as the newest in the slot of a version."""
-    body = version.body
-    heads = standing_heads(store, holdings, body.asset, body.partition, version.header.realm)
-    return heads[0].actuation if heads else None
 
 
 def _wrong_origin(core: BaseCore, made: VerifiedRecord[Actuation]) -> bytes | None:

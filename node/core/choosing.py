@@ -16,11 +16,10 @@ import structlog
 from comity.attestation.machines.succession import Draft, Succession
 from comity.attestation.machines.voter import Voter
 from comity.node.core.coalitions import BaseCore
-from comity.node.core.outgoing import GovernanceChanged, OutgoingOffer, Wake
+from comity.node.core.outgoing import GovernanceChanged, Wake
 from comity.node.store.notes import BallotsRecalled
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, VerificationError
-from comity.protocol.frames import OfferFrame, encode_frame
 from comity.protocol.limits import ASK_AHEAD_S
 
 log = structlog.get_logger("comity.node")
@@ -69,9 +68,7 @@ class Choosing:
         if is_new:
             self._core.outbox.append(GovernanceChanged())
         if offer:
-            others = tuple(sorted(set(self._core.holdings.epoch.members) - {self._core.identity.member}))
-            frame = encode_frame(OfferFrame(records=(record.encoded(),)))
-            self._core.outbox.append(OutgoingOffer(frame, others))
+            self._core.offer([record])
         return is_new
 
     def hear(self, record: SignedRecord) -> None:

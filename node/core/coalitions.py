@@ -9,15 +9,16 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
-from typing import Generic, Self, TypeVar, cast
+from typing import Generic, Self, TypeVar
 
 from comity.attestation.judgement.case import CompiledPolicy
 from comity.attestation.machines.holdings import SLOT_RIVALS_MAX, Admission, Holdings
 from comity.attestation.machines.launches import RUNS_PER_TICKET_MAX
 from comity.node.client.coalition_choice import Belonging, Part
 from comity.node.clock import Clock
+from comity.node.core.batches import in_frames
 from comity.node.core.identity import Identity
-from comity.node.core.outgoing import Outgoing
+from comity.node.core.outgoing import Outgoing, OutgoingOffer
 from comity.node.core.reach import Reach
 from comity.node.core.unsettled import Unsettled
 from comity.node.store.agent_requests import AgentRequests
@@ -27,6 +28,7 @@ from comity.protocol.contradictions import Slot, slot_of
 from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation
+from comity.protocol.frames import OfferFrame, encode_frame
 from comity.protocol.governance import NodeCertificate
 from comity.protocol.tickets import TicketOfMember
 from comity.protocol.verified import VerifiedRecord
@@ -39,7 +41,7 @@ class BaseCore(ABC):
     """
 
     def __init__(
-        self,
+        self: Self,
         identity: Identity,
         store: Store,
         clock: Clock,
@@ -59,7 +61,7 @@ class BaseCore(ABC):
             commits = _stored_commits(store, record.id) if number else ()
             self.holdings.adopt(record, clock.now() if number else None, commits)
         self.coalition = self.holdings.epoch.coalition
-        self.coalitions: Coalitions[Self] = Coalitions(cast("Self", self))
+        self.coalitions: Coalitions[Self] = Coalitions(self)
 
     @abstractmethod
     def publish(
@@ -81,6 +83,13 @@ class BaseCore(ABC):
         """The policies in force; empty until they have arrived."""
         governance = self.holdings.governance()
         return governance.bundles if governance is not None else ()
+
+    def offer(self, records: Iterable[SignedRecord], members: Iterable[str] | None = None) -> None:
+        """Send records to other members at once: to some of them, or to all."""
+        named = members if members is not None else self.holdings.epoch.members
+        if others := tuple(sorted(set(named) - {self.identity.member})):
+            for some in in_frames(record.encoded() for record in records):
+                self.outbox.append(OutgoingOffer(encode_frame(OfferFrame(records=some)), others))
 
     def _load(self, record_id: bytes) -> SignedRecord | None:
         found = self.store.get([record_id])

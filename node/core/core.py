@@ -40,7 +40,7 @@ from comity.node.client.forms import RefusalForm
 from comity.node.client.observed import Observed
 from comity.node.clock import Clock
 from comity.node.core.aftermath import aftermath_to_publish
-from comity.node.core.batches import admit_unharmed, in_frames
+from comity.node.core.batches import admit_unharmed
 from comity.node.core.choosing import Choosing
 from comity.node.core.coalitions import BaseCore
 from comity.node.core.crossed import crossed_into, key_of
@@ -52,7 +52,6 @@ from comity.node.core.outgoing import (
     GovernanceChanged,
     Outgoing,
     OutgoingAsk,
-    OutgoingOffer,
     Wake,
     news_of,
 )
@@ -70,12 +69,10 @@ from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.execution import Actuation, Ask, Intent
 from comity.protocol.frames import (
     DeclineFrame,
-    OfferFrame,
     PageFrame,
     ProblemFrame,
     VoteFrame,
     decode_answer,
-    encode_frame,
 )
 from comity.protocol.kinds import kinds_with
 from comity.protocol.records import decode_body
@@ -179,8 +176,7 @@ class Core(BaseCore):
     def asked_of_people(self) -> AskedOfPeople:
         """Partners' intents that may wait for an approval by this organization's people. Read on first use."""
         if self._asked_of_people is None:
-            self._asked_of_people = AskedOfPeople(self.identity.member, self.holdings.get)
-            self._asked_of_people.load(self.store, self.coalition, self.clock.now())
+            self._asked_of_people = AskedOfPeople(self)
         return self._asked_of_people
 
     def _note(self, records: Iterable[AnyRecord]) -> None:
@@ -438,13 +434,7 @@ class Core(BaseCore):
             durable: as in `admit`.
         """
         admission = self.admit(list(records), own=own, durable=durable)
-        others = tuple(
-            sorted(
-                set(members if members is not None else self.holdings.epoch.members) - {self.identity.member}
-            )
-        )
-        for offered in in_frames(r.record.encoded() for r in admission.admitted) if others else ():
-            self.outbox.append(OutgoingOffer(encode_frame(OfferFrame(records=offered)), others))
+        self.offer((each.record for each in admission.admitted), members)
         return admission
 
     # Intents
@@ -490,10 +480,7 @@ class Core(BaseCore):
         others = set(self.holdings.epoch.members)
         if decision.header.kind == "permit":
             others &= {each.header.member for each in about_of_all(self.store, intent, others, "observation")}
-        others.discard(self.identity.member)
-        if others:
-            frame = encode_frame(OfferFrame(records=(decision.record.encoded(),)))
-            self.outbox.append(OutgoingOffer(frame, tuple(sorted(others))))
+        self.offer([decision.record], others)
 
     def _remember(self, intent: bytes, standing: str) -> None:
         """Store the standing of an intent, so that it is known when the intent is no longer in memory."""

@@ -17,8 +17,8 @@ from dataclasses import replace
 
 from comity.attestation.machines.aftermath import standing_version
 from comity.attestation.machines.holdings import Holdings
+from comity.node.core.coalitions import BaseCore
 from comity.node.store.head_names import PREVIEWS, filed_as, names_raised
-from comity.node.store.queries import Store
 from comity.node.store.rows import Head
 from comity.protocol.execution import Actuation, Intent, ItemClass, LaunchTicket, Permit
 from comity.protocol.governance import Credential
@@ -42,47 +42,47 @@ def heads_among(holdings: Holdings, coalition: bytes, arrived: Iterable[AnyRecor
                     yield Head(coalition, name, body.partition, body.generation, actuation.id)
 
 
-def generation_made(store: Store, coalition: bytes, asset: str, partition: str) -> int:
+def generation_made(core: BaseCore, asset: str, partition: str) -> int:
     """The highest generation of a slot that was promoted, over all realms; 0 if none was promoted."""
-    return max((head.generation for head in _highest(store, coalition, asset, partition)), default=0)
+    return max((head.generation for head in _highest(core, asset, partition)), default=0)
 
 
-def is_previewed(store: Store, coalition: bytes, asset: str) -> bool:
+def is_previewed(core: BaseCore, asset: str) -> bool:
     """Whether a version of an asset was made in a preview."""
-    return bool(store.heads(filed_as(asset, PREVIEWS), coalition=coalition, limit=1))
+    return bool(core.store.heads(filed_as(asset, PREVIEWS), coalition=core.coalition, limit=1))
 
 
-def _highest(store: Store, coalition: bytes, asset: str, partition: str | None) -> Iterator[Head]:
+def _highest(core: BaseCore, asset: str, partition: str | None) -> Iterator[Head]:
     """The heads of production and of all previews together."""
     for name in (asset, filed_as(asset, PREVIEWS)):
-        yield from store.heads(name, partition, coalition=coalition)
+        yield from core.store.heads(name, partition, coalition=core.coalition)
 
 
 def standing_heads(
-    store: Store, holdings: Holdings, asset: str, partition: str | None = None, realm: str = PRODUCTION
+    core: BaseCore, asset: str, partition: str | None = None, realm: str = PRODUCTION
 ) -> list[Head]:
     """The versions that count as the newest of the slots of an asset, by partition, for work in a realm.
 
     Versions that were rolled back do not count. A preview sees its own versions. For partitions that it has not made,
     it sees the versions of production. Work in a less harmful way (`comity.protocol.ways`) sees the newer of both.
     """
-    newest = {head.partition: head for head in own_heads(store, holdings, asset, partition, PRODUCTION)}
-    for head in own_heads(store, holdings, asset, partition, realm) if realm != PRODUCTION else ():
+    newest = {head.partition: head for head in own_heads(core, asset, partition, PRODUCTION)}
+    for head in own_heads(core, asset, partition, realm) if realm != PRODUCTION else ():
         before = newest.get(head.partition)
         if before is None or realm not in APART or before.generation < head.generation:
             newest[head.partition] = head
     return [newest[key] for key in sorted(newest)]
 
 
-def own_heads(store: Store, holdings: Holdings, asset: str, partition: str | None, realm: str) -> list[Head]:
+def own_heads(core: BaseCore, asset: str, partition: str | None, realm: str) -> list[Head]:
     """The versions of one realm alone that count as the newest of the slots of an asset, by partition."""
-    heads = store.heads(filed_as(asset, realm), partition, coalition=holdings.epoch.coalition)
-    found = (standing(holdings, replace(head, asset=asset)) for head in heads)
+    heads = core.store.heads(filed_as(asset, realm), partition, coalition=core.coalition)
+    found = (standing(core.holdings, replace(head, asset=asset)) for head in heads)
     is_preview = realm != PRODUCTION and realm not in APART
     return [
         stands
         for stands in found
-        if stands is not None and not (is_preview and _is_over(holdings, stands.actuation))
+        if stands is not None and not (is_preview and _is_over(core.holdings, stands.actuation))
     ]
 
 
@@ -95,15 +95,13 @@ def _is_over(holdings: Holdings, version: bytes) -> bool:
     return any(each.header.kind == "revocation" for each in holdings.adverse_about({intent.body.credential}))
 
 
-def replaced(
-    store: Store, holdings: Holdings, asset: str, partition: str | None, realm: str
-) -> dict[str, bytes]:
+def replaced(core: BaseCore, asset: str, partition: str | None, realm: str) -> dict[str, bytes]:
     """The versions that the next ones made in a realm replace, by partition: the item's `previous`.
 
     Versions that are made in one of the less harmful ways name the version of production, but do not replace it.
     """
     of = PRODUCTION if realm in APART else realm
-    return {head.partition: head.actuation for head in own_heads(store, holdings, asset, partition, of)}
+    return {head.partition: head.actuation for head in own_heads(core, asset, partition, of)}
 
 
 def standing(holdings: Holdings, head: Head) -> Head | None:
@@ -162,12 +160,12 @@ def _asks_for(group: ItemClass, made: Actuation) -> bool:
     return any((item.partition, item.generation) == (made.partition, made.generation) for item in group.items)
 
 
-def is_overtaken(store: Store, holdings: Holdings, intent: VerifiedRecord[Intent], now: int) -> bool:
+def is_overtaken(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
     """Whether a new request for the same work would need a new intent. An approval of this intent is then useless."""
     return (
-        _has_no_authority(holdings, intent, now)
-        or _has_newer_outputs(store, holdings, intent)
-        or has_newer_inputs(store, holdings, intent)
+        _has_no_authority(core.holdings, intent, core.clock.now())
+        or _has_newer_outputs(core, intent)
+        or has_newer_inputs(core, intent)
     )
 
 
@@ -181,28 +179,27 @@ def _has_no_authority(holdings: Holdings, intent: VerifiedRecord[Intent], now: i
     )
 
 
-def has_newer_inputs(store: Store, holdings: Holdings, intent: VerifiedRecord[Intent]) -> bool:
+def has_newer_inputs(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
     """Whether an input that an intent names has a newer version, which the work would read instead."""
     for read in intent.body.inputs():
-        made = holdings.get(read, Actuation)
+        made = core.holdings.get(read, Actuation)
         if made is None:
             continue
-        newest = standing_heads(store, holdings, made.body.asset, made.body.partition, intent.header.realm)
+        newest = standing_heads(core, made.body.asset, made.body.partition, intent.header.realm)
         if newest and newest[0].actuation != read:
             return True
     return False
 
 
-def _has_newer_outputs(store: Store, holdings: Holdings, intent: VerifiedRecord[Intent]) -> bool:
+def _has_newer_outputs(core: BaseCore, intent: VerifiedRecord[Intent]) -> bool:
     """Whether a version that an intent would make exists already, or the version that it would replace has changed."""
-    coalition = holdings.epoch.coalition
     for group in intent.body.classes:
         # One query for each asset, because an intent may name thousands of its partitions.
         only = group.items[0].partition if len(group.items) == 1 else None
         made: dict[str, int] = {}
-        for head in _highest(store, coalition, group.asset, only):
+        for head in _highest(core, group.asset, only):
             made[head.partition] = max(head.generation, made.get(head.partition, 0))
-        before = replaced(store, holdings, group.asset, only, intent.header.realm)
+        before = replaced(core, group.asset, only, intent.header.realm)
         if any(
             before.get(item.partition) != item.previous or item.generation <= made.get(item.partition, 0)
             for item in group.items

@@ -7,10 +7,11 @@ which of them still wait. So a waiting intent is not hidden by its age or by man
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from itertools import islice
 from typing import Final
 
-from comity.node.store.queries import Store
+from comity.node.core.coalitions import BaseCore
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.limits import ASK_AGE_S_MAX
@@ -24,29 +25,25 @@ _WANTED: Final = b"approval"
 """Bytes that are in every vote that needs an approval, and in few other votes."""
 
 
+def of_last_week(core: BaseCore, kind: str, member: str) -> Iterator[SignedRecord]:
+    """A member's records of a kind, the newest first: at least all of the last week, for which an intent is open."""
+    before: tuple[int, bytes] | None = None
+    while True:
+        page = core.store.of_kind(kind, coalition=core.coalition, member=member, before=before)
+        yield from page
+        if len(page) < QUERY_ROWS_MAX or page[-1].header.at < core.clock.now() - ASK_AGE_S_MAX:
+            return
+        before = page[-1].header.at, page[-1].id
+
+
 class AskedOfPeople:
-    """The partners' intents that may wait for an approval by this organization's people.
+    """The partners' intents that may wait for an approval. It begins with the organization's recent votes."""
 
-    Args:
-        member: the organization.
-        read: finds a verified record by its id; None if the record is not held.
-    """
-
-    def __init__(self, member: str, read: Callable[[bytes], AnyRecord | None]) -> None:
-        self._member = member
-        self._read = read
+    def __init__(self, core: BaseCore) -> None:
+        self._member = core.identity.member
+        self._holdings = core.holdings
         self._of: defaultdict[str, dict[bytes, None]] = defaultdict(dict)
-
-    def load(self, store: Store, coalition: bytes, now: int) -> None:
-        """Read the organization's recent votes from the store."""
-        votes: list[SignedRecord] = []
-        before: tuple[int, bytes] | None = None
-        while len(votes) < VOTES_READ_MAX:
-            page = store.of_kind("vote", coalition=coalition, member=self._member, before=before)
-            votes += page
-            if len(page) < QUERY_ROWS_MAX or page[-1].header.at < now - ASK_AGE_S_MAX:
-                break
-            before = page[-1].header.at, page[-1].id
+        votes = list(islice(of_last_week(core, "vote", self._member), VOTES_READ_MAX))
         for vote in reversed(votes):
             self.note(vote)
 
@@ -55,7 +52,7 @@ class AskedOfPeople:
         if vote.header.member != self._member or _WANTED not in (vote.body_bytes or b""):
             return
         for subject in vote.header.subject:
-            intent = self._read(subject)
+            intent = self._holdings.get(subject)
             if intent is None or intent.member == self._member:
                 continue
             kept = self._of[intent.member]
@@ -70,4 +67,4 @@ class AskedOfPeople:
 
     def __iter__(self) -> Iterator[AnyRecord]:
         ids = [each for kept in self._of.values() for each in kept]
-        return iter([record for each in ids if (record := self._read(each)) is not None])
+        return iter([record for each in ids if (record := self._holdings.get(each)) is not None])

@@ -19,17 +19,16 @@ from comity.attestation.machines.pursuit import ENDED
 from comity.attestation.policy.engine import classes_above
 from comity.node.client.problems import id_in_form
 from comity.node.core.core import Core
+from comity.node.core.pending_approvals import of_last_week
 from comity.node.facts.fair_shares import newest_of_each
 from comity.node.facts.permit_use import is_stopped
 from comity.node.facts.revocations import credential_state, replaced_since, state_of
 from comity.node.facts.standings import standing_of
 from comity.node.messages.sentences import NOT_COUNTED, cause_sentence
 from comity.node.store.queries import about_of_all
-from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Intent, Observation
 from comity.protocol.governance import Credential, PublicKey
-from comity.protocol.limits import ASK_AGE_S_MAX
 from comity.protocol.outcome import Cause
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 
@@ -373,7 +372,7 @@ def approvals_by(core: Core, public: str) -> Json:
     members = {record.member for record in credentials_for(core, public)}
     rows: list[Json] = []
     for member in sorted(members):
-        for each in _said_by(core, member):
+        for each in of_last_week(core, "observation", member):
             if each.header.key != signer or each.header.outcome != "approved":
                 continue
             record = core.holdings.get(each.id, Observation)
@@ -385,17 +384,3 @@ def approvals_by(core: Core, public: str) -> Json:
             assets = sorted({group.asset for group in asked.body.classes})
             rows.append(approval_row(core, record, asked) | {"assets": assets})
     return {"approvals": rows, "older": False}
-
-
-def _said_by(core: Core, member: str) -> Iterator[SignedRecord]:
-    """The newest observations of a member: at least all of the last week, because an approval may count that long.
-
-    Nodes write many observations, too, so one page may not be enough.
-    """
-    before: tuple[int, bytes] | None = None
-    while True:
-        page = core.store.of_kind("observation", coalition=core.coalition, member=member, before=before)
-        yield from page
-        if len(page) < QUERY_ROWS_MAX or page[-1].header.at < core.clock.now() - ASK_AGE_S_MAX:
-            return
-        before = page[-1].header.at, page[-1].id

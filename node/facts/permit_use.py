@@ -136,7 +136,7 @@ def require_free_slot(core: Core, intent: VerifiedRecord[Intent], asset: str, pa
         index = group.index_of(partition) if group.asset == asset else None
         if index is not None:
             item = group.items[index]
-            before = replaced(core.store, core.holdings, asset, partition, intent.header.realm).get(partition)
+            before = replaced(core, asset, partition, intent.header.realm).get(partition)
             if before != item.previous:
                 newest = core.holdings.get(before, Actuation)
                 generation = newest.body.generation if newest is not None else 0

@@ -241,4 +241,4 @@ def is_outdated(core: Core, intent: VerifiedRecord[Intent]) -> bool:
             for each in core.holdings.under(permit.id)
         ):
             return False
-    return has_newer_inputs(core.store, core.holdings, intent)
+    return has_newer_inputs(core, intent)

@@ -64,7 +64,7 @@ def ids_from(core: Core, beginning: str) -> list[NamedRecord]:
 
 def slots_of(core: Core, name: str) -> list[Head]:
     """The newest promoted actuations of an asset, one for each partition; empty if there is no such asset."""
-    return standing_heads(core.store, core.holdings, asset_id(core, name), realm=usual_realm(core))
+    return standing_heads(core, asset_id(core, name), realm=usual_realm(core))
 
 
 def target_of(core: Core, name: str, partition: str | None = None) -> bytes:

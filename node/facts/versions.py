@@ -139,7 +139,7 @@ def require_up_to_date(
     Raises:
         Refused: `input_without_lineage`. The message names the columns, and who makes the version again.
     """
-    heads = standing_heads(core.store, core.holdings, asset, partition, realm)
+    heads = standing_heads(core, asset, partition, realm)
     said = said_outdated(core, heads[0].actuation, kept) if heads else ""
     if not said:
         return

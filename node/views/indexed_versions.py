@@ -74,5 +74,5 @@ def _state(
 ) -> Literal["current", "replaced", "rolled_back", "quarantined"]:
     if outcomes := taken_back(core.holdings, made):
         return "rolled_back" if "rolled_back" in outcomes else "quarantined"
-    heads = own_heads(core.store, core.holdings, made.body.asset, made.body.partition, made.header.realm)
+    heads = own_heads(core, made.body.asset, made.body.partition, made.header.realm)
     return "current" if any(head.actuation == made.id for head in heads) else "replaced"

@@ -270,9 +270,7 @@ def _to_adopt(core: Core, asset: str, seen: Seen) -> tuple[str, str]:
 def _without_lineage(core: Core, seen: Seen) -> str:
     """An input that was under observation, is enforced now, and has no version with lineage yet; empty if none is."""
     realm = usual_realm(core)
-    lacking = (
-        name for name in seen.inputs if not standing_heads(core.store, core.holdings, name, realm=realm)
-    )
+    lacking = (name for name in seen.inputs if not standing_heads(core, name, realm=realm))
     return next(lacking, "")
 
 

@@ -308,7 +308,7 @@ def _by_asset(core: Core, name: str, column: str = "") -> Asked | None:
     text, at, key = name.partition("@")
     asset, partition = asset_id(core, text.removesuffix(column)), key if at else None
     realm = usual_realm(core)
-    heads = standing_heads(core.store, core.holdings, asset, realm=realm)
+    heads = standing_heads(core, asset, realm=realm)
     asking = _newest_asking(core, asset, partition)
     last = core.store.heads(filed_as(asset, realm), partition, coalition=core.coalition)
     if not last and not asking and (_is_run_id(text) or not _is_governed(core, asset)):

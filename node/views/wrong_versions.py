@@ -126,7 +126,7 @@ def wrong_version(core: Core, made: AnyRecord) -> WrongVersionDetails | None:
 def _in_its_place(core: Core, made: Made) -> StandingVersion | None:
     """The version that is used instead; None if there is none."""
     body = made.body
-    for head in standing_heads(core.store, core.holdings, body.asset, body.partition, made.header.realm):
+    for head in standing_heads(core, body.asset, body.partition, made.header.realm):
         if head.actuation != made.id and not _is_barred(core, head.actuation):
             return {"actuation": head.actuation.hex(), "generation": head.generation}
     return None

@@ -20,7 +20,7 @@ async def say(node: RunningNode, version: bytes, outcome: Any = "failed") -> Any
 
 
 def head(node: RunningNode, asset: str) -> bytes | None:
-    heads = standing_heads(node.store, node.core.holdings, asset, "")
+    heads = standing_heads(node.core, asset, "")
     return heads[0].actuation if heads else None
 
 

@@ -146,7 +146,7 @@ def _as_read(core: Core, form: StepForm) -> StepForm:
     realm = realm_foreseen(core, form.credential, form.ticket)
     inputs: list[InputForm] = []
     for entry in form.inputs:
-        heads = standing_heads(core.store, core.holdings, asset_id(core, entry.asset), realm=realm)
+        heads = standing_heads(core, asset_id(core, entry.asset), realm=realm)
         known = [head.partition for head in heads]
         if entry.partition or entry.sidecar or not known or "" in known:
             inputs.append(entry)

@@ -109,7 +109,7 @@ def _with_older_rows(
     versions = {item.previous for item in group.items if item.previous is not None}
     if group.items[0].partition:
         # One table has all partitions.
-        versions.update(head.actuation for head in standing_heads(core.store, core.holdings, group.asset))
+        versions.update(head.actuation for head in standing_heads(core, group.asset))
     older = {
         (state.column_classes, made.body.content.columns)
         for made in core.holdings.get_all(versions, Actuation)

@@ -70,11 +70,7 @@ def _successor(core: Core, owner: str) -> Core:
 
 def newest_heads(cores: Iterable[Core], asset: str, partition: str, realm: str) -> dict[Core, bytes]:
     """The ids of the version of a slot with the highest generation. Generations count across all coalitions."""
-    heads = {
-        core: head
-        for core in cores
-        for head in standing_heads(core.store, core.holdings, asset, partition, realm)
-    }
+    heads = {core: head for core in cores for head in standing_heads(core, asset, partition, realm)}
     highest = max((head.generation for head in heads.values()), default=0)
     return {core: head.actuation for core, head in heads.items() if head.generation == highest}
 

@@ -165,7 +165,7 @@ def versions_read(
     outdated: list[tuple[str, str]] = []
     for name, partition in slots:
         asset = asset_id(core, name)
-        heads = standing_heads(core.store, core.holdings, asset, partition, realm)
+        heads = standing_heads(core, asset, partition, realm)
         if heads and columns_outdated(core, heads[0].actuation, kept):
             outdated.append((asset, partition))
         elif heads:
@@ -389,10 +389,9 @@ def _item(core: Core, asset: str, output: OutputForm, realm: str) -> Item:
     # A copy of a store does not know what the original has made since. It goes on from the second in which it was
     # copied, because no partition gets a new version every second for all of its life.
     made = max(
-        max(generation_made(each.store, each.coalition, asset, output.partition), each.store.copied)
-        for each in core.coalitions
+        max(generation_made(each, asset, output.partition), each.store.copied) for each in core.coalitions
     )
-    before = replaced(core.store, core.holdings, asset, output.partition, realm)
+    before = replaced(core, asset, output.partition, realm)
     return Item(generation=made + 1, partition=output.partition, previous=before.get(output.partition))
 
 
@@ -430,12 +429,12 @@ def input_hint(core: Core, asset: str, realm: str, partition: str = "", others: 
     observed = observed_hint(core, asset)
     if observed:
         return observed
-    known = [head.partition for head in standing_heads(core.store, core.holdings, asset, realm=realm)]
+    known = [head.partition for head in standing_heads(core, asset, realm=realm)]
     if known:
         listed = first_of([repr(each) for each in known])
         first = "; materialize this one under governance first" if partition else ""
         return f"known partitions are {listed}{first}"
-    if is_previewed(core.store, core.coalition, asset):
+    if is_previewed(core, asset):
         return "it was made only in a preview, which nobody else reads: make it in production"
     if core.holdings.epoch.writer_of(asset) is None:
         return "its writer has left the coalition: have the members admit it again, or use other inputs"

@@ -187,7 +187,7 @@ def withdraw_overtaken(core: Core) -> list[bytes]:
             or together(core, intent.id)[0][1].hex() in waited_for
         ):
             continue
-        if is_overtaken(core.store, core.holdings, intent, core.clock.now()):
+        if is_overtaken(core, intent):
             withdraw(core, intent.id)
             withdrawn.append(intent.id)
     return withdrawn
@@ -292,7 +292,7 @@ def _is_overtaken(core: Core, step: HeldStep) -> bool:
     """Whether the intent that a step waits for can no longer succeed. Then its run is asked for anew."""
     pursuits = ((each, each.requester.pursuit(own)) for each, own in _asked(core, step))
     return any(
-        is_overtaken(each.store, each.holdings, pursuit.intent, core.clock.now())
+        is_overtaken(each, pursuit.intent)
         for each, pursuit in pursuits
         if pursuit is not None and pursuit.standing in UNDECIDED
     )

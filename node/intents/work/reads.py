@@ -145,7 +145,7 @@ def _changed(
             cause = TermForm("lineage_of_another", parameters, message=message)
             # If two processes of this organization put versions in place, the late one may have won. Only the newest
             # version is put back, not an older one that a decision rested on.
-            heads = standing_heads(core.store, core.holdings, body.asset, body.partition, wanted.header.realm)
+            heads = standing_heads(core, body.asset, body.partition, wanted.header.realm)
             if beside.member == core.identity.member and wanted.id in {head.actuation for head in heads}:
                 back = body.content.digest.hex()
     return ReadAnswer(admitted=False, actuation=wanted.id.hex(), causes=[cause], put_back=back)

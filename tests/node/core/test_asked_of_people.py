@@ -165,10 +165,7 @@ def holds_intents(node: RunningNode, count: int) -> bool:
     return len(node.core.store.of_kind("intent")) == count
 
 
-async def test_why_finds_what_was_asked_for_before_much_else(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("comity.node.views.why.LOOKED_THROUGH_MAX", 3)
+async def test_why_finds_what_was_asked_for_before_much_else(autojump_clock: trio.testing.MockClock) -> None:
     world = World()
     async with running(world) as nodes:
         asked = await submit(nodes[INSTITUTE], world, step("pooled"))

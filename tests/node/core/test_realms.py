@@ -42,7 +42,7 @@ def world_with_previews(*members: str) -> World:
 
 
 def newest(node: RunningNode, asset: str, realm: str = "production") -> bytes | None:
-    heads = standing_heads(node.store, node.core.holdings, asset, "", realm)
+    heads = standing_heads(node.core, asset, "", realm)
     return heads[0].actuation if heads else None
 
 

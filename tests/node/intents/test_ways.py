@@ -119,7 +119,7 @@ def tried(answer: Any) -> list[tuple[str, str, bool]]:
 
 
 def head(node: RunningNode, asset: str, realm: str = "production") -> bytes | None:
-    heads = standing_heads(node.store, node.core.holdings, asset, "", realm)
+    heads = standing_heads(node.core, asset, "", realm)
     return heads[0].actuation if heads else None
 
 
@@ -474,8 +474,7 @@ def test_every_way_has_its_realm_and_back() -> None:
 def test_a_step_without_a_purpose_has_the_only_one_that_the_policies_name() -> None:
     def core(*names: str) -> Any:
         bundle = SimpleNamespace(policy=SimpleNamespace(purposes=[Purpose(name) for name in names]))
-        governance = SimpleNamespace(bundles=(bundle, bundle))
-        return SimpleNamespace(holdings=SimpleNamespace(governance=lambda: governance))
+        return SimpleNamespace(policies=(bundle, bundle))
 
     assert [purpose_of(core(*names), "") for names in ((), ("care",), ("care", "study"))] == ["", "care", ""]
     assert purpose_of(core("care"), "study") == "study"
