@@ -279,7 +279,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         store = self._store()
         asset = _input(store, context)
         reader = self._reader(step_context, asset.name)
-        partitions = partitions_in(context)
+        partitions = list(partitions_in(context))
         if not partitions:
             # A first partition that reads the one before it has no input. Dagster's own IO managers return None, too.
             return None
