@@ -151,10 +151,4 @@ def close(
 
 def governing_bodies(epochs: Mapping[bytes, Epoch], used: Iterable[bytes]) -> frozenset[tuple[str, bytes]]:
     """Kind and body digest of the taxonomy and policies of the epochs that votes were cast under."""
-    wanted: set[tuple[str, bytes]] = set()
-    for epoch_id in used:
-        body = epochs.get(epoch_id)
-        if body is not None:
-            wanted.add(("taxonomy", body.taxonomy))
-            wanted.update(("policy", digest) for digest in body.policies)
-    return frozenset(wanted)
+    return frozenset(each for epoch in used if epoch in epochs for each in epochs[epoch].governing())

@@ -11,7 +11,7 @@ import hmac
 from dataclasses import dataclass, field
 from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
 from comity.attestation.authority.signing import Signer, sign_record
 from comity.attestation.authority.verification import KeyDirectory, verify
@@ -19,7 +19,7 @@ from comity.protocol.encoding import Form, encode
 from comity.protocol.envelope import Header, SignedRecord, body_reference
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import PRODUCTION
-from comity.protocol.kinds import KINDS
+from comity.protocol.kinds import KIND_OF, KINDS
 from comity.protocol.limits import SALT_BYTES
 from comity.protocol.records import B
 from comity.protocol.verified import VerifiedRecord
@@ -62,31 +62,20 @@ class Author:
         Raises:
             LocalProtocolError, DecodeError: the header or body does not have the form of its kind.
         """
-        header = self._header(kind, at, realm, subject, outcome, name, number, governance)
+        header = self._header(kind, at, realm, name, number)
+        header = replace(header, subject=tuple(sorted(set(subject))), outcome=outcome, governance=governance)
         salt = hmac.digest(self.salt_key, encode(header) + encode(body), "sha256")
-        return self._sign(header, encode(msgspec.structs.replace(body, salt=salt)))
+        return self._sign(header, encode(replace(body, salt=salt)))
 
     def write_exact(self, kind: str, body: Form, at: int, *, name: str = "", number: int = 0) -> SignedRecord:
         """Sign a record whose body already has its salt, because an epoch names the digest of the body."""
-        header = self._header(kind, at, PRODUCTION, (), None, name, number, None)
+        header = self._header(kind, at, PRODUCTION, name, number)
         return self._sign(header, encode(body))
 
     def _sign(self, header: Header, body_bytes: bytes) -> SignedRecord:
-        return sign_record(
-            msgspec.structs.replace(header, body=body_reference(body_bytes)), body_bytes, self.signer
-        )
+        return sign_record(replace(header, body=body_reference(body_bytes)), body_bytes, self.signer)
 
-    def _header(
-        self,
-        kind: str,
-        at: int,
-        realm: str,
-        subject: tuple[bytes, ...],
-        outcome: str | None,
-        name: str,
-        number: int,
-        governance: GovernanceState | None,
-    ) -> Header:
+    def _header(self, kind: str, at: int, realm: str, name: str, number: int) -> Header:
         return Header(
             v=1,
             kind=KINDS[kind].name,
@@ -100,13 +89,8 @@ class Author:
             scopes=(self.coalition,) if self.coalition is not None else (),
             name=name,
             number=number,
-            subject=tuple(sorted(set(subject))),
-            outcome=outcome,
-            governance=governance,
         )
 
-    def write_verified(
-        self, directory: KeyDirectory, kind: str, body: B, at: int, **header: Any
-    ) -> VerifiedRecord[B]:
+    def write_verified(self, directory: KeyDirectory, body: B, at: int, **header: Any) -> VerifiedRecord[B]:
         """As `write`, and verify the record: a node trusts its own records no more than those of others."""
-        return verify(self.write(kind, body, at, **header), directory).as_a(type(body))
+        return verify(self.write(KIND_OF[type(body)], body, at, **header), directory).as_a(type(body))

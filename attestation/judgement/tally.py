@@ -28,7 +28,6 @@ from comity.protocol.outcome import (
     Mode,
     Need,
     Obligation,
-    Outcome,
     execute,
     full_extent,
     meet,
@@ -274,7 +273,7 @@ def _claim(
             # Each vote can carry its own obligations, but the output cannot carry the obligations of all votes.
             continue
         if outcome.mode.rank >= Mode.RESTRICT.rank:
-            claims.append(_claim_of(index, outcome, first.state, live))
+            claims.append(Claim(index, outcome.mode, outcome.extent, first.state, outcome.obligations, live))
     if not claims:
         return None
     # Take as few votes as possible: first those of owners to be heard, then those that expire last, then by name.
@@ -293,17 +292,6 @@ def restrictions_overflow(state: GovernanceState, obligations: tuple[Obligation,
     if len(state.restrictions) + len(obligations) <= TERMS_MAX:
         return False
     return len(union(state.restrictions, obligations)) > TERMS_MAX
-
-
-def _claim_of(index: int, outcome: Outcome, state: GovernanceState, live: tuple[str, ...]) -> Claim:
-    return Claim(
-        index=index,
-        mode=outcome.mode,
-        extent=outcome.extent,
-        state=state,
-        obligations=outcome.obligations,
-        live=live,
-    )
 
 
 def _rank(permitted: Permitted) -> tuple[int, ...]:

@@ -35,7 +35,6 @@ Made: TypeAlias = VerifiedRecord[Actuation]
 
 FAILED: Final = "verification_failed"
 """The code of the finding on which a writer takes back its own version."""
-_TAKEN_BACK: Final = frozenset({"rolled_back", "quarantined"})
 VERSIONS_BACK_MAX: Final = 64
 """The most versions that one slot goes back. Each of them was promoted and then found wrong."""
 MARKS_MAX: Final = 8
@@ -184,32 +183,24 @@ def _can_be_put_back(holdings: Holdings, made: Made, now: int) -> bool:
 
     Versions in one of the realms `APART` replace no earlier version.
     """
-    if made.header.realm in APART:
+    permitted = read_version(made.body, holdings.get)
+    if made.header.realm in APART or permitted is None or not permitted.group.reversible:
         return False
-    intent = holdings.get(made.body.intent, Intent)
-    if intent is None:
-        return False
-    slot = (made.body.asset, made.body.partition)
-    if not any(
-        g.reversible and slot in {(g.asset, i.partition) for i in g.items} for g in intent.body.classes
-    ):
-        return False
+    withheld = set(permitted.columns_withheld(holdings.get))
     for before in _before(holdings, made):
         if not taken_back(holdings, before):
             found = against(holdings, before, now)
-            return found is not None and not found.codes and _is_held_to(holdings, before, made)
+            return found is not None and not found.codes and _is_held_to(before, made, withheld)
     return False
 
 
-def _is_held_to(holdings: Holdings, before: Made, made: Made) -> bool:
+def _is_held_to(before: Made, made: Made, withheld: set[str]) -> bool:
     """Whether an earlier version keeps to the permit of a later one. Policy may have become stricter between them."""
     kept, wanted = (
         state.restrictions if (state := each.header.governance) is not None else () for each in (before, made)
     )
     if not all(any(_is_as_strict(one, other) for one in kept) for other in wanted):
         return False
-    permitted = read_version(made.body, holdings.get)
-    withheld = set(permitted.columns_withheld(holdings.get) if permitted is not None else ())
     return withheld.isdisjoint(before.body.content.columns)
 
 

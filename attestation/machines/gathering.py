@@ -12,7 +12,9 @@ from collections.abc import Iterable, Mapping, Sized
 from dataclasses import dataclass
 from typing import Final
 
+from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.credentials import links_from
+from comity.attestation.authority.epochs import EpochState
 from comity.attestation.judgement.adverse import weigh_adverse
 from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.judgement.evidence import names_software
@@ -21,7 +23,16 @@ from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.voter import adverse_to
 from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation, Attestation, Intent, Observation, Transition, Verification
+from comity.protocol.execution import (
+    Actuation,
+    Ask,
+    Attestation,
+    Intent,
+    Observation,
+    ScopeEpoch,
+    Transition,
+    Verification,
+)
 from comity.protocol.governance import Credential, Endorsement, OwnerPolicy, ReferenceValues
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.limits import (
@@ -64,6 +75,11 @@ class Gathered:
     def all(self) -> dict[bytes, AnyRecord]:
         """All records that the ask relies on."""
         return {**self.lineage, **self.named}
+
+    def ask(self, intent: bytes, epoch: EpochState, t: int) -> Ask:
+        """The body of the ask that relies on them."""
+        epochs = (ScopeEpoch(scope=epoch.coalition, epoch=epoch.id),)
+        return Ask(NO_SALT, intent, t, epochs, relied=tuple(sorted(self.named)), lineage=bool(self.lineage))
 
 
 def gather(

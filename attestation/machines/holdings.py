@@ -33,7 +33,15 @@ from comity.protocol.editions import Edition, engine_for, excess
 from comity.protocol.encoding import Form, encode
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
-from comity.protocol.governance import Comment, Credential, NodeCertificate, OwnerPolicy, Policy, Taxonomy
+from comity.protocol.governance import (
+    Comment,
+    Credential,
+    Epoch,
+    NodeCertificate,
+    OwnerPolicy,
+    Policy,
+    Taxonomy,
+)
 from comity.protocol.identifiers import sha256
 from comity.protocol.kinds import KIND_OF, kinds_with
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, ASK_AHEAD_S
@@ -115,7 +123,6 @@ class Holdings:
         """The domains in which members write or have written assets, with those of former members."""
         self._ballots: Ballots | None = None
         self._remarks: dict[tuple[bytes, str], list[bytes]] = {}
-        self._epoch_records: dict[int, SignedRecord] = {}
         self._judges: tuple[int, tuple[bytes, Edition]] | None = None
         self._execution = RecentRecords()
         self._about: dict[bytes, set[bytes]] = {}
@@ -149,8 +156,7 @@ class Holdings:
         Raises:
             VerificationError, DecodeError: the record is not the next epoch.
         """
-        chain = [*self._epochs, *self._coming]
-        number = record.header.number
+        chain, number = self.chain, record.header.number
         if number < len(chain) and chain[number].id == record.id:
             return chain[number]
         known = self.ballots.commits(record.id) if chain else ()
@@ -158,7 +164,6 @@ class Holdings:
         early = now is not None and state.body.started > now + ASK_AHEAD_S
         if len(self._coming) >= EPOCHS_COMING_MAX:
             raise VerificationError("epoch_early", "too many epochs before it have not begun", record.id)
-        self._epoch_records[state.number] = record
         # Records of new members verify from now on. The epoch in force decides which records count.
         self.directory.admit_members(state.body.members, state.body.ballot_keys)
         (self._coming if early or self._coming else self._epochs).append(state)
@@ -213,7 +218,7 @@ class Holdings:
         return (*self._epochs, *self._coming)
 
     def epoch_records(self) -> tuple[SignedRecord, ...]:
-        return tuple(self._epoch_records[state.number] for state in self._epochs)
+        return tuple(state.verified.record for state in self._epochs)
 
     @property
     def engine(self) -> bytes:
@@ -248,9 +253,9 @@ class Holdings:
         """Digests of the taxonomy and the policies that the epoch names and that are not held."""
         if not self._epochs:
             return ()
-        body = self.epoch.body
-        wanted = [("taxonomy", body.taxonomy), *(("policy", digest) for digest in body.policies)]
-        return tuple(digest for kind, digest in wanted if (kind, digest) not in self._by_body)
+        return tuple(
+            digest for kind, digest in self.epoch.body.governing() if (kind, digest) not in self._by_body
+        )
 
     def governance_at(
         self, epoch: EpochState, judged_by: tuple[bytes, Edition] | None = None
@@ -261,14 +266,14 @@ class Holdings:
             judged_by: the engine and its edition. By default, the engine with which this member judges in that epoch.
         """
         body = epoch.body
-        taxonomy = self.body_of(Taxonomy, body.taxonomy)
-        if not isinstance(taxonomy, Taxonomy):
+        taxonomy = self._body_of(Taxonomy, body.taxonomy)
+        if taxonomy is None:
             return None
         bundles: list[CompiledPolicy] = []
         engine, edition = judged_by or engine_for(body.engines, self.engines)
         for digest in body.policies:
-            policy = self.body_of(Policy, digest)
-            if not isinstance(policy, Policy):
+            policy = self._body_of(Policy, digest)
+            if policy is None:
                 return None
             try:
                 bundles.append(CompiledPolicy(digest, policy, compile_rules(policy.rules), edition))
@@ -280,12 +285,16 @@ class Holdings:
         before = {state.id: state for state in self._epochs[: epoch.number + 1]}
         return Governance(epoch, MappingProxyType(before), taxonomy, tuple(bundles), engine, edition)
 
+    def governing(self, epoch: Epoch) -> list[SignedRecord]:
+        """The records of the taxonomy and the policies of an epoch, as far as they are held."""
+        return [held.record for each in epoch.governing() if (held := self.with_body(*each)) is not None]
+
     def with_body(self, kind: str, digest: bytes) -> AnyRecord | None:
         """The record of a taxonomy or policy with this body. If there are several, the one with the smallest id."""
         record_id = self._by_body.get((kind, digest))
         return self.get(record_id) if record_id is not None else None
 
-    def body_of(self, form: type[B], digest: bytes) -> B | None:
+    def _body_of(self, form: type[B], digest: bytes) -> B | None:
         """The taxonomy or policy with this digest."""
         record = self.with_body(KIND_OF[form], digest)
         return record.body if is_a(record, form) else None
@@ -378,7 +387,7 @@ class Holdings:
         if not self._examines or not isinstance(record.body, Policy):
             return self._examines
         digest = record.header.body.digest
-        return any(digest in state.body.policies for state in (*self._epochs, *self._coming))
+        return any(digest in state.body.policies for state in self.chain)
 
     def _require_readable(self, record: AnyRecord) -> None:
         """Reject a record that members with an older edition refuse. Otherwise it would bind these members, too.

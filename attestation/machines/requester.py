@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -61,7 +61,7 @@ from comity.attestation.machines.requester_events import (
 )
 from comity.attestation.machines.voter import adverse_to, build_case
 from comity.protocol.errors import LocalProtocolError
-from comity.protocol.execution import Ask, Intent, Permit, Refusal, ScopeEpoch, Vote
+from comity.protocol.execution import Intent, Permit, Refusal, Vote
 from comity.protocol.limits import (
     ASK_AGE_S_MAX,
     ASK_AHEAD_S,
@@ -72,6 +72,7 @@ from comity.protocol.limits import (
     START_MARGIN_S,
 )
 from comity.protocol.outcome import Mode, union
+from comity.protocol.records import B
 from comity.protocol.relied import lineage_of
 from comity.protocol.verified import VerifiedRecord
 
@@ -95,8 +96,6 @@ OVER_KEPT_MAX: Final = 64
 
 _SOON: Final = frozenset({"epoch_changing", "epoch_other", "starting"})
 """Codes of members that vote again after a few seconds."""
-
-_Decided = TypeVar("_Decided", Permit, Refusal)
 
 
 class Requester:
@@ -243,7 +242,7 @@ class Requester:
             return (WakeAt(pursuit.ask_next),)
         relied = gather(pursuit.intent, self._holdings, t, pursuit.offered)
         epoch = self._holdings.epoch
-        ask = self._ask_of(pursuit, relied, t)
+        ask = self._write(pursuit, relied.ask(pursuit.intent.id, epoch, t), t)
         self._holdings.hold(ask)
         pursuit.attached = attached_to(pursuit.intent, relied.all())
         if pursuit.ask is not None:
@@ -263,25 +262,6 @@ class Requester:
             WakeAt(pursuit.waits_until),
         )
 
-    def _ask_of(self, pursuit: Pursuit, relied: Gathered, t: int) -> VerifiedRecord[Ask]:
-        epoch = self._holdings.epoch
-        body = Ask(
-            salt=NO_SALT,
-            intent=pursuit.intent.id,
-            t=t,
-            epochs=(ScopeEpoch(scope=epoch.coalition, epoch=epoch.id),),
-            relied=tuple(sorted(relied.named)),
-            lineage=bool(relied.lineage),
-        )
-        return self._author.write_verified(
-            self._holdings.directory,
-            "ask",
-            body,
-            at=t,
-            subject=(pursuit.intent.id,),
-            realm=pursuit.intent.header.realm,
-        )
-
     def _find(self, ask: bytes) -> Pursuit | None:
         intent = self._by_ask.get(ask)
         return self._under_way.get(intent) if intent is not None else None
@@ -297,10 +277,10 @@ class Requester:
         vote = self._holdings.get(event.vote.id, Vote)
         if vote is None:
             return ()
-        if not countable((vote,), pursuit.ask, pursuit.intent, self._holdings.epoch):
+        if countable((vote,), pursuit.ask, pursuit.intent, self._holdings.epoch):
+            pursuit.votes.setdefault(vote.member, vote)
+        else:
             pursuit.declined.setdefault(vote.member, "vote_wrong")
-            return self._conclude(now, pursuit)
-        pursuit.votes.setdefault(vote.member, vote)
         return self._conclude(now, pursuit)
 
     def _declined(self, now: float, event: Declined) -> tuple[Effect, ...]:
@@ -368,7 +348,8 @@ class Requester:
             votes=tuple(sorted(vote.id for vote in result.votes)),
             expires=result.expires,
         )
-        pursuit.permit = self._write(pursuit, "permit", body)
+        pursuit.permit = self._write(pursuit, body, body.t)
+        self._holdings.hold(pursuit.permit)
         causes = (c for v in result.votes for j in v.body.judgements for c in j.outcome.causes)
         pursuit.causes = union(tuple(causes))
         pursuit.needs = ()
@@ -381,7 +362,8 @@ class Requester:
         if pursuit is None or pursuit.permit is None:
             return ()
         body = msgspec.structs.replace(pursuit.permit.body, salt=NO_SALT, claims=event.claims)
-        pursuit.permit = self._write(pursuit, "permit", body, pursuit.permit.header.at + 1)
+        pursuit.permit = self._write(pursuit, body, pursuit.permit.header.at + 1)
+        self._holdings.hold(pursuit.permit)
         return (StoreOwn((pursuit.permit.record,)),)
 
     def _refuse(self, pursuit: Pursuit, result: RefusedByQuorum) -> tuple[Effect, ...]:
@@ -396,22 +378,18 @@ class Requester:
             epoch=epoch.id,
             votes=tuple(sorted(vote.id for vote in result.votes)),
         )
-        pursuit.refusal = self._write(pursuit, "refusal", body)
+        pursuit.refusal = self._write(pursuit, body, body.t)
+        self._holdings.hold(pursuit.refusal)
         pursuit.causes, pursuit.needs = result.causes, ()
         stored = (*pursuit.signed_votes(), pursuit.refusal.record)
         return (StoreOwn(stored), *self._settle(pursuit, "refused"))
 
-    def _write(self, pursuit: Pursuit, kind: str, body: _Decided, at: int = 0) -> VerifiedRecord[_Decided]:
-        record = self._author.write_verified(
-            self._holdings.directory,
-            kind,
-            body,
-            at=at or body.t,
-            subject=(pursuit.intent.id,),
-            realm=pursuit.intent.header.realm,
+    def _write(self, pursuit: Pursuit, body: B, at: int) -> VerifiedRecord[B]:
+        """Sign a record about an intent. It is not held yet."""
+        intent, directory = pursuit.intent, self._holdings.directory
+        return self._author.write_verified(
+            directory, body, at, subject=(intent.id,), realm=intent.header.realm
         )
-        self._holdings.hold(record)
-        return record
 
     def _defer(self, now: float, pursuit: Pursuit, result: Undecided, quorum: int) -> tuple[Effect, ...]:
         pursuit.causes, pursuit.needs = result.causes, result.needs
@@ -514,7 +492,7 @@ class Requester:
         governance = self._holdings.governance()
         if own is None or governance is None:
             return True
-        ask = self._ask_of(pursuit, relied, int(now))
+        ask = self._write(pursuit, relied.ask(pursuit.intent.id, self._holdings.epoch, int(now)), int(now))
         judgement = judge(build_case(governance, self._holdings, pursuit.intent, ask, relied.all()))
         return isinstance(judgement, Fault) or decisive(judgement.classes) != decisive(own.body.judgements)
 

@@ -178,11 +178,11 @@ class Voter:
         if behind:
             return (Decline(ask.id, "starting", f"records of {behind} members were not gone through yet"),)
         case = self._case(ask)
-        if isinstance(case, Case) and ask.member != case.intent.member:
-            # This is checked first, because a vote would use up this t for the organization that owns the intent.
-            return (Decline(ask.id, "ask_foreign", "an intent is asked for by its own organization"),)
         if isinstance(case, Decline):
             return (case,)
+        if ask.member != case.intent.member:
+            # This is checked first, because a vote would use up this t for the organization that owns the intent.
+            return (Decline(ask.id, "ask_foreign", "an intent is asked for by its own organization"),)
         judgement = judge(case)
         if isinstance(judgement, Fault):
             return (Decline(ask.id, judgement.code, judgement.detail),)
@@ -251,16 +251,12 @@ def build_case(
     concerned = {intent.id, ask.id, *relied, *authorities}
     candidates, links = adverse_to(concerned, holdings)
     reported = links_above(relied.values(), holdings.get)
+    others = [*holdings.second_runs(intent, relied.values())]
     for record in relied.values():
-        for other in holdings.state.rivals(record):
-            candidates[other.id] = other
-        for other in holdings.slot_rivals(record):
-            candidates[other.id] = other
+        others += (*holdings.state.rivals(record), *holdings.slot_rivals(record))
         if record.header.kind == "owner_policy":
-            for other in holdings.state.successors(record):
-                candidates[other.id] = other
-    for other in holdings.second_runs(intent, relied.values()):
-        candidates[other.id] = other
+            others += holdings.state.successors(record)
+    candidates |= {other.id: other for other in others}
     known = {i: r for i in authorities if (r := holdings.get(i)) is not None}
     return Case(
         governance=governance,

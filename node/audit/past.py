@@ -59,8 +59,7 @@ class Past:
 
     def newest_rules(self) -> list[Stored]:
         """The taxonomy of the newest epoch, and then its policies. Empty if one of them is not held."""
-        epoch: Epoch = self._chain[-1].body
-        wanted = [("taxonomy", epoch.taxonomy), *(("policy", each) for each in epoch.policies)]
+        wanted = self.epochs[self._chain[-1].id].governing()
         held = [self.governing[key] for key in wanted if key in self.governing]
         return held if len(held) == len(wanted) else []
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
@@ -11,6 +11,7 @@ from typing import Any, BinaryIO, Final
 
 import msgspec
 
+from comity.attestation.bundles.offline import Told
 from comity.attestation.bundles.roots import Roots
 from comity.node.audit import first_form
 from comity.node.audit import matters as found
@@ -35,7 +36,6 @@ LINES: Final = "decisions.jsonl"
 UNPROVED: Final = "No bundle proves this row."
 COUNTED: Final = "Only this node counted the rows that were withheld."
 _RULES: Final = ("taxonomy", "policy", "owner_policy")
-Told = Callable[[str, int, int], object]
 
 
 def _finished(row: Row, bundle: str, rows_withheld: int) -> Row:
@@ -116,9 +116,8 @@ class Writer:
             self._flush(sheet, lines, with_bundles=with_bundles)
         self.audit.totals = self.tally.totals()
         for number, epoch in enumerate(self.past.epochs.values()):
-            wanted = [("taxonomy", epoch.taxonomy), *(("policy", each) for each in epoch.policies)]
             if number in self.tally.epochs:
-                records = [each for key in wanted if (each := self.past.governing.get(key))]
+                records = [each for key in epoch.governing() if (each := self.past.governing.get(key))]
                 self._write_rules(records)
                 self.audit.epochs[str(number)] = list(map(_rule_name, records))
         (self.folder / PAGE).write_bytes(page_of(self.audit, self.tally))

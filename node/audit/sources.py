@@ -10,11 +10,11 @@ from typing import Any
 
 from comity.attestation.authority.authoring import Author
 from comity.attestation.authority.signing import SigningKey
+from comity.attestation.bundles.offline import Told
 from comity.node.audit.bundling import Bundler
 from comity.node.audit.coverage import Coverage, check_own, check_votes, uncovered
 from comity.node.audit.folder import ROOTS, Statement, sign
 from comity.node.audit.past import Past
-from comity.node.audit.report import Told
 from comity.node.client import NodeError
 from comity.node.client.audit_forms import AuditClient, VotesChecked
 from comity.node.coalition.founding import certificate_for

@@ -128,11 +128,9 @@ def governance_of(file: CoalitionFile, epoch: SignedRecord) -> Plain:
 
 def bodies_missing(file: CoalitionFile, epoch: SignedRecord) -> list[str]:
     """The taxonomy and the policies that an epoch names and the file does not hold."""
-    body = epoch_of(epoch)
-    wanted = [("taxonomy", body.taxonomy), *(("policy", digest) for digest in body.policies)]
     return [
         f"the {kind} {digest.hex()[:16]} of epoch {epoch.header.number}"
-        for kind, digest in wanted
+        for kind, digest in epoch_of(epoch).governing()
         if _with_body(file, kind, digest) is None
     ]
 

@@ -92,11 +92,7 @@ class Learned:
             return None
         bodies: dict[bytes, SignedRecord] = {}
         for state in holdings.epochs.values():
-            wanted = [("taxonomy", state.body.taxonomy), *(("policy", d) for d in state.body.policies)]
-            for kind, digest in wanted:
-                found = holdings.with_body(kind, digest)
-                if found is not None:
-                    bodies[found.id] = found.record
+            bodies |= {record.id: record for record in holdings.governing(state.body)}
         certificates = [
             record
             for member in holdings.epoch.members

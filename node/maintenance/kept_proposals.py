@@ -52,11 +52,7 @@ def files_of(core: Core, file: CoalitionFile) -> dict[bytes, CoalitionFile]:
 
 def _with(core: Core, file: CoalitionFile, draft: Draft) -> CoalitionFile:
     body, signed = draft.verified.body, core.choosing.newcomers(draft.record.id)
-    records = {record.id: record for record in (*file.records, *signed)}
-    for kind, digest in (("taxonomy", body.taxonomy), *(("policy", each) for each in body.policies)):
-        found = core.holdings.with_body(kind, digest)
-        if found is not None:
-            records[found.id] = found.record
+    records = {record.id: record for record in (*file.records, *signed, *core.holdings.governing(body))}
     listed = {entry.id: entry for entry in file.members}
     for member in body.members:
         nodes = listed[member.id].nodes if member.id in listed else _nodes(signed, member.id)

@@ -236,7 +236,6 @@ def _supposed_input(core: Core, asset: str, state: GovernanceState) -> Input:
     )
     made = core.identity.author.write_verified(
         core.holdings.directory,
-        "actuation",
         body,
         core.clock.now(),
         subject=(_NOBODY,),

@@ -40,7 +40,6 @@ from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
 from comity.protocol.execution import (
     Actuation,
-    Ask,
     CodeReference,
     Crossing,
     Intent,
@@ -48,7 +47,6 @@ from comity.protocol.execution import (
     ItemClass,
     Partition,
     RunReference,
-    ScopeEpoch,
 )
 from comity.protocol.identifiers import PRODUCTION, sha256
 from comity.protocol.limits import ASK_AGE_S_MAX
@@ -457,15 +455,8 @@ def case_of(core: Core, drafted: Draft) -> Case:
         raise Refused("intent_unwritable", misfit(exc), 422) from exc
     t = core.clock.now()
     relied = gather(intent, holdings, t, offered)
-    body = Ask(
-        salt=NO_SALT,
-        intent=intent.id,
-        t=t,
-        epochs=(ScopeEpoch(scope=governance.epoch.coalition, epoch=governance.epoch.id),),
-        relied=tuple(sorted(relied.named)),
-        lineage=bool(relied.lineage),
-    )
+    body = relied.ask(intent.id, governance.epoch, t)
     ask = core.identity.author.write_verified(
-        holdings.directory, "ask", body, at=t, subject=(intent.id,), realm=intent.header.realm
+        holdings.directory, body, at=t, subject=(intent.id,), realm=intent.header.realm
     )
     return build_case(governance, holdings, intent, ask, relied.all())

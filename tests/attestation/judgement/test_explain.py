@@ -75,7 +75,7 @@ def case_of(world: World, intent: SignedRecord, offered: Sequence[SignedRecord] 
         relied=tuple(sorted(relied.named)),
         lineage=bool(relied.lineage),
     )
-    ask = organization.node.write_verified(holdings.directory, "ask", body, at=START, subject=(intent.id,))
+    ask = organization.node.write_verified(holdings.directory, body, at=START, subject=(intent.id,))
     governance = holdings.governance()
     assert governance is not None
     return build_case(governance, holdings, filed, ask, relied.all())
