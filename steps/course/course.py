@@ -266,6 +266,7 @@ class Course:
         *,
         to_apply: PermittedOutput | None = None,
         kind: str = "",
+        must_fit: bool = False,
     ) -> NewVersion:
         """The permitted part of a table, in the form that a store keeps. Nothing is written.
 
@@ -273,6 +274,7 @@ class Course:
             table: a table of any kind, or the store's description of one that the work has written itself.
             to_apply: the part of the permit that is still to be applied, if the table has met the rest.
             kind: the kind of table that readers get if they ask for none; by default the table's own.
+            must_fit: whether a written table is checked whole, also if only a sample of it is kept.
 
         Raises:
             StepRefused: the work on this slot has not begun.
@@ -282,7 +284,7 @@ class Course:
         output = self.begun(self.permitted(slot.name, slot.partition))
         permitted, storage = to_apply or output.permitted, store.storage(kept_in(self.answer))
         is_written, is_sample = store.is_written(table), self.answer.way == "sampled"
-        if is_written:
+        if is_written and (must_fit or not is_sample):
             prepared = storage.adopt(table, permitted)
             if not is_sample or prepared.beyond is not None:
                 return NewVersion(slot, output, prepared, prepared.restricted, declared)

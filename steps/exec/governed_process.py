@@ -375,7 +375,7 @@ class _Output:
         """The version that the command wrote. Raises: FileError, UnwritableError: as `Course.prepare`."""
         self._require_finished()
         slot = Slot(tuple(self.planned.asset.split("/")), self.planned.partition)
-        version = course.prepare(self.store, slot, self.planned.written(self.place))
+        version = course.prepare(self.store, slot, self.planned.written(self.place), must_fit=True)
         problem = version.prepared.beyond
         if problem is not None and self.planned.format == "csv" and "`" in str(problem):
             where = f"Settings belong below [outputs.{self.name}] in the intent file"
