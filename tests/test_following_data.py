@@ -34,6 +34,7 @@ pytestmark = [
 THOROUGH_S = float(os.environ.get("COMITY_THOROUGH_S", "1800"))
 
 ways, statements = st.sampled_from(list(WAYS)), st.sampled_from(list(STATEMENTS))
+scripts = st.sampled_from([name for name, way in WAYS.items() if way.by == "script"])
 tables = st.sampled_from([*TABLES, "people", "people", "files"])
 rules = st.builds(
     Rules,
@@ -67,7 +68,7 @@ EPISODES = [
     # The first example of Hypothesis has only this one, and so starts no node.
     st.just(()),
     st.tuples(new_rules, do("make", ways), do("make", ways), do("make", ways)),
-    st.builds(in_a_row, st.sampled_from(["files", "lake"]), rules),
+    st.builds(in_a_row, st.sampled_from(["files", "lake", "script"]), rules),
     around(new_rules),
     around(new_list),
     around(do("change_people", st.sets(persons, min_size=4))),
@@ -75,6 +76,7 @@ EPISODES = [
     st.tuples(suspend, query, resume, query),
     st.tuples(new_rules, do("preview")),
     st.tuples(do("make", st.sampled_from(["command", "files", "arrow", "appended"]), st.integers(1, 16))),
+    st.tuples(new_rules, new_list, do("make", scripts), do("make", scripts, st.integers(1, 16)), uses),
     st.tuples(do("back_up")),
     st.tuples(new_list, do("restore"), uses, do("settle"), uses),
     st.tuples(suspend, do("restore"), query, do("settle"), query, resume),

@@ -1,4 +1,4 @@
-"""What a user gets: the wheel that is built from the sdist, without extras, in an environment of its own.
+"""What a user gets: the wheel that is built from the sdist, without extras or with `tables`, in its own environment.
 
 Building in two steps is the point: links to folders that a wheel from the tree follows can be lost in the
 sdist without an error. Needs the package index.
@@ -8,15 +8,24 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import os
 import resource
 import shutil
+import signal
 import subprocess
 import sys
 import tarfile
+import tomllib
 import zipfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
+from houses import short_folder
+from local_nodes import processes
+from terminal import Terminal
+from transcripts import Written, steps_of
 
 ROOT = Path(__file__).resolve().parents[1]
 ROOMS = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
@@ -156,3 +165,70 @@ def test_help_answers_at_once(installation: Installation) -> None:
         for _ in range(4)
     ]
     assert min(ratios) < HELP_FLOORS_MAX, ratios
+
+
+def test_a_missing_extra_is_named(installation: Installation) -> None:
+    program = "import comity\ntry: comity.step\nexcept ImportError as error: print(error)"
+    assert "comity[tables]" in installation.run("python", "-c", program)
+
+
+# The extra `tables`
+
+
+def test_the_extra_dagster_has_all_of_tables() -> None:
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    assert set(extras["tables"]) < set(extras["dagster"])
+
+
+@pytest.fixture(scope="module")
+def with_tables(installation: Installation) -> Path:
+    """The programs of an environment with the extra `tables` alone."""
+    environment = installation.elsewhere.with_name("tables")
+    uv("venv", "--quiet", "--python", sys.executable, environment)
+    uv("pip", "install", "--quiet", "--python", environment / "bin/python", f"{installation.wheel}[tables]")
+    for name in ("dagster", "libp2p", "duckdb"):
+        assert not list(environment.glob(f"lib/*/site-packages/{name}"))
+    return environment / "bin"
+
+
+@pytest.fixture
+def terminal(with_tables: Path) -> Iterator[Terminal]:
+    with short_folder() as place:
+        (place / "project").mkdir()
+        shell = Terminal(place / "project")
+        shell.type(f"export PATH={with_tables}:$PATH XDG_STATE_HOME={place}/state")
+        yield shell
+        shell.close()
+        for pid in processes(place):
+            os.kill(pid, signal.SIGKILL)
+
+
+INTENT = """
+step = "again"
+purpose = "research"
+inputs.released = { asset = "released", file = "data/released.parquet" }
+outputs.again = { asset = "released", file = "data/again.parquet", format = "parquet", partition = "again" }
+"""
+
+
+def test_the_example_runs_without_dagster_under_a_local_node_and_in_production(terminal: Terminal) -> None:
+    example = (ROOT / "docs/python.md").read_text().partition("## What happens")[0]
+    (terminal.folder / "comity").mkdir()
+    for step in steps_of(example):
+        if isinstance(step, Written):
+            (terminal.folder / step.name).write_text(step.text)
+        else:
+            step.require_shown(terminal.type(step.command))
+    assert not (terminal.folder / "data").exists()
+
+    terminal.type(f"export COMITY_HOME={terminal.folder.parent}/home")
+    assert "comity.step" in terminal.type("comity init clinic.example")
+    terminal.type("comity node start")
+    assert "restrict ('name',)" in terminal.type("python study.py")
+    (terminal.folder / "again.toml").write_text(INTENT)
+    terminal.type(
+        """comity exec --intent again.toml -- sh -c 'cp "$COMITY_INPUT_RELEASED" "$COMITY_OUTPUT_AGAIN"'"""
+    )
+    assert (terminal.folder / "data/again.parquet").exists()
+    program = "import comity; comity.step(outputs=['patients'], store='study.duckdb').__enter__()"
+    assert "comity[tables,duckdb]" in terminal.type(f'python -c "{program}"', status=1)

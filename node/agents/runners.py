@@ -112,7 +112,7 @@ class Runners:
             except ProgramEndedError as exc:
                 runner.close()
                 await trio.lowlevel.checkpoint_if_cancelled()
-                hint = "the node's log has its error. It needs the extras `dagster` and `duckdb`"
+                hint = "the node's log has its error. It needs the extras `tables` and `duckdb`"
                 log.warning("agent_runner_ended", detail=str(exc))
                 return Done("runner_failed", "the runner of queries has ended", private=f"{exc}: {hint}")
         if done.walls and done.walls != runner.walls:

@@ -29,7 +29,7 @@ from comity.steps.course.versions import NewVersion
 from comity.steps.evidence.loaded_files import LoadedFiles, require_unchanged
 from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.node_access.preview_choice import is_branch_deployment, preview_of
+from comity.steps.node_access.preview_choice import PREVIEW, is_branch_deployment, preview_of
 from comity.steps.permits.obligations import require_known
 from comity.steps.storage.declared import NOTHING, Declared
 from comity.steps.storage.input_asset import InputAsset, finish_recorded
@@ -121,7 +121,8 @@ class Course:
         """
         if self.judged:
             return [self.permitted(output.asset, output.partition) for output in self.form.outputs]
-        preview = preview_of(os.environ)
+        credential = self.form.credential
+        preview = credential if credential.startswith(PREVIEW) else preview_of(os.environ)
         if preview and self.form.outputs and not is_branch_deployment(os.environ):
             text = f"no policy covers these outputs, so {preview} would put them in the place of production's"
             raise StepRefused(

@@ -63,7 +63,7 @@ class Asset:
     external_effect: bool = False
 
     def __post_init__(self) -> None:
-        _require_texts("the name and the partition of an asset", [self.name, self.partition])
+        require_texts("the name and the partition of an asset", [self.name, self.partition])
         if problem := name_problem(self.name, None):
             raise ConfigError(problem)
         if sum(place is not None for place in (self.store, self.file, self.load)) > 1:
@@ -76,12 +76,12 @@ class Asset:
             )
         if self.columns is not None and not len(self.columns):
             raise ConfigError(f"columns of {self.name} is empty: list the columns, or leave it out")
-        _require_texts(f"columns of {self.name}", self.columns if self.columns is not None else ())
-        _require_texts(
+        require_texts(f"columns of {self.name}", self.columns if self.columns is not None else ())
+        require_texts(
             f"classes and subject of {self.name}", [*self.classes, *self.classes.values(), self.subject]
         )
         for column, sources in self.sources.items():
-            _require_texts(f"the sources of {column!r} in {self.name}", sources)
+            require_texts(f"the sources of {column!r} in {self.name}", sources)
 
     @property
     def slot(self) -> Slot:
@@ -138,7 +138,8 @@ def store_at(named: StoreOrPath | None) -> Store:
     return DuckDB(path) if path.suffix.lower() in _DATABASES else Files(path)
 
 
-def _require_texts(what: str, values: Iterable[object]) -> None:
+def require_texts(what: str, values: Iterable[object]) -> None:
+    """Raises: ConfigError: the values are no list of texts."""
     if isinstance(values, str):
         raise ConfigError(f"{what} is a list: write [{values!r}]")
     for value in values:

@@ -2,36 +2,44 @@
 
 from __future__ import annotations
 
+import copy
+import logging
 import pickle
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from comity.node.client import TermForm
+from comity.node.client.local_node import OUTSIDE, LocalNode
+from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import asset_spelled, is_whole
 from comity.steps.course.course import Course
-from comity.steps.course.errors import WriteRefused
+from comity.steps.course.errors import WriteRefused, missing
 from comity.steps.course.versions import NewVersion
+from comity.steps.node_access.node_place import NodePlace
 from comity.steps.permits.checking import require_within, result_in
 from comity.steps.permits.restriction import Restricted, restricted
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import PICKLE, KeptInput, loaded_content
 from comity.steps.project_stores.stored_table import Given, distinct_values, placed_content
-from comity.steps.python_api.assets import Asset
+from comity.steps.python_api.assets import Asset, StoreOrPath, store_at
 from comity.steps.storage.declared import Declared
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file
+from comity.steps.storage.files.store import Files
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.loaded_content import with_older_rows
-from comity.steps.storage.port import FileMissingError, Found, Measured
+from comity.steps.storage.port import FileMissingError, Found, Measured, WrittenFile
 from comity.steps.storage.store import Store
 from comity.steps.storage.unpromoted import IN_PLACE, kept_in
 from comity.steps.tables.arrow import Table, arrow_table, gives_table
 from comity.steps.tables.batches import whole
-from comity.steps.tables.data_frames import in_kind, kind_of
-from comity.steps.tables.formats import is_spark, unwritable
+from comity.steps.tables.data_frames import in_kind, is_lazy, kind_of
+from comity.steps.tables.formats import FORMATS, is_spark, unwritable
 from comity.steps.tables.subjects import subjects_in
+
+log = logging.getLogger("comity")
 
 
 class Place(ABC):
@@ -63,9 +71,18 @@ class Place(ABC):
     def require_room(self, course: Course) -> None:
         """Check before the work that the output could be kept."""
 
+    def table_of(self, value: object) -> object:
+        """A value that the block writes, as `write` takes it. Raises: UnwritableError: it is no table."""
+        if self.store is not None and self.store.is_written(value):
+            return value
+        if isinstance(value, WrittenFile):
+            form = "csv" if Path(value.path).suffix.lower() == ".csv" else "parquet"
+            return Files(Path(value.path).parent, format=form).table_written(value)
+        return _require_table(value, "what the step writes")
+
     @abstractmethod
     def write(self, course: Course, table: object) -> None:
-        """Take the permitted part of a table, in place of one that was written before. No reader sees it yet."""
+        """Take the permitted part of a table. No reader sees it yet, and later changes of the table do not reach it."""
 
     def verify(self, course: Course) -> NewVersion | None:
         """Check what was written, before any output is committed. Returns the version if it has a problem."""
@@ -105,11 +122,9 @@ class InStore(Place):
         course.require_place(self._store, [self.asset.slot])
 
     def write(self, course: Course, table: object) -> None:
-        self.drop(course)
         if not course.judged:
-            # A lazy table would be computed only when the block ends.
-            is_written = self._store.is_written(table)
-            self._ungoverned = table if is_written else in_kind(arrow_table(table), kind_of(table))
+            taken = table if self._store.is_written(table) else in_kind(_own_copy(table), kind_of(table))
+            self._ungoverned = self._store.prepare_ungoverned(taken)
             return
         slot = self.asset.slot
         course.settle(self._store, [slot])
@@ -124,7 +139,8 @@ class InStore(Place):
 
     def commit(self, course: Course) -> NewVersion | None:
         if self._version is None:
-            self._store.write_ungoverned({self.asset.slot: self._ungoverned})
+            with self._store.storage(IN_PLACE).together() as storage:
+                self._store.put(storage, self.asset.slot, self._ungoverned)
         else:
             course.record(self._store, [self._version])
         return self._version
@@ -162,14 +178,13 @@ class Unstaged(Place):
         del course
 
     def write(self, course: Course, table: object) -> None:
-        self.drop(course)
-        self._kind = kind_of(_require_table(table, "what the step writes"))
+        self._kind = kind_of(table)
         if not course.judged:
-            self._kept = Restricted(arrow_table(table), (), ())
+            self._kept = Restricted(_own_copy(table), (), ())
             return
         permitted = course.begun(course.permitted(self.name, self.asset.partition)).permitted
         kept = restricted(table, permitted)
-        self._kept = replace(kept, table=whole(kept.table))
+        self._kept = replace(kept, table=_own_copy(whole(kept.table)))
         require_within(result_in(self._kept.table), permitted)
         self._subjects(self._kept.table)
 
@@ -214,7 +229,9 @@ class WithCaller(Unstaged):
             )
 
     def _content(self) -> tuple[Measured, object]:
-        return loaded_content(_require_table(self._load(), "what `load` returns"))
+        table = _require_table(self._load(), "what `load` returns")
+        # A query is executed once, so that the block gets the rows that were hashed.
+        return loaded_content(arrow_table(table) if is_lazy(table) else table)
 
     def _save(self, table: object) -> None:
         if self.asset.save is not None:
@@ -262,6 +279,65 @@ class WithLocalNode(Unstaged):
     def _stored(self, course: Course, kept: Restricted) -> Measured:
         del course
         return replace(self._content()[0], rows=kept.table.num_rows, columns=kept.table.column_names)
+
+
+def places_of(
+    inputs: Sequence[Asset], outputs: Sequence[Asset], store: StoreOrPath | None, node: NodePlace | None
+) -> tuple[list[Place], list[Place]]:
+    """The places of the inputs and of the outputs. Under the rules of a local node, results stay in its folder.
+
+    Raises:
+        ConfigError: there is no asset, or an output has no place of its own.
+        InputMissing: under a local node, a partner's asset has no made-up rows.
+    """
+    if not inputs and not outputs:
+        raise ConfigError("a step needs inputs or outputs")
+    files = [Path(asset.file).resolve() for asset in outputs if asset.file is not None]
+    if len(set(files)) < len(files):
+        raise ConfigError("several outputs name one file: give each output and partition a file of its own")
+    for asset in outputs:
+        if asset.load is not None and asset.save is None:
+            raise ConfigError(f"the output {asset.name} needs save beside load")
+    default = store_at(store)
+    if isinstance(node, LocalNode) and node.ruled:
+        reading = [_local_input(asset, default, node) for asset in inputs]
+        return reading, [WithLocalNode(asset, node.data) for asset in outputs]
+    return [_own_place(asset, default) for asset in inputs], [_own_place(asset, default) for asset in outputs]
+
+
+def _own_place(asset: Asset, default: Store) -> Place:
+    return (
+        WithCaller(asset, asset.load) if asset.load is not None else InStore(asset, asset.store_or(default))
+    )
+
+
+def _local_input(asset: Asset, default: Store, node: LocalNode) -> Place:
+    """The place of an input. A local node has records only of its own results, and never reads partners' data."""
+    if is_whole(asset.name):
+        samples = [node.samples / f"{asset.name}.{form}" for form in FORMATS]
+        sample = next((file for file in samples if file.is_file()), None)
+        if sample is None:
+            text = (
+                f"{asset.name} is a partner's asset, and only your organization's node can admit it. To develop without"
+                f" that node, put made-up rows into {samples[-1]} or .parquet"
+            )
+            raise missing(text, asset.name)
+        place = _own_place(Asset(asset.name, partition=asset.partition, file=sample), default)
+    elif (place := WithLocalNode(asset, node.data)).file.is_file():
+        return place
+    else:
+        place = _own_place(asset, default)
+    log.warning(
+        "Comity: %s was not made under the local node. It is read unverified, and no class follows from it.",
+        asset.name,
+    )
+    place.name, place.is_partners = f"{OUTSIDE}/{place.name}", False
+    return place
+
+
+def _own_copy(table: object) -> Table:
+    """All rows of a table as they are now. Arrow would share the memory of a data frame that the block can change."""
+    return copy.deepcopy(arrow_table(table))
 
 
 def _is_name(part: str) -> bool:

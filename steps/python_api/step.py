@@ -13,9 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from comity.node.client import InputForm, NodeError, OutputForm, RefusalForm, StepAnswer, StepForm, TermForm
-from comity.node.client.local_node import OUTSIDE, LocalNode, answers
+from comity.node.client.local_node import LocalNode, answers
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import is_whole
 from comity.steps.course import asking
 from comity.steps.course.course import Course
 from comity.steps.course.errors import (
@@ -37,13 +36,12 @@ from comity.steps.node_access.node_place import NodePlace, chosen_place, client_
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import authority
 from comity.steps.node_access.requester import TicketFacts, encoded_ticket, who_asks
-from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, store_at
-from comity.steps.python_api.places import InStore, Place, WithCaller, WithLocalNode
+from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, require_texts
+from comity.steps.python_api.places import Place, WithCaller, places_of
 from comity.steps.storage.exchange.partner_copies import CopyFailedError, tell_not_copied
 from comity.steps.storage.port import FileError, FileMissingError, Found
-from comity.steps.storage.store import Store
 from comity.steps.tables.data_frames import PANDAS, Wanted
-from comity.steps.tables.formats import FORMATS, UnwritableError
+from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -89,7 +87,7 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
     store: StoreOrPath | None = None,
     name: str = "",
     job: str = "",
-    run: str = "",
+    run: str | None = None,
     wait_max_s: float = 60.0,
     home: Path | str | None = None,
     credential: str = "",
@@ -130,43 +128,32 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
         NodeUnavailable: the node gives no answer.
     """
     asking.require_wait(wait_max_s)
-    read, made = assets_of(inputs, "inputs"), assets_of(outputs, "outputs")
-    if not read and not made:
-        raise ConfigError("a step needs inputs or outputs")
-    if credential and ticket is not None:
-        raise ConfigError("a step takes the credential of automation, or a ticket, not both")
+    require_texts("purpose, name, job, run and revision", [purpose, name, job, run or "", revision])
     caller = sys._getframe(1)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     code = measure_running(caller, code_root)
     node = chosen_place(home, code.root, notebook=isinstance(caller.f_globals.get(CELLS), list))
-    default = store_at(store)
-    reading, writing = (
-        [_input(each, default, node) for each in read],
-        [_output(each, default, node) for each in made],
-    )
+    reading, writing = places_of(assets_of(inputs, "inputs"), assets_of(outputs, "outputs"), store, node)
     form = StepForm(
         orchestrator=ORCHESTRATOR,
         run=run or str(uuid.uuid4()),
-        step=name or (made or read)[0].name,
+        step=name or (writing or reading)[0].asset.name,
         job=job or Path(str(caller.f_globals.get("__file__", "notebook"))).stem,
         code=code.digest,
         outputs=[_output_form(place) for place in writing],
         inputs=[InputForm(place.name, place.asset.partition) for place in reading],
         revision=revision,
         purpose=purpose,
-        context=measure_context(code),
-        wait_s=min(wait_max_s, asking.WAIT_SLICE_S) or asking.FIRST_WAIT_S,
         together=True,
     )
-    return _governed(
-        _with_authority(form, credential, ticket, node), code, node, wait_max_s, reading, writing
-    )
+    form = _with_authority(form, credential, ticket, node)
+    return _governed(form, code, node, wait_max_s, reading, writing)
 
 
 class Step:
     """A permitted step, as `comity.step` gives it to its block.
 
     Attributes:
-        versions: the versions that were recorded when the block ended. Assets that no policy covers have none.
+        versions: the versions that were recorded when the block ended; none if the outcome is `ungoverned`.
     """
 
     def __init__(self, course: Course, inputs: Sequence[Place], outputs: Sequence[Place]) -> None:
@@ -251,7 +238,8 @@ class Step:
             raise ConfigError(f"the step makes several partitions of {asset}: name one with partition=...")
         self._written.pop(id(place), None)
         with _refusing(WriteRefused, f"{asset} is not written", self._course):
-            place.write(self._course, table)
+            place.drop(self._course)
+            place.write(self._course, place.table_of(table))
         self._written[id(place)] = place
 
     def _named(self, places: Sequence[Place], option: str, asset: str, partition: str | None) -> list[Place]:
@@ -292,7 +280,8 @@ class Step:
                 if place.verify(course) is not None:
                     # This records why the version is discarded, and raises the error.
                     place.commit(course)
-        for place in written:
+        # A place that cannot stage is checked only once it has the table. No staged version is recorded before that.
+        for place in sorted(written, key=lambda place: place.store is not None):
             what = "is not written" if place.store is not None else "may be stored, and is not recorded"
             with _refusing(WriteRefused, f"{place.name} {what}", course):
                 version = place.commit(course)
@@ -339,6 +328,9 @@ def _governed(
     course = _asked(form, code, node, wait_max_s)
     block = Step(course, inputs, outputs)
     try:
+        if causes := [cause for output in course.answer.left_out for cause in output.causes]:
+            # The permit is for the other outputs, and a block cannot leave one out.
+            raise StepRefused(f"step {form.step} is refused: {asking.listed(causes)}", causes, course.answer)
         permitted = course.all_permitted()
         for place in outputs:
             with _refusing(WriteRefused, f"{place.name} is not made", course):
@@ -365,7 +357,8 @@ def _governed(
 
 def _asked(form: StepForm, code: CodeMeasurement, node: NodePlace | None, wait_max_s: float) -> Course:
     """Ask the node. Raises: StepError: the work may not be done. ConfigError: the name of an asset is wrong."""
-    began = time.monotonic()
+    began, wait_s = time.monotonic(), min(wait_max_s, asking.WAIT_SLICE_S) or asking.FIRST_WAIT_S
+    form = replace(form, context=measure_context(code), wait_s=wait_s)
 
     def tell(answer: StepAnswer, needs: str, left_s: float) -> None:
         text = "Comity: step %s waits %.0f s at most for %s (intent %s)"
@@ -408,6 +401,8 @@ def _refusing(kind: type[StepRefused], what: str, course: Course) -> Generator[N
 def _with_authority(
     form: StepForm, credential: str, ticket: Path | str | None, node: NodePlace | None
 ) -> StepForm:
+    if credential and ticket is not None:
+        raise ConfigError("a step takes the credential of automation, or a ticket, not both")
     credential, requester = who_asks(credential, None, ticket, node)
     facts = TicketFacts(form.run, form.job, (), (), form.purpose)
     credential, signed = authority(
@@ -426,45 +421,6 @@ def _output_form(place: Place) -> OutputForm:
         isolates=store is not None,
         external_effect=asset.external_effect,
         column_notes=asset.column_notes(),
+        # Nobody can tell beforehand whether `save` replaces the table.
+        keeps_rows=isinstance(place, WithCaller),
     )
-
-
-def _own_place(asset: Asset, default: Store) -> Place:
-    return (
-        WithCaller(asset, asset.load) if asset.load is not None else InStore(asset, asset.store_or(default))
-    )
-
-
-def _output(asset: Asset, default: Store, node: NodePlace | None) -> Place:
-    """The place of an output. Under the rules of a local node, all results stay in that node's folder."""
-    if asset.load is not None and asset.save is None:
-        raise ConfigError(f"the output {asset.name} needs save beside load")
-    if isinstance(node, LocalNode) and node.ruled:
-        return WithLocalNode(asset, node.data)
-    return _own_place(asset, default)
-
-
-def _input(asset: Asset, default: Store, node: NodePlace | None) -> Place:
-    """The place of an input. A local node has records only of its own results, and never reads partners' data."""
-    if not (isinstance(node, LocalNode) and node.ruled):
-        return _own_place(asset, default)
-    if is_whole(asset.name):
-        samples = [node.samples / f"{asset.name}.{form}" for form in FORMATS]
-        sample = next((file for file in samples if file.is_file()), None)
-        if sample is None:
-            text = (
-                f"{asset.name} is a partner's asset, and only your organization's node can admit it. To develop without"
-                f" that node, put made-up rows into {samples[-1]} or .parquet"
-            )
-            raise missing(text, asset.name)
-        place = _own_place(Asset(asset.name, partition=asset.partition, file=sample), default)
-    elif (place := WithLocalNode(asset, node.data)).file.is_file():
-        return place
-    else:
-        place = _own_place(asset, default)
-    log.warning(
-        "Comity: %s was not made under the local node. It is read unverified, and no class follows from it.",
-        asset.name,
-    )
-    place.name, place.is_partners = f"{OUTSIDE}/{place.name}", False
-    return place

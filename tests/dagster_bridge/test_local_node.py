@@ -25,6 +25,7 @@ from comity.steps.node_access.node_place import chosen_place
 from command_line import comity
 from dagster_service import Service
 from houses import short_folder
+from local_nodes import processes
 from ports import free_ports
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
@@ -66,18 +67,6 @@ def project(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         yield folder
         for pid in processes(place):
             os.kill(pid, signal.SIGKILL)
-
-
-def processes(place: Path) -> list[int]:
-    """The processes of local nodes whose state is in a folder."""
-    listed = subprocess.run(
-        ["ps", "-eww", "-o", "pid=,args="], capture_output=True, text=True, check=True
-    ).stdout
-    return [
-        int(line.split()[0])
-        for line in listed.splitlines()
-        if "comity.node.local" in line and f"{place}/" in line
-    ]
 
 
 def write_rules(project: Path, rules: str = RULES, policy: str = POLICY) -> None:

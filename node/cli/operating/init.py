@@ -156,7 +156,8 @@ def _say_made(out: Console, made: dict[str, Any], home: Home) -> None:
     if made["service"]:
         out.print("Or let systemd run it from now on:")
         out.print(f"  sudo systemctl enable --now {word(made['service'])}")
-    out.print("Then add two lines at the end of the definitions of your Dagster project:")
+    out.print("In a script, a notebook, or a task of Airflow or Prefect, use comity.step (docs/python.md).")
+    out.print("In a Dagster project, add two lines at the end of the definitions:")
     out.print("  from comity.dagster_bridge import govern")
     out.print("  defs = govern(defs)")
     out.print("If a function makes the definitions (@definitions), let it return govern(...) instead.")

@@ -38,7 +38,7 @@ INTENT_BYTES_MAX: Final = 262_144
 """An intent file: some hundred lines."""
 ENTRY_POINTS: Final = "comity.process"
 PACKAGES: Final = frozenset({"pandas", "pyarrow"})
-"""Packages that read tables back. The extra `dagster` installs them."""
+"""Packages that read tables back. The extra `tables` installs them."""
 
 Process: TypeAlias = Callable[["TomlDocument", Callable[[str], None]], "ExecReport"]
 """Runs a process, and returns its report. It takes an intent file, and a function that shows what it waits for."""

@@ -71,7 +71,7 @@ def with_notes(
                 replace(form, sources=[*form.sources, *every]) if ALL_COLUMNS in form.sources else form
                 for form in forms
             ]
-        if output.keeps_rows and not group.columns:
+        if output.keeps_rows and (output.columns is not None or not group.columns):
             forms = _with_older_rows(core, governance, group, forms)
         notes = _notes(group.asset, forms, classed)
         classed.update((column_key(note.name) for note in notes), *listing(governance, group.asset).values())

@@ -441,7 +441,8 @@ def input_hint(core: Core, asset: str, realm: str, partition: str = "", others: 
     own = [each for each in (asset, *others) if core.holdings.epoch.writer_of(each) == core.identity.member]
     name = word(",".join(named_here(core, each) for each in own))
     return (
-        f"materialize it under governance first, or bring its data in with `comity adopt {name} --file FILE`"
+        "make it in a governed step first; a Dagster project can also bring its data in with"
+        f" `comity adopt {name} --file FILE`"
     )
 
 

@@ -1,12 +1,15 @@
 """A clinic with real nodes, alone or also in a study with an institute, and what people, Dagster and an agent do there.
 
-Nodes, `comity exec` and `comity mcp` are processes of their own. Dagster and the other commands run in this process.
+Nodes, `comity exec` and `comity mcp` are processes of their own. Dagster, the script and the other commands run in this
+process.
 """
 
 from __future__ import annotations
 
+import io
 import itertools
 import json
+import logging
 import runpy
 import shutil
 import signal
@@ -19,6 +22,7 @@ from pathlib import Path
 import dagster as dg
 
 import dbt_locations
+from comity import StepError
 from comity.dagster_bridge import govern
 from comity_process import DEVNULL, PIPE, ComityProcess
 from command_line import comity
@@ -127,7 +131,8 @@ class Deployment:
             )
             self.comity(*issue, "agent/a1", "--kind", "agent", *key)
         (self.place / "code").mkdir()
-        shutil.copy(Path(__file__).with_name("project.py"), self.place / "code")
+        for code in ("project.py", "script.py"):
+            shutil.copy(Path(__file__).with_name(code), self.place / "code")
         (self.place / "command.toml").write_text(INTENT)
 
     def change(self, coalition, rules):
@@ -275,6 +280,18 @@ class Deployment:
             return runpy.run_path(str(self.place / "code/project.py"))["definitions"](project)
         manifest = dbt_locations.write_project(self.place / "dbt", DBT)
         return govern(dbt_locations.definitions(manifest), purpose="research", wait_max_s=3.0)
+
+    def script(self, name, source, batch):
+        said, log = io.StringIO(), logging.getLogger("comity")
+        log.addHandler(handler := logging.StreamHandler(said))
+        try:
+            with environment({"COMITY_HOME": str(self.place / "clinic")}):
+                runpy.run_path(str(self.place / "code/script.py"))["make"](self.place, name, source, batch)
+        except StepError as exc:
+            return Run(success=False, said=f"{said.getvalue()}Comity: {exc} {exc.causes}")
+        finally:
+            log.removeHandler(handler)
+        return Run(success=True, said=said.getvalue())
 
     def execute(self, batch, victims=None):
         words = ["exec", "--intent", "command.toml", "--wait", "3", "--", sys.executable, "-c", COMMAND]

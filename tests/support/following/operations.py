@@ -88,7 +88,8 @@ class Operations:
         self.done[f"make {name}"] += 1
         oracle.same_rows(new, source, rules, place)
         oracle.same_pseudonyms(new, place)
-        self._recorded(name, rows, new, self.place / way.path if way.path.startswith("own/") else None)
+        is_file = way.path.startswith(("own/", "export/"))
+        self._recorded(name, rows, new, self.place / way.path if is_file else None)
         if name == "files" and STUDY in self.at.coalitions and self.is_calm and not kill_after:
             copy = rows_at(self.place / "copies/clinic.example/out/files.parquet")
             oracle.expect(copy == rows, "the copy differs", place, copy)
@@ -97,6 +98,9 @@ class Operations:
         match WAYS[name].by:
             case "exec":
                 return self.at.execute(self.given["batch"], victims)
+            case "script":
+                source = "people" if WAYS[name].source == "people" else f"out/{WAYS[name].source}"
+                return self.at.script(name, source, self.given["batch"])
             case "dbt":
                 return self.at.materialize("seed", f"out/{name}")
         assets = (f"out/{name}", *(["count"] * (name == "twin")))

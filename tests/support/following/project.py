@@ -185,6 +185,11 @@ def from_lake(lake: pd.DataFrame) -> pd.DataFrame:
     return batch(lake)
 
 
+@out(ins={"script": dg.AssetIn(dg.AssetKey(["out", "script"]))})
+def from_script(script: pd.DataFrame) -> pd.DataFrame:
+    return batch(script)
+
+
 @dg.asset(ins={"copy": dg.AssetIn(dg.AssetKey(["clinic.example", "out", "files"]))})
 def pooled(copy: pd.DataFrame) -> pd.DataFrame:
     """What the partner makes of its copy."""
@@ -207,6 +212,7 @@ def definitions(member):
             for each in globals().values()
             if isinstance(each, dg.AssetsDefinition) and each is not pooled
         ]
+        assets.append(dg.AssetSpec(["out", "script"]))
         published = {"publish": ["out/files"], **exchange} if exchange else {}
         resources = {
             "io_manager": GovernedFilesIOManager(base=str(PLACE / "own"), **published),

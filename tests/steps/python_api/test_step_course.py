@@ -1,0 +1,455 @@
+"""The course of `comity.step` under a real node: decisions, errors, retries, and what is recorded."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import pickle
+import signal
+import subprocess
+import sys
+import time
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+import comity
+from houses import DEADLINE_S
+from lineage_events import checked, names
+from scripted import NAMES, blocks, copy, files, make, patients
+from studies import NORTH, officer
+
+pytestmark = [pytest.mark.xdist_group("step_course"), pytest.mark.usefixtures("clinic")]
+
+
+def caught(kind, work, *arguments, **options):
+    """The error of some work, as another process gets it."""
+    with pytest.raises(kind) as raised:
+        work(*arguments, **options)
+    error = raised.value
+    passed = pickle.loads(pickle.dumps(error))  # noqa: S301  the test's own
+    assert (type(passed), str(passed), passed.causes) == (type(error), str(error), error.causes)
+    assert (passed.needs, passed.intent, passed.outcome) == (error.needs, error.intent, error.outcome)
+    return passed
+
+
+def test_the_examples_of_the_page_run_as_printed(capsys):
+    script, kinds, elsewhere, errors, *_ = blocks("python")
+    namespace = {}
+    for block in (script, kinds, elsewhere, errors):
+        exec(block, namespace)  # noqa: S102  the page's own
+    assert capsys.readouterr().out == "restrict ('name',)\nrefused: ['purpose_unknown']\n"
+    assert pd.read_parquet("data/released.parquet").to_dict("list") == {"days": [3, 8]}
+    assert namespace["in_warehouse"].load().to_dict("list") == {"days": [3, 0, 8]}
+    namespace["database"].close()
+
+
+def test_a_version_says_what_its_record_says(clinic, caplog):
+    step = copy("patients", "released", revision="abc123")
+    shown = clinic.node.version("released")
+    assert step.versions == [comity.Version("released", "", shown["actuation"], 3, ("days",), ("name",), 0)]
+    assert (step.outcome, [cause.code for cause in step.causes]) == ("restrict", ["names_stay"])
+    assert (shown["rows"], shown["columns"], shown["columns_withheld"]) == (3, ["days"], ["name"])
+    assert "name" in caplog.text
+    assert not any(NAMES[0].encode() in data for name, data in files().items() if "released" in name)
+
+
+# Decisions
+
+
+def test_a_deferred_script_goes_on_after_its_approval(clinic):
+    deferred = caught(comity.StepDeferred, copy, "patients", "own/approved", wait_max_s=1)
+    assert [need.code for need in deferred.needs] == ["approval"]
+    assert "officer" in deferred.needs[0].in_words()
+    assert not Path("data/own/approved.parquet").exists()
+    officer(clinic.node, clinic.coalition)(deferred.intent)
+    step = copy("patients", "own/approved", wait_max_s=DEADLINE_S)
+    assert (step.intent, len(step.versions)) == (deferred.intent, 1)
+
+
+@pytest.mark.parametrize("outputs", [["own/refused"], ["released", "own/refused"]])
+def test_the_block_of_a_refused_step_does_not_run(outputs):
+    def work():
+        with comity.step(inputs=["patients"], outputs=outputs):
+            pytest.fail("the block runs")
+
+    refused = caught(comity.StepRefused, work)
+    assert (refused.outcome, refused.codes[0]) == ("refuse", "not_wanted")
+    assert refused.causes[0].rule
+    assert refused.causes[0].in_words() in str(refused)
+
+
+def test_a_missing_input_and_a_missing_node_are_no_refusals(tmp_path):
+    caught(comity.InputMissing, copy, "own/never_made", "released")
+    caught(comity.InputMissing, copy, "patients", "released", store="elsewhere")
+    caught(comity.NodeUnavailable, make, "free", home=tmp_path)
+
+
+def test_a_worker_asks_over_tls_within_its_token(clinic, monkeypatch):
+    issued = clinic.node.comity("worker", "issue", "scripts", "--asset", "released", "--asset", "patients")
+    monkeypatch.delenv("COMITY_HOME")
+    for name, value in issued["variables"].items():
+        monkeypatch.setenv(name, value)
+    assert copy("patients", "released").versions[0].record == clinic.node.version("released")["actuation"]
+    caught(comity.StepRefused, copy, "patients", "out/other")
+
+
+# Blocks that fail
+
+
+@pytest.mark.parametrize("store", ["data", "study.duckdb"])
+def test_an_error_in_the_block_leaves_the_version_before(clinic, store):
+    before = make("own/kept", store=store).versions[0].record
+    held = files().keys()
+
+    def work():
+        with comity.step(outputs=["own/kept"], store=store) as step:
+            step.write("own/kept", pd.DataFrame({"staged": [1]}))
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        work()
+    assert (clinic.node.version("own/kept")["actuation"], files().keys()) == (before, held)
+    with comity.step(inputs=["own/kept"], store=store) as step:
+        assert step.read("own/kept").equals(patients())
+
+
+def test_a_killed_block_records_nothing_and_the_next_step_deletes_what_it_staged(clinic):
+    before = copy("patients", "released").versions[0].record
+    program = """
+import os, comity
+with comity.step(inputs=["patients"], outputs=["released"]) as step:
+    step.write("released", step.read("patients").head(1))
+    os.kill(os.getpid(), 9)
+"""
+    held = files()
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == -signal.SIGKILL
+    assert clinic.node.version("released")["actuation"] == before
+    staged = files().keys() - held.keys()
+    assert staged
+    assert not any(NAMES[0].encode() in files()[name] for name in staged)
+    with comity.step(inputs=["released"]) as step:
+        assert len(step.read("released")) == 3
+    copy("patients", "released")
+    assert not staged & files().keys()
+
+
+@pytest.mark.parametrize("second", ["staged", "saved"])
+def test_no_staged_output_is_recorded_if_another_fails_its_check(clinic, second):
+    before = copy("patients", "out/first").versions[0].record
+    other = {
+        "staged": comity.Asset("out/second", subject="absent"),
+        "saved": comity.Asset("out/second", load=patients, save=id),
+    }[second]
+    held = files()
+
+    def work():
+        with comity.step(inputs=["patients"], outputs=["out/first", other]) as step:
+            step.write("out/first", step.read("patients").head(1))
+            step.write("out/second", step.read("patients"))
+
+    caught(comity.WriteRefused, work)
+    assert (clinic.node.version("out/first")["actuation"], files()) == (before, held)
+
+
+def test_the_error_of_a_block_says_that_a_column_was_withheld():
+    copy("patients", "released")
+    with pytest.raises(KeyError) as raised, comity.step(inputs=["released"], outputs=["out/next"]) as step:
+        step.read("released")["name"]
+    assert "name" in raised.value.__notes__[0]
+
+
+def test_the_last_table_counts_and_an_unwritten_output_stays(caplog):
+    with comity.step(outputs=["own/twice", "own/unwritten"]) as step:
+        step.write("own/twice", patients())
+        step.write("own/twice", patients().head(1))
+        assert not Path("data/own/twice.parquet").exists()
+    assert [(version.asset, version.rows) for version in step.versions] == [("own/twice", 1)]
+    assert "own/unwritten was not written" in caplog.text
+
+
+# Inputs
+
+
+@pytest.mark.parametrize("use", ["read", "not read", "read, and the refusal is caught"])
+def test_a_tampered_input_gets_into_no_record(use):
+    patients().head(2).to_parquet("data/patients.parquet")
+
+    def work():
+        with comity.step(inputs=["patients"], outputs=["released"]) as step:
+            if use == "read":
+                step.read("patients")
+            elif use != "not read":
+                with pytest.raises(comity.ReadRefused):
+                    step.read("patients")
+            step.write("released", patients())
+
+    caught(comity.ReadRefused, work)
+    assert not Path("data/released.parquet").exists()
+
+
+def test_the_record_names_the_version_that_was_read_if_the_input_is_made_anew(clinic):
+    read = clinic.node.version("patients")["actuation"]
+    with comity.step(inputs=["patients"], outputs=["released"]) as step:
+        table = step.read("patients")
+        newer = make("patients", patients().head(1)).versions[0].record
+        with pytest.raises(comity.ReadRefused):
+            step.read("patients")
+        step.write("released", table)
+    lineage = {each["actuation"] for each in clinic.node.reader().lineage("released")["actuations"]}
+    assert (read in lineage, newer in lineage) == (True, False)
+
+
+@pytest.mark.parametrize("store", ["data", "study.duckdb"])
+def test_an_output_can_be_an_input_of_its_own_step(store):
+    make("own/log", store=store)
+    for rows in (6, 12):
+        with comity.step(inputs=["own/log"], outputs=["own/log"], store=store) as step:
+            step.write("own/log", pd.concat([step.read("own/log")] * 2, ignore_index=True))
+            assert len(step.read("own/log")) == rows / 2
+        assert step.versions[0].rows == rows
+
+
+def test_a_step_without_outputs_verifies_what_it_reads():
+    with comity.step(inputs=["patients"]) as step:
+        assert step.read("patients").equals(patients())
+        patients().head(1).to_parquet("data/patients.parquet")
+        with pytest.raises(comity.ReadRefused):
+            step.read("patients")
+    assert step.versions == []
+
+
+# Orchestrators
+
+
+def test_a_task_runs_again_under_its_run_after_a_failure_and_after_success(clinic):
+    def task(rows):
+        names = {"job": "my dag.v2", "run": "manual__2026-01-01T00:00:00.123+00:00"}
+        with comity.step(inputs=["patients"], outputs=["released"], **names) as step:
+            step.write("released", step.read("patients").head(rows))
+            _ = 1 / rows
+        return step.versions[0]
+
+    with pytest.raises(ZeroDivisionError):
+        task(0)
+    made = [task(1), task(2), task(2)]
+    make("patients", patients().head(1))
+    made.append(task(3))
+    assert [version.rows for version in made] == [1, 2, 2, 1]
+    assert len({version.record for version in made}) == 4
+    assert clinic.node.version("released")["actuation"] == made[-1].record
+
+
+def test_steps_run_in_threads():
+    def work(number):
+        asset = comity.Asset(f"out/t{number}", store="data" if number % 2 else "study.duckdb")
+        return copy("patients", asset).versions[0]
+
+    with ThreadPoolExecutor(6) as pool:
+        assert [version.columns for version in pool.map(work, range(6))] == [("days",)] * 6
+
+
+def test_many_steps_in_one_process_get_no_slower_and_keep_no_file_open(thorough):
+    took, opened = [], []
+    for _ in range(200 if thorough else 12):
+        began = time.thread_time()
+        copy("patients", "released")
+        took.append(time.thread_time() - began)
+        opened.append(len(list(Path("/proc/self/fd").iterdir())))
+    print(f"CPU seconds of the first and last steps: {took[:5]} {took[-5:]}")  # noqa: T201  for `pytest -s`
+    assert min(took[-5:]) < 2 * min(took[:5])
+    assert min(opened[-5:]) <= max(opened[:5])
+
+
+# Assets for which no policy is enforced
+
+
+def test_an_ungoverned_asset_is_written_whole_and_without_a_record():
+    step = make("free")
+    assert (step.outcome, step.intent, step.versions) == ("ungoverned", "", [])
+    assert files("data").keys() >= {"data/free.parquet"}
+    assert copy("free", "own/from_free").versions[0].columns == ("name", "days")
+
+
+def test_an_ungoverned_output_beside_a_governed_one_is_recorded_too():
+    with comity.step(inputs=["patients"], outputs=["released", "free"]) as step:
+        step.write("released", step.read("patients"))
+        step.write("free", step.read("patients"))
+    made = {version.asset: version.columns for version in step.versions}
+    assert made == {"released": ("days",), "free": ("name", "days")}
+
+
+def test_an_observed_asset_is_written_whole_and_reported(clinic):
+    clinic.node.comity("observe", "start", "out/watched")
+    assert copy("patients", "out/watched").outcome == "ungoverned"
+    assert pd.read_parquet("data/out/watched.parquet").equals(patients())
+    report = clinic.node.says("observe", "report")
+    assert f"{NORTH}/out/watched" in report
+    assert "restrict, 1 run" in report
+    with comity.step(inputs=["patients"], outputs=["released", "out/watched"]) as step:
+        step.write("released", step.read("patients"))
+    assert step.versions[0].columns == ("days",)
+
+
+# Previews and ways
+
+
+@pytest.mark.parametrize("named_by", ["variable", "option"])
+def test_a_preview_replaces_nothing_of_production(clinic, monkeypatch, named_by):
+    clinic.node.comity("preview", "start", named_by, "--class", "data-steward")
+    options = {"credential": f"preview/{named_by}"} if named_by == "option" else {}
+    if not options:
+        monkeypatch.setenv("COMITY_PREVIEW", named_by)
+    held, saved = files(), []
+    copy("patients", "released", **options)
+    copy("released", comity.Asset("out/file", file="data/export.csv"), **options)
+    for asset in (comity.Asset("out/saved", load=patients, save=saved.append), "free"):
+        assert caught(comity.StepRefused, make, asset, **options).codes == ["preview_not_apart"]
+    assert {name: data for name, data in files().items() if f".apart/preview/{named_by}/" not in name} == held
+    assert not saved
+
+
+def test_a_dry_run_keeps_nothing_and_a_sample_is_kept_apart(clinic, caplog):
+    def way(name):
+        issue = ("credential", "issue", "--kind", "automation", "--node-key", "--class", "data-steward")
+        issued = clinic.node.comity(*issue, "--subject", f"automation/{name}", "--realm", f"preview/{name}")
+        return {"purpose": name, "credential": issued["record"]}
+
+    dry_run, sampled = way("dry_run"), way("sampled")
+    held, table, saved = files(), pd.DataFrame({"days": range(3_000)}), []
+    make("own/tried", table, **dry_run)
+    assert files() == held
+    assert "does not replace" in caplog.text
+    assert make("own/tried", table, **sampled).versions[0].rows == 1_000
+    assert len(pd.read_parquet("data/.apart/sampled/own/tried.parquet")) == 1_000
+    assert not Path("data/own/tried.parquet").exists()
+    caught(comity.StepRefused, make, comity.Asset("own/tried", load=patients, save=saved.append), **dry_run)
+    assert not saved
+
+
+# Looking back
+
+
+def test_no_report_of_a_step_sends_its_reader_to_dagster(clinic):
+    run = str(uuid.uuid4())
+    step = copy("patients", "out/told", job="told", run=run)
+    errors = [
+        caught(comity.StepRefused, copy, "patients", "own/refused"),
+        caught(comity.StepDeferred, make, "own/approved", wait_max_s=0.05),
+        caught(comity.InputMissing, copy, "own/never_made", "out/told_not"),
+    ]
+    patients().head(1).to_parquet("data/patients.parquet")
+    errors.append(caught(comity.ReadRefused, copy, "patients", "out/told_not"))
+    asked = ["out/told", "out/told_not", "own/refused", "own/approved", step.intent, step.versions[0].record]
+    said = [clinic.node.says("why", name, status=None) for name in asked]
+    said += [clinic.node.says("lineage", "show", "out/told"), clinic.node.says("audit", "--out", "report")]
+    assert step.versions[0].record in Path("report/decisions.jsonl").read_text()
+    assert "name" in said[0]
+    assert "dagster" not in "\n".join(map(str, [*said, *errors])).lower().replace("automation/dagster", "")
+
+
+def test_openlineage_gets_the_events_of_a_step(clinic):
+    copy("patients", "out/posted", job="posted")
+    events = []
+    while len(events) < 2:
+        event = checked(json.loads(clinic.lineage.told.get(timeout=DEADLINE_S)[1]))
+        events += [event] * ("posted" in event["job"]["name"])
+    assert [event["eventType"] for event in events] == ["START", "COMPLETE"]
+    assert names(events[1]["inputs"])[0][1].endswith("patients.parquet")
+    assert "dagster" not in json.dumps(events).lower().replace("automation/dagster", "")
+
+
+# Code
+
+
+@pytest.fixture
+def module(tmp_path, monkeypatch):
+    """A module of a project, which the test may edit."""
+    (tmp_path / "edited_task.py").write_text(
+        "import comity, scripted\n"
+        "def work(meanwhile=int):\n"
+        "    with comity.step(outputs=['own/edited']) as step:\n"
+        "        step.write('own/edited', scripted.patients())\n"
+        "        meanwhile()\n"
+        "    return step\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    yield importlib.import_module("edited_task")
+    del sys.modules["edited_task"]
+
+
+def edit(module):
+    with Path(module.__file__).open("a") as file:
+        file.write("# edited\n")
+
+
+def test_code_that_was_edited_makes_nothing_until_it_is_loaded_again(module):
+    module.work()
+    edit(module)
+    with pytest.raises(comity.ConfigError, match="reload the module"):
+        module.work()
+    assert importlib.reload(module).work().versions
+
+
+def test_code_that_is_edited_during_the_block_makes_nothing(module):
+    assert caught(comity.WriteRefused, module.work, lambda: edit(module)).codes == ["context_drifted"]
+    assert not Path("data/own/edited.parquet").exists()
+
+
+@pytest.mark.parametrize("namespace", [{}, {"In": [""]}, {"__file__": "<stdin>"}])
+def test_an_approval_counts_only_for_the_same_code_without_a_file(namespace):
+    def intent(days):
+        cell = f"with comity.step(outputs=['own/approved'], wait_max_s=0.05): days = {days}"
+        given = {"comity": comity, **namespace} | ({"In": ["", cell]} if "In" in namespace else {})
+        return caught(comity.StepDeferred, exec, cell, given).intent
+
+    assert intent(1) == intent(1) != intent(2)
+
+
+# Wrong options
+
+
+def inside(work, **options):
+    with comity.step(**{"inputs": ["patients"], "outputs": ["released"], **options}) as step:
+        work(step)
+    return step
+
+
+def test_wrong_options_say_what_is_wrong():
+    asset, one_file = comity.Asset, {"file": "out.csv"}
+    wrong = [
+        ("needs inputs or outputs", comity.step),
+        ("is a list", lambda: comity.step(inputs={"patients": "p.csv"})),
+        ("twice", lambda: comity.step(outputs=["released", asset("released")])),
+        ("no text", lambda: comity.step(outputs=[Path("released")])),
+        ("wait_max_s", lambda: make("released", wait_max_s=-1)),
+        ("not both", lambda: make("released", credential="a", ticket="b")),
+        ("s3:", lambda: make("released", store="s3://bucket/data")),
+        ("not a directory", lambda: make("released", code_root="absent")),
+        ("no text", lambda: make("released", purpose=["study"])),
+        ("several places", lambda: asset("released", file="a.csv", store="data")),
+        ("needs load", lambda: asset("released", save=print)),
+        ("needs save", lambda: make(asset("released", load=patients))),
+        (r"\.parquet or \.csv", lambda: asset("released", file="a.xlsx")),
+        ("is a list", lambda: asset("released", columns="days")),
+        ("is a list", lambda: asset("released", sources={"initial": "name"})),
+        ("one file", lambda: inside(id, outputs=[asset("out/a", **one_file), asset("out/b", **one_file)])),
+        ("add it to inputs", lambda: inside(lambda step: step.read("released"))),
+        ("add it to outputs", lambda: inside(lambda step: step.write("patients", patients()))),
+        ("class of tables", lambda: inside(lambda step: step.read("patients", dict))),
+        ("has ended", lambda: inside(id).read("patients")),
+    ]
+    for words, work in wrong:
+        with pytest.raises(comity.ConfigError, match=words):
+            work()
+
+
+@pytest.mark.parametrize("value", [None, [1]])
+def test_only_tables_are_written(value):
+    refused = caught(comity.WriteRefused, inside, lambda step: step.write("released", value))
+    assert refused.codes == ["not_a_table"]
+    assert "IO manager" not in str(refused)
+    assert "return" not in str(refused)

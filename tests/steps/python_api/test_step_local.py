@@ -1,0 +1,105 @@
+"""`comity.step` under a developer's local node. `tests/test_packaging.py` types the page's example there."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import dagster as dg
+import pandas as pd
+import polars as pl
+import pytest
+
+import comity
+from comity.dagster_bridge import govern
+from comity.node.client.local_node import local_node_for
+from command_line import comity as command
+from houses import short_folder
+from local_nodes import processes
+from scripted import NAMES, NO_NAMES, POLICY, copy, files, make, patients
+from studies import BASE
+
+pytestmark = [
+    pytest.mark.xdist_group("step_local"),
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
+]
+
+
+@pytest.fixture(scope="module")
+def project():
+    """A project with rules. Its local node ends with the tests."""
+    with short_folder() as place, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("COMITY_LOCAL", "1")
+        patch.setenv("XDG_STATE_HOME", str(place / "state"))
+        (place / "project/comity").mkdir(parents=True)
+        (place / "project/comity/policy.toml").write_text(POLICY)
+        (place / "project/comity/policy.cedar").write_text(BASE + NO_NAMES)
+        patch.chdir(place / "project")
+        yield place / "project"
+        for pid in processes(place):
+            os.kill(pid, signal.SIGKILL)
+
+
+@pytest.fixture
+def here(project):
+    make("patients", code_root=project)
+    return {"code_root": project}
+
+
+def test_results_stay_in_the_folder_of_the_node_whichever_place_is_named(project, here):
+    held, saved = files(), []
+    places = [{}, {"store": "study.duckdb"}, {"file": "out.csv"}, {"load": patients, "save": saved.append}]
+    for place in places:
+        asset = comity.Asset("released", **place)
+        assert copy("patients", asset, **here).versions[0].columns_withheld == ("name",)
+        assert copy(asset, "own/next", **here).versions[0].columns == ("days",)
+    make("free", **here)
+    assert (files(), saved) == (held, [])
+    assert NAMES[0].encode() not in (local_node_for(project).data / "released").read_bytes()
+
+
+def test_a_written_file_and_a_query_are_taken_as_in_production(here, tmp_path):
+    patients().to_csv(tmp_path / "written.csv", index=False)
+    for table in (comity.WrittenFile(tmp_path / "written.csv"), pl.from_pandas(patients()).lazy()):
+        assert make("own/taken", table, **here).versions[0].rows == 3
+        assert copy("own/taken", "own/next", **here).versions[0].rows == 3
+
+
+def test_an_input_that_was_not_made_there_is_read_from_its_place(project, here, tmp_path, caplog):
+    patients().to_parquet(tmp_path / "real.parquet")
+    assert copy(comity.Asset("own/real", file=tmp_path / "real.parquet"), "own/next", **here).versions
+    assert "read unverified" in caplog.text
+    with pytest.raises(comity.InputMissing, match="comity/samples"):
+        copy("south.example/released", "own/next", **here)
+    (project / "comity/samples/south.example").mkdir(parents=True)
+    (project / "comity/samples/south.example/released.csv").write_text("days\n1\n")
+    assert copy("south.example/released", "own/next", **here).versions[0].rows == 1
+
+
+def test_a_tampered_result_is_not_unpickled(project, here):
+    (local_node_for(project).data / "patients").write_bytes(b"no pickle")
+    with pytest.raises(comity.ReadRefused):
+        copy("patients", "released", **here)
+
+
+@pytest.mark.parametrize("partition", ["", "a"])
+def test_a_script_and_dagster_share_results_and_a_lineage(project, here, partition):
+    parts = {"partitions_def": dg.StaticPartitionsDefinition(["a"])} if partition else {}
+    first, second = f"first{partition}", f"second{partition}"
+
+    @dg.asset(key=["own", first], **parts)
+    def never_run() -> pd.DataFrame:
+        raise NotImplementedError
+
+    @dg.asset(key=["own", second], ins={"table": dg.AssetIn(never_run.key)}, **parts)
+    def passed_on(table: pd.DataFrame) -> pd.DataFrame:
+        return table
+
+    copy("patients", comity.Asset(f"own/{first}", partition=partition), **here)
+    governed = govern(dg.Definitions(assets=[never_run, passed_on]), **here)
+    job = governed.resolve_implicit_global_asset_job_def()
+    assert job.execute_in_process(asset_selection=[passed_on.key], partition_key=partition or None).success
+    step = copy(comity.Asset(f"own/{second}", partition=partition), "released", **here)
+    assert step.versions[0].columns_withheld == ("name",)
+    shown = command("lineage", "show", "released", "--home", local_node_for(project).home, "--json").json
+    assert len(shown["actuations"]) == 4

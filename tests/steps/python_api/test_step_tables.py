@@ -1,0 +1,286 @@
+"""The tables of `comity.step`: their kinds and places, and that Dagster's steps share them."""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import dagster as dg
+import duckdb
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pytest
+
+import comity
+from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
+from scripted import NAMES, copy, files, make, patients
+
+pytestmark = [
+    pytest.mark.xdist_group("step_tables"),
+    pytest.mark.usefixtures("clinic"),
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning"),
+]
+KINDS = [pd.DataFrame, pl.DataFrame, pl.LazyFrame, pa.Table, pa.RecordBatchReader, duckdb.DuckDBPyRelation]
+PLACES = ["files", "csv", "duckdb", "file", "saved"]
+DAYS = {"days": [3, 0, 8]}
+
+
+def placed(name, place, **options):
+    """An asset in a place of some kind."""
+    saved = []
+    places = {
+        "files": {},
+        "csv": {"store": comity.Files("data", format="csv")},
+        "duckdb": {"store": "study.duckdb"},
+        "file": {"file": f"export/{name}.csv"},
+        "saved": {"load": lambda: saved[-1], "save": saved.append},
+    }
+    return comity.Asset(name, **places[place], **options)
+
+
+def read(asset, kind=pd.DataFrame):
+    with comity.step(inputs=[asset]) as step:
+        return step.read(getattr(asset, "name", asset), kind)
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_each_kind_of_table_is_read_restricted_and_read_back(place, thorough):
+    asset = placed("released", place)
+    for kind in KINDS if place in ("files", "saved") or thorough else KINDS[1::4]:
+        with comity.step(inputs=["patients"], outputs=[asset]) as step:
+            table = step.read("patients", kind)
+            assert isinstance(table, kind)
+            step.write("released", table)
+        assert step.versions[0].columns_withheld == ("name",)
+        assert read(asset).to_dict("list") == DAYS
+    assert not any(NAMES[0].encode() in data for name, data in files().items() if "patients" not in name)
+
+
+@pytest.mark.parametrize("name", ["released", "free"])
+@pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
+def test_a_written_file_is_taken_when_it_is_written(place, name):
+    asset, scratch = placed(name, place), Path("scratch.parquet")
+    with comity.step(outputs=[asset]) as step:
+        pd.DataFrame(DAYS).to_parquet(scratch)
+        step.write(name, comity.WrittenFile(scratch))
+        scratch.unlink()
+    assert read(asset).to_dict("list") == DAYS
+
+
+@pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
+def test_a_written_file_brings_no_withheld_column_along(place):
+    def work():
+        with comity.step(inputs=["patients"], outputs=[asset]) as step:
+            step.read("patients").to_parquet("patients_again.parquet")
+            step.write("released", comity.WrittenFile("patients_again.parquet"))
+
+    asset = placed("released", place)
+    if place == "files":
+        with pytest.raises(comity.WriteRefused, match="name"):
+            work()
+    else:
+        work()
+        assert read(asset).to_dict("list") == DAYS
+    assert not any(NAMES[0].encode() in data for name, data in files().items() if "patients" not in name)
+
+
+@pytest.mark.parametrize("name", ["own/counts", "free"])
+@pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
+def test_a_table_that_is_changed_after_write_is_stored_as_it_was_written(place, name):
+    asset, table = placed(name, place), pd.DataFrame({"days": [5, 6, 7]})
+    with comity.step(outputs=[asset]) as step:
+        step.write(name, table)
+        table.loc[0, "days"] = 1
+    assert read(asset).to_dict("list") == {"days": [5, 6, 7]}
+
+
+@pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
+def test_neither_an_index_nor_attributes_bring_a_withheld_column_along(place):
+    asset = placed("released", place)
+    with comity.step(inputs=["patients"], outputs=[asset]) as step:
+        table = step.read("patients")
+        for index in (table.set_index("name"), table.set_index("name").rename_axis(None)):
+            with pytest.raises(comity.WriteRefused, match="index"):
+                step.write("released", index)
+        table.attrs["names"] = NAMES
+        step.write("released", table)
+    assert not (asset.load() if asset.load else read(asset)).attrs
+    assert not any(NAMES[0].encode() in data for name, data in files().items() if "patients" not in name)
+
+
+def test_rows_that_the_permit_leaves_out_are_counted():
+    for place in ("files", "saved"):
+        (version,) = make(placed("own/counts", place), pd.DataFrame({"days": [5, 1, 7]})).versions
+        assert (version.rows, version.rows_withheld) == (2, 1)
+
+
+# Declarations
+
+
+@pytest.mark.parametrize("place", ["files", "saved"])
+def test_declarations_decide_which_columns_stay(place):
+    def kept(**declared):
+        with comity.step(inputs=["patients"], outputs=[placed("out/declared", place, **declared)]) as step:
+            table = step.read("patients")
+            step.write("out/declared", table.assign(initial=table["name"].str[0], score=1))
+        return step.versions[0].columns
+
+    assert kept() == ("days", "initial", "score")
+    assert kept(sources={"initial": ["name"]}) == ("days", "score")
+    assert kept(classes={"score": "identifier"}) == ("days", "initial")
+    assert kept(columns=["name", "score"]) == ("score",)
+
+
+@pytest.mark.parametrize("place", ["files", "saved"])
+def test_a_decision_about_a_subject_is_found(clinic, place):
+    make(placed(f"own/triage_{place}", place, subject="name"))
+    said = clinic.node.says("why", "--subject", NAMES[0], f"own/triage_{place}")
+    assert "about this subject in 1" in said
+
+
+# A store of the caller
+
+
+@pytest.fixture
+def warehouse():
+    with closing(sqlite3.connect(":memory:")) as database:
+        yield database
+
+
+def in_sql(name, database, mode, spelled=str):
+    return comity.Asset(
+        name,
+        load=lambda: pd.read_sql("SELECT * FROM t", database).rename(columns=spelled),
+        save=lambda table: table.to_sql("t", database, if_exists=mode, index=False),
+    )
+
+
+def test_a_store_that_appends_is_recorded_with_all_rows(warehouse):
+    asset = in_sql("out/appended", warehouse, "append")
+    assert [copy("patients", asset).versions[0].rows for _ in range(2)] == [3, 6]
+    assert len(read(asset)) == 6
+    warehouse.execute("UPDATE t SET days = 1")
+    with pytest.raises(comity.ReadRefused):
+        read(asset)
+
+
+@pytest.mark.parametrize("spelled", [str, str.upper])
+def test_older_rows_with_a_withheld_column_get_no_record(warehouse, spelled):
+    asset = in_sql("out/older", warehouse, "append", spelled)
+    patients().to_sql("t", warehouse, index=False)
+    with pytest.raises(comity.WriteRefused, match="may be stored, and is not recorded"):
+        copy("patients", asset)
+    with pytest.raises(comity.StepError):
+        read(asset)
+
+
+def test_names_in_capitals_keep_their_classes(warehouse):
+    asset = in_sql("own/capitals", warehouse, "replace", str.upper)
+    copy("patients", asset)
+    assert copy(asset, "released").versions[0].columns == ("DAYS",)
+    assert copy("patients", in_sql("released", warehouse, "replace", str.upper)).versions[0].rows == 3
+
+
+@pytest.mark.parametrize("columns", [None, ["name", "days"]])
+def test_older_rows_keep_the_classes_of_their_columns(warehouse, columns):
+    asset = replace(in_sql(f"own/grown_{bool(columns):d}", warehouse, "append"), columns=columns)
+    copy("patients", asset)
+    make(asset, pd.DataFrame(DAYS))
+    assert copy(asset, "released").versions[0].columns == ("days",)
+
+
+def test_a_query_that_load_returns_is_executed_once():
+    """Otherwise the block could get other rows than were verified."""
+    runs = []
+
+    def counted(days: int) -> int:
+        runs.append(days)
+        return days
+
+    with duckdb.connect() as database:
+        database.create_function("counted", counted, side_effects=True)
+        asset = comity.Asset("own/query", load=lambda: database.sql("SELECT counted(3) AS days"), save=id)
+        make(asset, pd.DataFrame({"days": [3]}))
+        runs.clear()
+        read(asset)
+    assert runs == [3]
+
+
+# With Dagster
+
+
+def by_dagster(manager, source, name, partition=None):
+    """Have a step of Dagster pass on all of its input."""
+    parts = {"partitions_def": dg.StaticPartitionsDefinition(["a", "b"])} if partition else {}
+
+    @dg.asset(key=name.split("/"), ins={"table": dg.AssetIn(dg.AssetKey(source.split("/")))}, **parts)
+    def passed_on(table: pd.DataFrame) -> pd.DataFrame:
+        return table
+
+    assets = [passed_on, dg.AssetSpec(source.split("/"), **parts)]
+    governed = govern(dg.Definitions(assets=assets, resources={"io_manager": manager}))
+    assert dg.materialize(governed.assets, resources=governed.resources, partition_key=partition).success
+
+
+def managers():
+    return {
+        "data": GovernedFilesIOManager(base="data"),
+        "study.duckdb": GovernedDuckDBIOManager(database="study.duckdb"),
+    }
+
+
+@pytest.mark.parametrize("partition", ["", "a"])
+@pytest.mark.parametrize("store", ["data", "study.duckdb"])
+def test_a_script_and_dagster_share_a_store_and_a_lineage(clinic, store, partition):
+    first, second, third = (f"{name}_{partition}" for name in ("own/first", "own/second", "out/third"))
+    copy(comity.Asset("patients", store="data"), comity.Asset(first, partition=partition), store=store)
+    by_dagster(managers()[store], first, second, partition or None)
+    step = copy(comity.Asset(second, partition=partition), third, store=store)
+    assert step.versions[0].columns_withheld == ("name",)
+    lineage = clinic.node.reader().lineage(third)["actuations"]
+    assert {each["asset"].partition("/")[2] for each in lineage} == {"patients", first, second, third}
+
+
+OF_THE_RUN = re.compile(
+    r"\.(actuation|ask|decision|intent|permit|previous|record|vote|generations?|run|job|orchestrator|code|code_files"
+    r"|code\.digest|intent\.digest|at|\w+_at|expires|time|until|\w+_ms)(\.\d+)?$"
+)
+"""Fields that name the ids of records, times, the code or the orchestrator."""
+
+
+def fields(value, path=""):
+    """The values in a document, by their paths."""
+    if not isinstance(value, (dict, list)):
+        return {} if OF_THE_RUN.search(path) else {path: value}
+    parts = value.items() if isinstance(value, dict) else enumerate(value)
+    return {name: leaf for key, part in parts for name, leaf in fields(part, f"{path}.{key}").items()}
+
+
+@pytest.mark.parametrize("store", ["data", "study.duckdb"])
+def test_the_records_are_those_of_dagster(clinic, store):
+    def recorded():
+        version = clinic.node.version("released")
+        return fields([version, clinic.node.comity("why", version["intent"])["intents"]])
+
+    make("patients", store=store)
+    copy("patients", "released", store=store)
+    ours = recorded()
+    by_dagster(managers()[store], "patients", "released")
+    assert recorded() == ours
+    assert {".0.digest", ".0.columns_withheld.0", ".1.0.intent.evidence.0.tier"} <= ours.keys()
+
+
+def test_partitions_are_written_one_by_one_and_read_as_one_table():
+    parts = [comity.Asset("own/parted", partition=key) for key in ("a", "b")]
+    with comity.step(outputs=parts) as step:
+        with pytest.raises(comity.ConfigError, match="partition="):
+            step.write("own/parted", patients())
+        step.write("own/parted", patients().head(1), partition="a")
+        step.write("own/parted", patients().tail(2), partition="b")
+    with comity.step(inputs=parts) as step:
+        assert step.read("own/parted").equals(patients())
+        assert step.read("own/parted", partition="b", columns=["days"]).to_dict("list") == {"days": [0, 8]}
