@@ -31,12 +31,13 @@ NOT_NEEDED = (
     "comity.steps.storage.exchange.partner_copies",
 )
 DEFINITIONS = """\
-import atexit, json, sys
+import atexit, json, os, sys
 
 import dagster as dg
 import pandas as pd
 
 from comity.dagster_bridge import govern
+from comity.steps.evidence.measurement import module_files
 
 opened = []
 sys.addaudithook(lambda event, given: opened.append(str(given[0])) if event == "open" else None)
@@ -45,7 +46,8 @@ sys.addaudithook(lambda event, given: opened.append(str(given[0])) if event == "
 def report():
     with open("report.json", "w") as file:
         records = [path for path in opened if path.endswith("RECORD")]
-        json.dump({"modules": list(sys.modules), "records": records}, file)
+        touched_ns = max(os.stat(path).st_ctime_ns for path in module_files() if os.path.exists(path))
+        json.dump({"modules": list(sys.modules), "records": records, "touched_ns": touched_ns}, file)
 
 
 @dg.asset(key=["plain", "table"])
@@ -87,4 +89,5 @@ async def test_the_process_of_a_step_loads_little(place: Path) -> None:
     assert "comity.dagster_bridge.gate.stored_table" in report["modules"], "the step was governed"
     assert [name for name in NOT_NEEDED if name in report["modules"]] == []
     assert sum(name.startswith("comity.") for name in report["modules"]) <= MODULES_MAX
-    assert report["records"] == []
+    # An installer of another test may link to the files of this environment. The step then rightly measures again.
+    assert report["records"] == [] or report["touched_ns"] > (project / "definitions.py").stat().st_ctime_ns
