@@ -204,7 +204,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
     def _goes_first(self, run: dg.DagsterRun) -> str:
         """The released run with the same intents that has not ended, if there is one: a permit is for one run."""
         intents = run.tags.get(INTENT)
-        others = oldest_runs(self._instance, OPEN, {INTENT: intents}, EQUAL_RUNS_MAX) if intents else []
+        others = oldest_runs(self._instance, OPEN, {INTENT: intents}, EQUAL_RUNS_MAX) if intents else ()
         going = (
             each.run_id
             for each in others

@@ -37,7 +37,7 @@ class ProjectSource:
         keys = self._graph.get_all_asset_keys()
         self._keys = {asset_spelled(asset_name(key, self._graph.get(key).metadata)): key for key in keys}
         options = options_of(definitions)
-        self._places = options.data if options is not None else {}
+        self._places = options.data if options is not None else dict[str, DataPlace]()
         self._open = contextlib.ExitStack()
         self._loader: Any = None
         self._first: dict[dg.AssetKey, tuple[dg.IOManager, dg.InputContext]] = {}

@@ -17,7 +17,7 @@ from itertools import count, pairwise
 from typing import Any, Final, TypeAlias
 
 from comity.node.client import PermittedOutput
-from comity.steps.agent_queries.sql_types import RESULT_TYPES, literal, nested_type, quoted, selection_file
+from comity.steps.agent_queries.sql_types import RESULT_TYPES, nested_type, selection_file
 from comity.steps.tables.arrow import Table, arrow_table, inner_fields, pa, pc, pd, shows_no_value
 from comity.steps.tables.batches import Batches
 from comity.steps.tables.data_frames import PANDAS, of_pandas
@@ -28,7 +28,9 @@ from comity.steps.tables.duckdb_types import (
     OPAQUE,
     WHOLE,
     Marks,
+    literal,
     marks_in,
+    quoted,
     with_marks,
 )
 from comity.steps.tables.formats import unwritable

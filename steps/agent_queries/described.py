@@ -13,8 +13,9 @@ from comity.node.client.runner_forms import Described
 from comity.protocol.identifiers import PRODUCTION
 from comity.steps.agent_queries.column_types import ColumnTypes
 from comity.steps.agent_queries.sources import Source, Wanted
-from comity.steps.agent_queries.sql_types import literal, selection, type_shown
+from comity.steps.agent_queries.sql_types import selection, type_shown
 from comity.steps.tables.arrow import pa
+from comity.steps.tables.duckdb_types import literal
 from comity.steps.tables.parquet_batches import ParquetTable, reader_of, write_parquet
 
 ROWS_SEEN: Final = 1_000

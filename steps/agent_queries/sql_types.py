@@ -17,8 +17,10 @@ from comity.steps.tables.duckdb_types import (
     WHOLE,
     children_of,
     leaves_of,
+    literal,
     mark_of,
     marks_of,
+    quoted,
 )
 
 RESULT_TYPES: Final = "comity.result_types"
@@ -26,14 +28,6 @@ RESULT_TYPES: Final = "comity.result_types"
 _ARRAY: Final = re.compile(r"\[\d+\]")
 """An array becomes a list. Arrow cannot read the missing arrays in a file of DuckDB."""
 _CATEGORIES: Final = re.compile(r"ENUM\('(?:[^']|'')*+'(?:, '(?:[^']|'')*+')*+\)")
-
-
-def quoted(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
-
-
-def literal(text: object) -> str:
-    return "'" + str(text).replace("'", "''") + "'"
 
 
 def selection_file(files: Sequence[str]) -> Path:

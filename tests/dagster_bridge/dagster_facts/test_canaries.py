@@ -261,7 +261,7 @@ def test_a_name_that_is_gone_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_each_run_that_may_still_write_is_open() -> None:
     """Also in a status that the installed Dagster has and the oldest supported one has not."""
-    assert set(instance._OPEN) == {*NOT_FINISHED_STATUSES} - {*instance._OUTSIDE}
+    assert set(instance.OPEN) == {*NOT_FINISHED_STATUSES} - {*instance._OUTSIDE}
 
 
 def test_every_context_reports_events_through_one_method(monkeypatch: pytest.MonkeyPatch) -> None:

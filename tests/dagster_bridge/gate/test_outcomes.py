@@ -19,16 +19,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.course.asking import not_permitted
 from comity.steps.evidence.measurement import measure_code
 from dagster_runs import failure, materialized
-from fake_node import (
-    FakeNode,
-    Refusal,
-    deferred,
-    execute,
-    fake_home,
-    intent_of,
-    refused,
-    restricted,
-)
+from fake_node import FakeNode, Refusal, deferred, execute, fake_home, intent_of, refused, restricted
 
 # What these tests make are numbers, which no IO manager binds to lineage.
 materialize = functools.partial(dagster_runs.materialize, unbound_writes="allow")
@@ -273,16 +264,14 @@ def test_a_restriction_that_nothing_here_can_hold_to_is_refused_before_the_work(
     assert ran == []
 
 
-def test_definitions_are_governed_once_and_by_one_node(
-    node: FakeNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    made = asset()
+def test_definitions_are_governed_once_and_by_one_node(node: FakeNode, tmp_path: Path) -> None:
+    made, ticket = asset(), tmp_path / "ticket"
     defs = dg.Definitions(assets=[made])
     for _ in range(2):
-        assert govern(defs, home=node.home, ticket="ticket", unbound_writes="allow") is defs
+        assert govern(defs, home=node.home, ticket=ticket, unbound_writes="allow") is defs
     with fake_home() as other, pytest.raises(ConfigError, match="governed already"):
-        govern(defs, home=other, ticket="ticket", unbound_writes="allow")
-    monkeypatch.setattr("comity.steps.node_access.requester._ticket_bytes", lambda path: b"signed")
+        govern(defs, home=other, ticket=ticket, unbound_writes="allow")
+    ticket.write_bytes(b"signed")
     node.otherwise = execute
     assert dg.materialize([made]).success
     assert len(node.steps) == 1

@@ -25,6 +25,7 @@ from comity.node.home.home import Home
 from comity.node.home.worker_certificates import trusted_by_workers
 from comity.node.signing.credentials import Wish, issued
 from comity.protocol.errors import ConfigError
+from comity.steps.node_access import governed_assets
 from comity_process import PIPE, ComityProcess
 from cutting_proxy import CuttingProxy
 from dagster_runs import failure, materialized
@@ -106,7 +107,8 @@ def test_a_worker_says_that_it_waits_for_the_node_and_waits_only_once(
     ca = trusted_by_workers(home, read_config(home.config), int(time.time()))
     set_variables(monkeypatch, f"https://127.0.0.1:{free_ports(1)[0]}", "etl.token", ca)
     asked: list[object] = []
-    monkeypatch.setattr(gate, "read_governed_assets", asked.append)
+    for module in (gate, governed_assets):
+        monkeypatch.setattr(module, "read_governed_assets", asked.append)
     patients = dg.asset(name="patients")(lung)
     govern(dg.Definitions([patients]), purpose="survival_study", wait_max_s=0.2)
     text, _ = failure(dg.materialize([patients], raise_on_error=False), "patients")

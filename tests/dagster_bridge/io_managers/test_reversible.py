@@ -12,7 +12,7 @@ import pytest
 
 from api_calls import solo, step, submit, submit_record
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.dagster_bridge.dagster_facts.asset_facts import MadeAsset, outputs_made
+from comity.dagster_bridge.dagster_facts.asset_facts import outputs_made
 from comity.dagster_bridge.dagster_facts.gate_facts import GateFacts, SeveralGatesError, announce, gate_facts
 from comity.dagster_bridge.dagster_facts.stores import NO_STORES, stores_of, warn_of_misspelled
 from comity.node.client import ContextForm, OutputForm
@@ -111,13 +111,15 @@ def test_gates_that_differ_only_in_their_assets_are_one() -> None:
 
 @pytest.mark.parametrize("said", [True, False, dg.MetadataValue.bool(True), "yes", 1, None])
 def test_an_effect_outside_is_declared_in_so_many_words(said: object) -> None:
-    made = [MadeAsset("letters", {"comity/external_effect": said}, partitioned=False, reads=None)]
+    letters = dg.AssetSpec("letters", metadata={"comity/external_effect": said})
+    graph = dg.Definitions(assets=[letters]).resolve_asset_graph()
+    outputs = outputs_made("step letters", graph, [letters.key], (), NO_STORES, ())
     declared = said.value if isinstance(said, dg.BoolMetadataValue) else said
     if not isinstance(declared, bool):
         with pytest.raises(ConfigError, match="comity/external_effect of letters"):
-            list(outputs_made(made, (), NO_STORES))
+            list(outputs)
         return
-    (output,) = outputs_made(made, (), NO_STORES)
+    (output,) = outputs
     assert output.external_effect is declared
 
 
