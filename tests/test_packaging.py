@@ -209,6 +209,10 @@ purpose = "research"
 inputs.released = { asset = "released", file = "data/released.parquet" }
 outputs.again = { asset = "released", file = "data/again.parquet", format = "parquet", partition = "again" }
 """
+AGAIN = """
+import os, shutil
+shutil.copy(os.environ["COMITY_INPUT_RELEASED"], os.environ["COMITY_OUTPUT_AGAIN"])
+"""
 
 
 def test_the_example_runs_without_dagster_under_a_local_node_and_in_production(terminal: Terminal) -> None:
@@ -226,9 +230,8 @@ def test_the_example_runs_without_dagster_under_a_local_node_and_in_production(t
     terminal.type("comity node start")
     assert "restrict ('name',)" in terminal.type("python study.py")
     (terminal.folder / "again.toml").write_text(INTENT)
-    terminal.type(
-        """comity exec --intent again.toml -- sh -c 'cp "$COMITY_INPUT_RELEASED" "$COMITY_OUTPUT_AGAIN"'"""
-    )
+    (terminal.folder / "again.py").write_text(AGAIN)
+    terminal.type("comity exec --intent again.toml -- python again.py")
     assert (terminal.folder / "data/again.parquet").exists()
     program = "import comity; comity.step(outputs=['patients'], store='study.duckdb').__enter__()"
     assert "comity[tables,duckdb]" in terminal.type(f'python -c "{program}"', status=1)
