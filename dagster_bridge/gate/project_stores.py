@@ -38,13 +38,14 @@ from comity.dagster_bridge.gate.failures import Metadata, as_failures
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import CONTENT, NOT_BOUND, GovernedStep
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, manager_of
+from comity.dagster_bridge.gate.stored_table import stored_content, value_to_store
 from comity.dagster_bridge.gate.subject_columns import require_no_subjects, say_not_indexed, subjects_of
 from comity.dagster_bridge.gate.watched_results import RESERVED
 from comity.dagster_bridge.gate.withheld_metadata import bare_output
 from comity.dagster_bridge.gate.written import say_left_out, written_metadata
 from comity.steps.course.errors import ReadRefused, WriteRefused
 from comity.steps.permits.obligations import NOT_ENFORCEABLE
-from comity.steps.project_stores.enforceable import Held
+from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput, data_at, declared_content
 from comity.steps.storage.loaded_content import UNBOUND, with_older_rows
 from comity.steps.storage.port import Measured, Slot, WrittenFile
@@ -53,7 +54,6 @@ from comity.steps.tables.formats import UnhashableError, UnwritableError
 if TYPE_CHECKING:
     from comity.node.client.subject_index import Subjects
     from comity.steps.permits.restriction import Restricted
-    from comity.steps.project_stores.stored_table import Given
 
 
 class ProjectStores:
@@ -166,7 +166,6 @@ class ProjectStores:
             if held is not None and held.must_see:
                 _require_placed_beside(held, output.value)
             return output
-        from comity.dagster_bridge.gate.stored_table import value_to_store
 
         name, at = name_in(context, key), (context.run_id, context.step.key)
         step.require_apart(name, f"its IO manager ({type(manager).__name__})")
@@ -286,15 +285,13 @@ def _content(
     place, partition = held.place, held.permitted.partition
     if given is None and (place is None or not held.permitted.columns):
         return declared_content(place, partition)[0] if place is not None else UNBOUND
-    from comity.dagster_bridge.gate.stored_table import stored_content
-    from comity.steps.project_stores.stored_table import Given, placed_content, require_placed
+    if place is not None and (given is None or held.must_see):
+        from comity.steps.project_stores.stored_table import placed_content, require_placed
 
-    if place is not None and given is None:
-        return placed_content(place, held, Given(), must_see=held.must_see)
-    given = given or Given()
-    if place is not None and held.must_see:
+        if given is None:
+            return placed_content(place, held, Given(), must_see=held.must_see)
         require_placed(held, given, must_see=held.needs_place(type(value)))
-    found = stored_content(manager, context, value, held, given)
+    found = stored_content(manager, context, value, held, given or Given())
     if found is UNBOUND:
         raise UnhashableError(f"a {type(value).__name__} only leads to its data, or has no lasting form")
     return found
@@ -321,7 +318,7 @@ def _require_placed_beside(held: Held, value: object) -> None:
     if Path(f"{path}.comity").exists():
         # The place is the IO manager's own file, which still has the version before.
         return
-    from comity.steps.project_stores.stored_table import Given, require_placed
+    from comity.steps.project_stores.stored_table import require_placed
 
     try:
         require_placed(held, Given(), must_see=False)

@@ -1,13 +1,13 @@
 """The value that an IO manager of the project gets, and the table that it has stored afterwards.
 
-Importing this module imports pandas and pyarrow.
+A value of Python's own types, under a permit without limits, needs neither pandas nor pyarrow.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import dagster as dg
 
@@ -23,14 +23,14 @@ from comity.dagster_bridge.dagster_facts.project_managers import (
 from comity.dagster_bridge.gate.output_stores import kept_by
 from comity.node.client import PermittedOutput
 from comity.steps.permits.obligations import NOT_ENFORCEABLE, limits
-from comity.steps.project_stores.enforceable import Held
+from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import UNREAD, KeptTable, shaped
-from comity.steps.project_stores.stored_table import Given, narrowed, within_permit
 from comity.steps.storage.loaded_content import UNBOUND
 from comity.steps.storage.port import Measured
-from comity.steps.tables.arrow import is_table
-from comity.steps.tables.formats import UnwritableError, unwritable
-from comity.steps.tables.seen_tables import Seen, seen_at, seen_in
+from comity.steps.tables.formats import UnwritableError, is_table, unwritable
+
+if TYPE_CHECKING:
+    from comity.steps.tables.seen_tables import Seen
 
 
 def value_to_store(
@@ -41,11 +41,16 @@ def value_to_store(
     held: Held,
 ) -> tuple[Any, Given]:
     """As `narrowed`, for an IO manager."""
+    value, had_data = output.value, has_files(manager, context, output)
+    if value.__class__.__module__ == "builtins" and not (limits(held.permitted) or held.must_see):
+        is_list = value.__class__ is list
+        return value, Given(rows=len(value) if is_list else 0, had_data=had_data, is_counted=is_list)
+    from comity.steps.project_stores.stored_table import narrowed
 
     def kept(withheld: Sequence[str]) -> KeptTable | None:
         return table_kept(manager, context, output, withheld) if withheld or is_database(manager) else None
 
-    return narrowed(output.value, permitted, held, kept, had_data=has_files(manager, context, output))
+    return narrowed(value, permitted, held, kept, had_data=had_data)
 
 
 def stored_content(
@@ -71,6 +76,9 @@ def stored_content(
         not limits(held.permitted) and (is_new or loaded is not UNREAD or not is_table(value))
     ):
         return found
+    from comity.steps.project_stores.stored_table import within_permit
+    from comity.steps.tables.seen_tables import seen_in
+
     if loaded is not UNREAD or paths is None or replaces_whole(manager):
         seen, why = seen_in(value if loaded is UNREAD else loaded), _loads(loaded)
     else:
@@ -89,6 +97,8 @@ def stored_content(
 
 def _in_files(manager: Any, loading: dg.InputContext, path: Any) -> tuple[Seen | None, str]:
     """The table in the files of an IO manager, or why there is none. That is empty if the IO manager only writes."""
+    from comity.steps.tables.seen_tables import seen_at, seen_in
+
     # A reader of a folder may take the columns of the first file for those of all.
     if (seen := seen_at(path, csv=False)) is not None:
         return seen, ""

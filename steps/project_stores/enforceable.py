@@ -7,19 +7,43 @@ a look, too, if a class would end by them.
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import PurePath
 from types import NoneType
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from comity.node.client import PermittedOutput, StepAnswer
 from comity.steps.permits.names import any_case
 from comity.steps.permits.obligations import NAMED_MAX, withholds
 from comity.steps.project_stores.kept_content import DATA, DataPlace
 
+if TYPE_CHECKING:
+    from comity.steps.permits.restriction import Restricted
+
 NO_ROWS: Final = (NoneType, int, float, str, bytes, PurePath)
 """Classes of values that only tell of data which the function has stored by itself."""
+
+
+@dataclass(frozen=True, slots=True)
+class Given:
+    """A description of the value that an IO manager of the project got.
+
+    Attributes:
+        restricted: what was taken out, without the table.
+        names: the columns; None if the value has none.
+        rows: the number of rows; 0 if they are not computed yet.
+        had_data: whether the store is known to have held data of the output before.
+        distinct: by column of an obligation, the number of its values. A store may merge rows that have one key.
+        is_counted: whether the value is a table, and `rows` is the number of its rows.
+    """
+
+    restricted: Restricted | None = None
+    names: Sequence[str] | None = None
+    rows: int = 0
+    had_data: bool = False
+    distinct: Mapping[str, int] = field(default_factory=dict[str, int])
+    is_counted: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from comity.protocol.encoding import pack
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.loaded_content import UNBOUND
 from comity.steps.storage.port import Found, Measured
-from comity.steps.tables.formats import FORMATS, is_spark, unwritable
+from comity.steps.tables.formats import FORMATS, is_spark, is_table, unwritable
 from comity.steps.tables.open_file import AnyPath, files_below
 
 if TYPE_CHECKING:
@@ -91,8 +91,6 @@ def leads_elsewhere(value: object) -> bool:
 
     Such values have methods that fetch the data. Their pickled form holds the way to the data, and not the data.
     """
-    from comity.steps.tables.arrow import is_table
-
     pending, seen = [value], dict[int, object]()
     while pending and len(seen) < _PARTS_MAX:
         part: Any = pending.pop()
@@ -138,12 +136,12 @@ def shaped(found: Measured, value: object, restricted: Restricted | None) -> Mea
     Raises:
         UnwritableError: a column has no name.
     """
-    from comity.steps.tables.arrow import column_names, is_table, pd
-
     if not is_table(value) or is_spark(type(value)):
         # A store that pickles keeps a value as it is. Others write the data to which it leads.
         is_kept = restricted is None and (found.media_type == PICKLE or found.bound_by == "value")
         return UNBOUND if is_kept and (names_place(value) or leads_elsewhere(value)) else found
+    from comity.steps.tables.arrow import column_names, pd
+
     table: Any = value
     names = column_names(table)
     if "" in names:

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Iterator, Sequence, Sized
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,9 +22,9 @@ from comity.steps.permits.checking import Result, require_within
 from comity.steps.permits.names import allowed_names, any_case, as_permitted, named
 from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE, limits
 from comity.steps.permits.replacing import meets
-from comity.steps.permits.restriction import Restricted, restricted
+from comity.steps.permits.restriction import restricted
 from comity.steps.permits.same_kind import arranged
-from comity.steps.project_stores.enforceable import Held
+from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import DataPlace, KeptTable, data_at, declared_content
 from comity.steps.storage.loaded_content import UNBOUND
 from comity.steps.storage.port import Measured
@@ -37,27 +37,6 @@ from comity.steps.tables.seen_tables import Seen, columns_in, seen_in
 
 _ROW_NUMBERS: Final = re.compile(r"|index|Unnamed: 0|__index_level_0__")
 """The names under which stores keep the row numbers of pandas."""
-
-
-@dataclass(frozen=True, slots=True)
-class Given:
-    """A description of the value that an IO manager of the project got.
-
-    Attributes:
-        restricted: what was taken out, without the table.
-        names: the columns; None if the value has none.
-        rows: the number of rows; 0 if they are not computed yet.
-        had_data: whether the store is known to have held data of the output before.
-        distinct: by column of an obligation, the number of its values. A store may merge rows that have one key.
-        is_counted: whether the value is a table, and `rows` is the number of its rows.
-    """
-
-    restricted: Restricted | None = None
-    names: Sequence[str] | None = None
-    rows: int = 0
-    had_data: bool = False
-    distinct: Mapping[str, int] = field(default_factory=dict[str, int])
-    is_counted: bool = False
 
 
 def narrowed(

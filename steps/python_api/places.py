@@ -21,9 +21,9 @@ from comity.steps.course.versions import NewVersion
 from comity.steps.node_access.node_place import NodePlace
 from comity.steps.permits.checking import require_within, result_in
 from comity.steps.permits.restriction import Restricted, restricted
-from comity.steps.project_stores.enforceable import Held
+from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import PICKLE, KeptInput, loaded_content
-from comity.steps.project_stores.stored_table import Given, distinct_values, placed_content
+from comity.steps.project_stores.stored_table import distinct_values, placed_content
 from comity.steps.python_api.assets import Asset, StoreOrPath, store_at
 from comity.steps.storage.declared import Declared
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file

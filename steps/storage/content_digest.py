@@ -15,9 +15,9 @@ from decimal import Decimal
 from typing import Any, Final, cast
 
 from comity.steps.storage.port import Measured
-from comity.steps.tables.arrow import Table, is_table, pa, pc, pd
+from comity.steps.tables.arrow import Table, pa, pc, pd
 from comity.steps.tables.digest import np, table_digest
-from comity.steps.tables.formats import UnhashableError
+from comity.steps.tables.formats import UnhashableError, is_table
 from comity.steps.tables.pandas_types import decoded
 
 TABLE_CONTENT: Final = "application/vnd.comity.table-content.v1"

@@ -20,7 +20,7 @@ from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
 from comity.protocol.spelling import column_spelled
 from comity.steps.tables import csv_cells
 from comity.steps.tables.duckdb_types import is_relation, marked_as, require_whole_in_arrow
-from comity.steps.tables.formats import Format, UnwritableError, unwritable
+from comity.steps.tables.formats import Format, UnwritableError, is_table, streams_itself, unwritable
 from comity.steps.tables.pandas_types import (
     ARROW_ERRORS,
     check_index,
@@ -90,11 +90,6 @@ def shows_no_value(function: Callable[_P, _R]) -> Callable[_P, _R]:
     return shielded
 
 
-def is_table(value: object) -> bool:
-    """Whether a value is a table that can be written: pandas' or Arrow's, or one that streams itself."""
-    return isinstance(value, (pd.DataFrame, pa.Table)) or streams_itself(value)
-
-
 def gives_table(value: object) -> bool:
     """Whether a value is a table, or gives one: a query of polars, or a reader of Arrow."""
     return is_table(value) or is_query(value) or is_reader(value)
@@ -109,12 +104,6 @@ def is_query(value: object) -> bool:
     """Whether a value is a `LazyFrame` of polars. polars is asked only if the step has imported it."""
     polars: Any = sys.modules.get("polars")
     return polars is not None and isinstance(value, polars.LazyFrame)
-
-
-def streams_itself(value: object) -> bool:
-    """Whether a value names its columns and gives itself as a stream of Arrow, as polars and DuckDB's relations do."""
-    kind: Any = type(value)
-    return hasattr(kind, "__arrow_c_stream__") and hasattr(kind, "columns")
 
 
 @shows_no_value

@@ -5,8 +5,9 @@ This module imports no table library, so importing it is cheap.
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 from comity.node.client import TermForm
 from comity.protocol.errors import ComityError, ConfigError
@@ -77,3 +78,18 @@ def unwritable(code: str, message: str, **parameters: int | str) -> UnwritableEr
 def is_spark(kind: type) -> bool:
     """Whether a class is Spark's. Comity never collects the rows of its data frames."""
     return any(each.__module__.partition(".")[0] == "pyspark" for each in kind.__mro__)
+
+
+def is_table(value: object) -> bool:
+    """Whether a value is a table that can be written: pandas' or Arrow's, or one that streams itself."""
+    classes = (
+        getattr(sys.modules.get("pandas"), "DataFrame", ()),
+        getattr(sys.modules.get("pyarrow"), "Table", ()),
+    )
+    return isinstance(value, classes) or streams_itself(value)
+
+
+def streams_itself(value: object) -> bool:
+    """Whether a value names its columns and gives itself as a stream of Arrow, as polars and DuckDB's relations do."""
+    kind: Any = type(value)
+    return hasattr(kind, "__arrow_c_stream__") and hasattr(kind, "columns")

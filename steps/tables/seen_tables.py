@@ -13,8 +13,8 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, cast
 
-from comity.steps.tables.arrow import Table, column_names, is_query, is_reader, is_table, pa, pd, pq
-from comity.steps.tables.formats import is_spark
+from comity.steps.tables.arrow import Table, column_names, is_query, is_reader, pa, pd, pq
+from comity.steps.tables.formats import is_spark, is_table
 from comity.steps.tables.open_file import AnyPath, files_below
 
 _PARQUET: Final = b"PAR1"

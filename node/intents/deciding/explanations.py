@@ -338,9 +338,8 @@ def reach_of(core: Core, judgement: Judgement, reachable: frozenset[str]) -> Rea
     needs: list[TermForm] = []
     for member in silent:
         named: dict[str, int | str] = {"member": member}
-        cause_code, need = (
-            ("owner_silent", "consent") if member in epoch.members else ("owner_departed", "membership")
-        )
+        cause_code = "owner_silent" if member in epoch.members else "owner_departed"
+        need = "consent" if member in epoch.members else "membership"
         causes.append(TermForm(cause_code, named, message=cause_sentence(cause_code, named)))
         needs.append(TermForm(need, named, message=need_sentence(need, named)))
     return Reach(causes=tuple(causes), needs=tuple(needs), outcome="defer")

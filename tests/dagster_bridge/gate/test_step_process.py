@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from api_calls import solo
+from comity.node.client import NodeClient
 
 MODULES_MAX = 140
 """Modules of Comity in a step's process. Each costs about a millisecond. Raise this only if steps need more."""
@@ -34,7 +35,6 @@ DEFINITIONS = """\
 import atexit, json, os, sys
 
 import dagster as dg
-import pandas as pd
 
 from comity.dagster_bridge import govern
 from comity.steps.evidence.measurement import module_files
@@ -51,9 +51,9 @@ def report():
 
 
 @dg.asset(key=["plain", "table"])
-def table() -> pd.DataFrame:
+def table():
     atexit.register(report)
-    return pd.DataFrame({"time": [1]})
+    return VALUE
 
 
 defs = govern(dg.Definitions([table]), purpose="survival_study")
@@ -61,10 +61,18 @@ defs = govern(dg.Definitions([table]), purpose="survival_study")
 
 
 @pytest.mark.slow
-async def test_the_process_of_a_step_loads_little(place: Path) -> None:
+@pytest.mark.parametrize(
+    ("value", "unused"),
+    [
+        ('__import__("pandas").DataFrame({"time": [1]})', ()),
+        ('[{"time": 1}]', ("numpy", "pandas", "pyarrow")),
+    ],
+    ids=["table", "list"],
+)
+async def test_the_process_of_a_step_loads_little(place: Path, value: str, unused: tuple[str, ...]) -> None:
     project = place / "project"
     project.mkdir()
-    (project / "definitions.py").write_text(DEFINITIONS)
+    (project / "definitions.py").write_text(DEFINITIONS.replace("VALUE", value))
     (project / "dagster.yaml").write_text("telemetry:\n  enabled: false\n")
     async with solo(place) as house:
         done = await trio.run_process(
@@ -84,10 +92,11 @@ async def test_the_process_of_a_step_loads_little(place: Path) -> None:
             capture_stderr=True,
             check=False,
         )
+        intents = await trio.to_thread.run_sync(NodeClient.of_home(house.home.path, "reader").intents)
     assert done.returncode == 0, done.stderr.decode()
     report = json.loads((project / "report.json").read_text())
-    assert "comity.dagster_bridge.gate.stored_table" in report["modules"], "the step was governed"
-    assert [name for name in NOT_NEEDED if name in report["modules"]] == []
+    assert len(intents) == 1, "the step was governed"
+    assert [name for name in (*NOT_NEEDED, *unused) if name in report["modules"]] == []
     assert sum(name.startswith("comity.") for name in report["modules"]) <= MODULES_MAX
     # An installer of another test may link to the files of this environment. The step then rightly measures again.
     assert report["records"] == [] or report["touched_ns"] > (project / "definitions.py").stat().st_ctime_ns

@@ -22,8 +22,8 @@ from comity.steps.dbt.narrowing import narrow
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.names import allowed_names, any_case
 from comity.steps.permits.restriction import restricted
-from comity.steps.project_stores.enforceable import Held
-from comity.steps.project_stores.stored_table import Given, within_permit
+from comity.steps.project_stores.enforceable import Given, Held
+from comity.steps.project_stores.stored_table import within_permit
 from comity.steps.storage.declared import NOTHING
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
