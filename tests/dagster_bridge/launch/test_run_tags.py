@@ -54,8 +54,8 @@ def test_no_permitted_partition_is_dropped_however_many_gaps_there_are() -> None
     daily = dg.AssetSpec(key, partitions_def=dg.StaticPartitionsDefinition(days))
     graph = dg.Definitions(assets=[daily]).resolve_asset_graph()
     wanted = {day for day in days if int(day) % 7}
-    facts = LaunchFacts((Unit("daily", {"daily": key}, (), ()),), days)
-    parts = parts_of(facts, graph, frozenset(("daily", day) for day in wanted))
+    facts = LaunchFacts(graph, (Unit("daily", {"daily": key}, (), ()),), days, frozenset())
+    parts = parts_of(facts, frozenset(("daily", day) for day in wanted))
     assert len(parts) == 52
     made = [day for part in parts for day in days if part.first <= day <= part.last]
     assert set(made) == wanted
