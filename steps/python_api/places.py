@@ -139,8 +139,8 @@ class InStore(Place):
 
     def commit(self, course: Course) -> NewVersion | None:
         if self._version is None:
-            with self._store.storage(IN_PLACE).together() as storage:
-                self._store.put(storage, self.asset.slot, self._ungoverned)
+            with self._store.in_place.together() as storage:
+                storage.put(self.asset.slot, self._ungoverned)
         else:
             course.record(self._store, [self._version])
         return self._version

@@ -53,8 +53,8 @@ def require_purpose(core: Core, purpose: str, credential: Credential, *, is_know
             "purpose_missing",
             "the step names no purpose and the node has no default",
             422,
-            "name one: `comity/purpose` of an asset or job, or govern(defs, purpose=...) in Dagster, --purpose NAME in"
-            " commands, or `purpose` in node.toml",
+            "name one: `comity/purpose` of an asset or job, or govern(defs, purpose=...) in Dagster, purpose=... of"
+            " comity.step, --purpose NAME in commands, or `purpose` in node.toml",
         )
     try:
         msgspec.convert(purpose, Code, strict=True)
@@ -76,6 +76,6 @@ def require_purpose(core: Core, purpose: str, credential: Credential, *, is_know
         f"no policy{of} names the purpose {purpose}"
         + (f": did you mean {near[0]}?" if near else f"; there are {first_of(known)}"),
         422,
-        "correct it where it is set: `comity/purpose` of the asset, job or run, govern(defs, purpose=...), --purpose or"
-        " `purpose` in node.toml. A new purpose is a [[purposes]] entry of the policy",
+        "correct it where it is set: `comity/purpose` of the asset, job or run, purpose=... of govern or comity.step,"
+        " --purpose or `purpose` in node.toml. A new purpose is a [[purposes]] entry of the policy",
     )
