@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -300,7 +300,7 @@ class Course:
         return NewVersion(slot, output, prepared, kept, declared)
 
     @contextlib.contextmanager
-    def holding(self, store: Store, new: Iterable[NewVersion]) -> Iterator[None]:
+    def holding(self, store: Store, new: Iterable[NewVersion]) -> Generator[None]:
         """A context in which versions are staged. Other processes leave them alone until it ends."""
         try:
             yield
