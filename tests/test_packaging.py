@@ -233,7 +233,4 @@ def test_the_example_runs_without_dagster_under_a_local_node_and_in_production(t
     (terminal.folder / "again.py").write_text(AGAIN)
     terminal.type("comity exec --intent again.toml -- python again.py")
     assert (terminal.folder / "data/again.parquet").exists()
-    program = (
-        "import comity\nwith comity.step(inputs=['patients'], store='a.duckdb') as s: s.read('patients')"
-    )
-    assert "comity[tables,duckdb]" in terminal.type(f'python -c "{program}"', status=1)
+    assert "comity[tables,duckdb]" in terminal.type("COMITY_STORE=study.duckdb python study.py", status=1)
