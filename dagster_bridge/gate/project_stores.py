@@ -240,6 +240,9 @@ class ProjectStores:
                 raise refused_late(held, text, cause=exc.cause) from exc
             text += f". The data stay in the store of {type(manager).__name__}"
             raise WriteRefused(text, [exc.cause], step.answer) from exc
+        if given is not None:
+            rows = sum(each.rows for each in found)
+            found = [replace(each, older_columns=given.older_columns(each.columns, rows)) for each in found]
         if subjects := self._subjects.get((step_context.run_id, step_context.step.key)):
             found = [replace(each, subjects=subjects[p]) for p, each in zip(partitions, found, strict=True)]
         # Other processes must not wait for the database while the node is asked.

@@ -402,6 +402,8 @@ class ActuationForm:
     """The ids of the keys of the version's pseudonyms, in hex."""
     signature: bytes = b""
     """The signature of the context's key over the content. From tier 2 on the node records nothing without it."""
+    older_columns: list[str] = field(default_factory=list[str])
+    """The columns in which the store was seen to keep values of earlier runs. They must not lose a class."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -180,6 +180,7 @@ class BegunOutput:
             bound_by=found.bound_by,
             dataset=found.dataset,
             subjects=found.index,
+            older_columns=list(found.older_columns),
             pseudonym_keys=self._pseudonym_keys() if self.keys is None else list(self.keys),
         )
 

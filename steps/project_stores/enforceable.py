@@ -14,7 +14,7 @@ from types import NoneType
 from typing import TYPE_CHECKING, Final
 
 from comity.node.client import PermittedOutput, StepAnswer
-from comity.steps.permits.names import any_case
+from comity.steps.permits.names import any_case, named
 from comity.steps.permits.obligations import NAMED_MAX, withholds
 from comity.steps.project_stores.kept_content import DATA, DataPlace
 
@@ -44,6 +44,12 @@ class Given:
     had_data: bool = False
     distinct: Mapping[str, int] = field(default_factory=dict[str, int])
     is_counted: bool = False
+
+    def older_columns(self, stored: Sequence[str], rows: int) -> Sequence[str]:
+        """The columns of a stored table with so many rows that show values which this value has not brought."""
+        if self.is_counted and rows > self.rows:
+            return stored
+        return [name for name in stored if self.names is not None and not named(self.names, name)]
 
 
 @dataclass(frozen=True, slots=True)

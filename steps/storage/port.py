@@ -97,6 +97,8 @@ class Measured:
     """The people about whom the version holds decisions, if its asset names their column."""
     index: str = ""
     """The digest of their index, once the node has it."""
+    older_columns: Sequence[str] = ()
+    """As in `ActuationForm`."""
 
 
 @dataclass(frozen=True, slots=True)

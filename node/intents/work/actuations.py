@@ -15,6 +15,7 @@ from typing import Final, Literal
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.claims import PermittedItem, permitted_items
+from comity.attestation.judgement.following import labels_of
 from comity.attestation.judgement.lineage import state_after
 from comity.node.client.forms import (
     STARTED_TOGETHER_MAX,
@@ -39,12 +40,13 @@ from comity.node.intents.work.sidecars import sidecar_for
 from comity.node.messages.misfits import misfit
 from comity.node.messages.terms import cause_of
 from comity.node.store.rows import Withheld
+from comity.protocol.column_classes import column_key
 from comity.protocol.editions import Edition, excess
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError, LocalProtocolError
 from comity.protocol.execution import Actuation, Content, Intent, Metering, Permit, Start, Verification
 from comity.protocol.extracts import source_of
-from comity.protocol.spelling import column_spelled
+from comity.protocol.spelling import column_as_written, column_spelled
 from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 from comity.protocol.ways import way_in
 
@@ -382,6 +384,7 @@ def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
     )
     if outcome == "promoted":
         require_within(body, permitted)
+        _require_classes_kept(core, body, permitted, form.older_columns)
     if (found := excess(body, core.holdings.edition)) is not None:
         what = f"{found.count} {found.what} where the epoch's engines read {found.most}"
         raise Refused("actuation_unwritable", what, 422)
@@ -398,6 +401,29 @@ def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
     except (LocalProtocolError, DecodeError) as exc:
         raise Refused("actuation_unwritable", misfit(exc, body), 422) from exc
     return record
+
+
+def _require_classes_kept(
+    core: Core, body: Actuation, permitted: PermittedItem, older: Sequence[str]
+) -> None:
+    """Refuse a version whose older rows would lose a class. Columns that the policy lists have the policy's classes."""
+    before, governance = (
+        core.holdings.get(body.previous if older else None, Actuation),
+        core.holdings.governance(),
+    )
+    if before is None or before.header.governance is None or governance is None:
+        return
+    rules = filter(None, (bundle.rule_for(body.asset) for bundle in governance.bundles))
+    listed = {column_key(column.name) for rule in rules for column in rule.columns}
+    names = [name for name in map(column_spelled, older) if column_key(name) not in listed]
+    now = labels_of(governance, permitted.claim.state.column_classes, names)
+    for name, labels in labels_of(governance, before.header.governance.column_classes, names).items():
+        for lost in sorted({given for given, _ in labels} - {given for given, _ in now[name]}):
+            text = f"the store keeps older values of the class {lost} in {column_as_written(name)!r}"
+            hint = (
+                "remove the older rows, or declare the column with its class in the definition or the policy"
+            )
+            raise Refused("older_rows_classed", text, hint=hint)
 
 
 def _parents_made(core: Core, permit: bytes, child: PermittedItem) -> Iterator[bytes]:

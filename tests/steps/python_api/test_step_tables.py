@@ -193,6 +193,40 @@ def test_older_rows_keep_the_classes_of_their_columns(warehouse, columns):
     assert copy(asset, "released").versions[0].columns == ("days",)
 
 
+@pytest.mark.parametrize("mode", ["append", "replace"])
+def test_older_rows_in_a_store_of_dagster_do_not_lose_their_classes(warehouse, tmp_path, mode):
+    name = f"own/by_{mode}"
+    table = in_sql(name, warehouse, mode)
+
+    class Warehouse(dg.IOManager):
+        def handle_output(self, context, obj):
+            table.save(obj)
+
+        def load_input(self, context):
+            return table.load()
+
+    @dg.asset(key=name.split("/"), io_manager_key="warehouse")
+    def from_patients(patients):
+        return patients
+
+    @dg.asset(key=name.split("/"), io_manager_key="warehouse")
+    def made_up():
+        return pd.DataFrame({"name": ["a ward"], "days": [1]})
+
+    def run(*assets):
+        resources = {"io_manager": GovernedFilesIOManager(base="data"), "warehouse": Warehouse()}
+        defs = govern(dg.Definitions(assets, resources=resources), code_root=tmp_path)
+        return dg.materialize(defs.assets, resources=defs.resources, raise_on_error=False)
+
+    assert run(from_patients, dg.AssetSpec("patients")).success
+    assert run(from_patients, dg.AssetSpec("patients")).success
+    result = run(made_up)
+    failures = [str(event.event_specific_data.error) for event in result.get_step_failure_events()]
+    assert ["older values of the class identifier in 'name'" in text for text in failures] == [True] * (
+        mode == "append"
+    )
+
+
 def test_a_query_that_load_returns_is_executed_once():
     """Otherwise the block could get other rows than were verified."""
     runs = []
