@@ -39,8 +39,7 @@ from comity.steps.node_access.preview_choice import preview_of
 from comity.steps.permits.checking import Result, require_within
 from comity.steps.permits.names import any_case
 from comity.steps.project_stores.kept_content import UNREAD, DataPlace, declared_content, shaped
-from comity.steps.storage.loaded_content import UNBOUND
-from comity.steps.storage.port import Measured, Slot
+from comity.steps.storage.port import UNBOUND, Measured, Slot
 from comity.steps.tables.formats import UnhashableError, UnwritableError
 
 WHY_CHARS: Final = 300

@@ -71,7 +71,7 @@ from comity.protocol.limits import (
     TERMS_MAX,
 )
 from comity.protocol.outcome import Extent, Mode, Need, Obligation, Outcome, full_extent, meet, union
-from comity.protocol.values import REPLACEMENTS
+from comity.protocol.value_obligations import REPLACEMENTS
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 

@@ -27,7 +27,7 @@ from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Actuation, Intent, Metering, Observation
 from comity.protocol.governance import Revocation
 from comity.protocol.outcome import Obligation
-from comity.protocol.values import LISTS, VALUE_OBLIGATIONS
+from comity.protocol.value_obligations import LISTS, VALUE_OBLIGATIONS
 from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 from comity.protocol.ways import APART
 

@@ -10,7 +10,7 @@ from typing import Protocol
 
 from comity.protocol.outcome import Obligation
 from comity.protocol.spelling import column_as_written
-from comity.protocol.values import CONDITIONS, for_columns
+from comity.protocol.value_obligations import CONDITIONS, for_columns
 
 
 class Classed(Protocol):

@@ -54,7 +54,7 @@ from comity.protocol.outcome import (
     ranges_of,
     union,
 )
-from comity.protocol.values import VALUE_OBLIGATIONS
+from comity.protocol.value_obligations import VALUE_OBLIGATIONS
 
 __all__ = [
     "COLUMN_GROUPS_MAX",

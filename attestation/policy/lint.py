@@ -17,10 +17,10 @@ from comity.attestation.policy.diagnosis import nearest
 from comity.attestation.policy.domains import Text, Truth
 from comity.attestation.policy.engine import classes_above
 from comity.attestation.policy.guard import PROBLEMS_MAX, LintProblem, Positions, Token
-from comity.attestation.policy.obligations import OBLIGATIONS, is_min_count, obligation_doubts
+from comity.attestation.policy.obligation_lint import OBLIGATIONS, is_min_count, obligation_doubts
 from comity.attestation.policy.places import Expression, Places, attribute, parts
 from comity.attestation.policy.rules import ACTIONS, Action, Written, examine
-from comity.attestation.policy.satisfaction import (
+from comity.attestation.policy.satisfiability import (
     Premises,
     certain_from,
     constant,
@@ -43,7 +43,7 @@ from comity.attestation.policy.vocabulary import (
 from comity.protocol.governance import AssetRule
 from comity.protocol.outcome import Mode
 from comity.protocol.spelling import column_as_written, column_in_term
-from comity.protocol.values import VALUE_OBLIGATIONS
+from comity.protocol.value_obligations import VALUE_OBLIGATIONS
 
 __all__ = ["LintProblem", "PolicyNames", "lint", "names_in_rules"]
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from comity.attestation.policy.diagnosis import nearest
 from comity.attestation.policy.guard import LintProblem, Positions
-from comity.attestation.policy.obligations import Obliged, obliged, words_of
+from comity.attestation.policy.obligation_lint import Obliged, obliged, words_of
 from comity.attestation.policy.rules import Written
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.protocol.errors import DecodeError
@@ -20,7 +20,7 @@ from comity.protocol.governance import AssetRule
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.outcome import Obligation
 from comity.protocol.spelling import asset_spelled, column_as_written
-from comity.protocol.values import (
+from comity.protocol.value_obligations import (
     CONDITIONS,
     LISTS,
     PSEUDONYM,

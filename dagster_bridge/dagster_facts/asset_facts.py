@@ -25,7 +25,7 @@ from comity.node.client import InputForm, OutputForm
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ITEMS_MAX
 from comity.protocol.spelling import asset_spelled
-from comity.steps.storage.declared import Declared
+from comity.steps.storage.declared_columns import Declared
 
 if TYPE_CHECKING:
     from comity.dagster_bridge.dagster_facts.internals import AssetGraph

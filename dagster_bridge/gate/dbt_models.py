@@ -23,11 +23,10 @@ from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
 from comity.node.client import LeftOut, PermittedOutput, StepAnswer, TermForm, WithheldForm
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.values import CONDITIONS, Change
+from comity.protocol.value_obligations import CONDITIONS, Change
 from comity.steps.dbt.plan import Built, Plan, Results, write_plan
 from comity.steps.permits.obligations import Obliged, all_obliged, changes_in
-from comity.steps.storage.loaded_content import UNBOUND
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import UNBOUND, Measured
 
 if TYPE_CHECKING:
     from comity.steps.permits.restriction import Restricted

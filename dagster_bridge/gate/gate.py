@@ -166,7 +166,7 @@ class Gate:
     def runs_dbt(self, context: StepExecutionContext, command: Sequence[str]) -> Sequence[str]:
         """The command that runs dbt for a step, held to the step's permit."""
         step = self.step(context)
-        if step is None or not step.judged or step.dbt is None:
+        if step is None or not step.has_permit or step.dbt is None:
             return command
         return step.dbt.held(command, next((each.values for each in step.answer.outputs), None))
 
@@ -220,7 +220,7 @@ class Gate:
                 if facts is not None:
                     entry.stated = facts.read
                     entry.step = self._ask(context, facts)
-                if entry.step is None or not entry.step.judged:
+                if entry.step is None or not entry.step.has_permit:
                     self._require_no_preview(context, entry.step)
                 entry.asked = True
             return entry.step

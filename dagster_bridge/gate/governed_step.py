@@ -103,7 +103,7 @@ class GovernedStep(Course):
             return
         # A step without outputs under a permit, such as a check, has governed inputs too.
         self._look_at_inputs(context)
-        if self.judged:
+        if self.has_permit:
             if self.withholds:
                 self._check_types(context)
             self._begin_outputs(context)

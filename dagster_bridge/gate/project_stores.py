@@ -47,8 +47,7 @@ from comity.steps.course.errors import ReadRefused, WriteRefused
 from comity.steps.permits.obligations import NOT_ENFORCEABLE
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput, data_at, declared_content
-from comity.steps.storage.loaded_content import UNBOUND, with_older_rows
-from comity.steps.storage.port import Measured, Slot, WrittenFile
+from comity.steps.storage.port import UNBOUND, Measured, Slot, WrittenFile, with_older_rows
 from comity.steps.tables.formats import UnhashableError, UnwritableError
 
 if TYPE_CHECKING:
@@ -133,7 +132,7 @@ class ProjectStores:
     def for_log(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
         """An output without its metadata and tags, if the step has seen values that its permit withholds."""
         step = cast("Gate", gate).step(context)
-        if step is None or not step.judged or not step.withholds:
+        if step is None or not step.has_permit or not step.withholds:
             return output
         bare, taken = bare_output(output)
         step.metadata_withheld += taken + sum(not key.startswith(RESERVED) for key in drop_attached(context))
@@ -346,7 +345,7 @@ def _judged(
 ) -> tuple[GovernedStep | None, dg.AssetKey | None]:
     """The step and the asset of an output that is made under a permit; None for any other output."""
     step = cast("Gate", gate).step(context)
-    if step is None or not step.judged:
+    if step is None or not step.has_permit:
         return None, None
     return step, dict(step.outputs_of(context)).get(output.output_name)
 

@@ -25,8 +25,7 @@ from comity.node.client import PermittedOutput
 from comity.steps.permits.obligations import NOT_ENFORCEABLE, limits
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import UNREAD, KeptTable, shaped
-from comity.steps.storage.loaded_content import UNBOUND
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import UNBOUND, Measured
 from comity.steps.tables.formats import UnwritableError, is_table, unwritable
 
 if TYPE_CHECKING:

@@ -1,6 +1,6 @@
 """Assets with decisions about single people: which can be indexed, and their subjects in a project's store.
 
-Comity's own stores find the subjects when they read a staged version back (`steps/storage/declared.py`).
+Comity's own stores find the subjects when they read a staged version back (`steps/storage/declared_columns.py`).
 """
 
 from __future__ import annotations

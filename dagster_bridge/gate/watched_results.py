@@ -48,7 +48,7 @@ class WatchedResults:
             step.checks.look(self.context, result)
         if isinstance(result, dg.AssetMaterialization):
             self._require_ungoverned(result.asset_key)
-        return step.passed_on(result) if step is not None and step.judged else result
+        return step.passed_on(result) if step is not None and step.has_permit else result
 
     def _require_no_claim(self, result: object) -> None:
         """Refuse a result with metadata that only the bridge may set."""
@@ -68,7 +68,7 @@ class WatchedResults:
     def _require_ungoverned(self, key: dg.AssetKey) -> None:
         """Refuse a materialization that a function reports by itself under a permit, or of a governed asset."""
         step, name = self.step, name_in(self.context, key)
-        if step is not None and step.judged:
+        if step is not None and step.has_permit:
             is_output = key in dict(step.outputs_of(self.context)).values()
             cure = "return its value, or a MaterializeResult" if is_output else "it is not its output"
             text = f"step {step.name} reports a materialization of {name} by itself; {cure}"

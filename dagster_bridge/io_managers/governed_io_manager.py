@@ -193,7 +193,7 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         name = "/".join(asset)
         partitions = partitions_in(context) if context.has_asset_partitions else ()
         step = self._step(context.step_context, name)
-        judged = step if step is not None and step.judged else None
+        judged = step if step is not None and step.has_permit else None
         pickled = PickledValues(context.step_context.instance)
         if not self.are_tables(obj, partitions):
             # The gate holds the value to its permit, and records it.

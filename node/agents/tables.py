@@ -41,7 +41,7 @@ from comity.protocol.identifiers import PRODUCTION, AssetId, member_of, sha256
 from comity.protocol.limits import INPUTS_MAX
 from comity.protocol.outcome import Obligation, union
 from comity.protocol.spelling import column_as_written, column_spelled
-from comity.protocol.values import REPLACEMENTS, columns_of
+from comity.protocol.value_obligations import REPLACEMENTS, columns_of
 from comity.protocol.verified import VerifiedRecord
 
 TABLES_MAX: Final = 64

@@ -36,7 +36,7 @@ from comity.node.facts import published_assets
 from comity.node.home.subject_indexes import require_kept, salt_of
 from comity.node.intents.deciding.explanations import explain_step, perhaps_read
 from comity.node.intents.drafting.shares import is_under_observation, observed_shares
-from comity.node.intents.work import actuations, copies, refusals, reports, starts
+from comity.node.intents.work import actuations, copies, reported_refusals, reports, starts
 from comity.node.intents.work.permit_values import values_of
 from comity.node.notify import lineage_outbox
 from comity.node.views import node_state
@@ -137,7 +137,7 @@ async def discard(at: At, form: DiscardForm) -> Response:
 async def refusal(at: At, form: RefusalForm) -> Response:
     """Say why the bridge has refused a step."""
     await at.admit(form)
-    return await at.answer(refusals.note_everywhere, at.core, form, at.sent_since())
+    return await at.answer(reported_refusals.note_everywhere, at.core, form, at.sent_since())
 
 
 @routes.post("/publications", answer_named("GovernanceForm"))

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from itertools import combinations, permutations
 from typing import Final
 
-from comity.protocol.values import PSEUDONYM, SHARED
+from comity.protocol.value_obligations import PSEUDONYM, SHARED
 
 KEYS_DIFFER: Final = "pseudonyms_differ"
 OLDER_ROWS: Final = "; older-rows=possible"

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from comity.attestation.policy.obligations import (
+from comity.attestation.policy.obligation_lint import (
     compared_columns,
     count_doubt,
     looks_like_count,
@@ -33,7 +33,7 @@ from comity.protocol.identifiers import pattern_matches
 from comity.protocol.outcome import Obligation
 from comity.protocol.spelling import column_spelled
 from comity.protocol.toml_document import Key
-from comity.protocol.values import PSEUDONYM
+from comity.protocol.value_obligations import PSEUDONYM
 
 MANIFEST_BYTES_MAX: Final = 1 << 30
 """Some ten thousand models."""

@@ -12,7 +12,7 @@ from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine import ENGINES
 from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.policy.obligations import obligations_of
+from comity.attestation.policy.obligation_lint import obligations_of
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.memberships import Membership, memberships
@@ -29,7 +29,7 @@ from comity.protocol.errors import ComityError
 from comity.protocol.governance import Credential, Suspension
 from comity.protocol.spelling import asset_spelled, assets_as_written
 from comity.protocol.toml_values import date_of
-from comity.protocol.values import LISTS
+from comity.protocol.value_obligations import LISTS
 from comity.protocol.verified import VerifiedRecord
 
 

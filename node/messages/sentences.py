@@ -13,7 +13,7 @@ from comity.node.client.forms import ParameterForm, TermForm
 from comity.node.messages.catalogue import CausePage, page_for
 from comity.node.messages.escaping import visible_word, word
 from comity.protocol.spelling import column_as_written
-from comity.protocol.values import VALUE_OBLIGATIONS, in_words
+from comity.protocol.value_obligations import VALUE_OBLIGATIONS, in_words
 
 Parameters = Mapping[str, ParameterForm]
 

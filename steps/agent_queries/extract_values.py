@@ -25,7 +25,7 @@ from comity.node.client.earlier_values import (
     pseudonyms_in,
 )
 from comity.node.client.value_forms import ListedValues, PermitValues, key_id
-from comity.protocol.values import (
+from comity.protocol.value_obligations import (
     CONDITIONS,
     LISTS,
     PSEUDONYM,

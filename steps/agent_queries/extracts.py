@@ -14,7 +14,7 @@ from comity.node.client.runner_forms import Done, Opened, Permitted
 from comity.protocol.errors import ComityError
 from comity.protocol.extracts import source_of
 from comity.protocol.spelling import assets_as_written
-from comity.protocol.values import PSEUDONYM, VALUE_OBLIGATIONS
+from comity.protocol.value_obligations import PSEUDONYM, VALUE_OBLIGATIONS
 from comity.steps.agent_queries import extract_values
 from comity.steps.agent_queries.column_types import ColumnTypes, result_in
 from comity.steps.agent_queries.extract_values import Result, Served, served, still_to_meet
@@ -208,10 +208,10 @@ def keep(making: Making, result: Path) -> Done:
     table = result_in(ParquetTable(getattr(file, "opened", None) or file.data))
     version = course.prepare(store, slot, table, to_apply=to_apply, kind=PANDAS)
     version.output = replace(version.output, keys=keys)
-    with course.holding(store, [version]):
+    with course.releasing(store, [version]):
         course.stage(store, [version])
-        course.verify(store, [version])
-        course.record(store, [version])
+        course.read_back(store, [version])
+        course.commit(store, [version])
     measured = cast("Measured", version.measured)
     return Done(
         version=version.actuation,

@@ -31,7 +31,7 @@ from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import PREVIEW, is_branch_deployment, preview_of
 from comity.steps.permits.obligations import require_known
-from comity.steps.storage.declared import NOTHING, Declared
+from comity.steps.storage.declared_columns import NOTHING, Declared
 from comity.steps.storage.input_asset import InputAsset, finish_recorded
 from comity.steps.storage.port import Found, Measured, Slot, portions
 from comity.steps.storage.store import Store
@@ -78,7 +78,7 @@ class Course:
         return self.form.step
 
     @property
-    def judged(self) -> bool:
+    def has_permit(self) -> bool:
         """Whether the step has outputs under a permit; otherwise only its reads are governed."""
         return self.answer.outcome in PERMITTED
 
@@ -119,7 +119,7 @@ class Course:
         Raises:
             StepRefused: one of them may not be made, or a preview would replace production's data.
         """
-        if self.judged:
+        if self.has_permit:
             return [self.permitted(output.asset, output.partition) for output in self.form.outputs]
         credential = self.form.credential
         preview = credential if credential.startswith(PREVIEW) else preview_of(os.environ)
@@ -146,7 +146,7 @@ class Course:
 
     def read(self, asset: InputAsset[C], partition: str) -> Found[C]:
         """The version of one partition on which the decision rests. Raises as `reading.verified`."""
-        only_checks = bool(self.form.checks) and not self.form.outputs and not self.judged
+        only_checks = bool(self.form.checks) and not self.form.outputs and not self.has_permit
         found = verified(lambda: self.client, asset, partition, self.answer, to_check=only_checks)
         self.reads[asset.name, partition] = found.actuation
         if asset.partners:
@@ -164,7 +164,7 @@ class Course:
 
         Args:
             has_read: whether verified inputs were read for the present answer.
-            goes_on: as in `StartForm`.
+            goes_on: whether an earlier part of the step may have begun these outputs, as in a graph of ops.
 
         Raises:
             StepRefused: the code has changed since the step asked, or the permit no longer allows the work.
@@ -215,7 +215,7 @@ class Course:
         """
         folder = kept_in(self.answer)
         store.storage(folder).require_place(*slots)
-        for slot in slots if self.judged else ():
+        for slot in slots if self.has_permit else ():
             permitted = self.permitted(slot.name, slot.partition)
             require_known(permitted.obligations)
             if folder == IN_PLACE:
@@ -239,10 +239,10 @@ class Course:
         has_lazy = any(map(is_lazy, tables.values()))
         written: list[NewVersion] = []
         for some in portions(prepared, lambda version: version.prepared):
-            with self.holding(store, some):
+            with self.releasing(store, some):
                 self.stage(store, some)
-                self.verify(store, some, worked=has_lazy or not written)
-                self.record(store, some)
+                self.read_back(store, some, worked=has_lazy or not written)
+                self.commit(store, some)
             written += some
         return written
 
@@ -300,8 +300,8 @@ class Course:
         return NewVersion(slot, output, prepared, kept, declared)
 
     @contextlib.contextmanager
-    def holding(self, store: Store, new: Iterable[NewVersion]) -> Generator[None]:
-        """A context in which versions are staged. Other processes leave them alone until it ends."""
+    def releasing(self, store: Store, new: Iterable[NewVersion]) -> Generator[None]:
+        """Release the locks and the memory of staged versions when the context ends."""
         try:
             yield
         finally:
@@ -317,7 +317,7 @@ class Course:
             store.storage(kept_in(self.answer)).discard(version.staged)
             version.staged = None
 
-    def verify(self, store: Store, new: Sequence[NewVersion], *, worked: bool = True) -> None:
+    def read_back(self, store: Store, new: Sequence[NewVersion], *, worked: bool = True) -> None:
         """Read staged versions back, and note the problem of each one that must not be promoted.
 
         Args:
@@ -326,7 +326,7 @@ class Course:
         Raises:
             FileError: the disk refuses.
         """
-        versions.verify(store.storage(kept_in(self.answer)), new)
+        versions.read_back(store.storage(kept_in(self.answer)), new)
         try:
             for version in new:
                 self.require_promotable(version.slot)
@@ -336,7 +336,7 @@ class Course:
             for version in new:
                 version.problem = version.problem or exc
 
-    def record(self, store: Store, new: Sequence[NewVersion]) -> None:
+    def commit(self, store: Store, new: Sequence[NewVersion]) -> None:
         """Have the node record verified versions of one asset, promote them, and give partners their copies.
 
         Raises:
@@ -353,7 +353,7 @@ class Course:
                 data = version.prepared.data if version.prepared.parts is None else None
                 version.copied = copies.make(self.client, version.actuation, data, version.sidecar)
 
-        versions.record(store.storage(folder), new, self._worked_ms(), promoted)
+        versions.commit(store.storage(folder), new, self._worked_ms(), promoted)
 
     # New versions that are in their place already
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator
 
-from comity.protocol.values import REPLACEMENTS
+from comity.protocol.value_obligations import REPLACEMENTS
 from comity.steps.course.versions import NewVersion
 
 

@@ -29,7 +29,7 @@ def verified(
     Args:
         client: gives the client, when there is a version to ask about.
         answer: the decision on the step that reads; None for a read outside of any step.
-        to_check: as in `ReadForm`.
+        to_check: whether only a check reads it. A check may read a version whose check has failed.
 
     Raises:
         ReadRefused: the node admits no version.

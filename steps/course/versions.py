@@ -21,7 +21,7 @@ from comity.node.client import (
 )
 from comity.steps.course.errors import DENIED, StepError, WriteRefused, unanswered
 from comity.steps.course.starts import BegunOutput
-from comity.steps.storage.declared import NOTHING, Declared
+from comity.steps.storage.declared_columns import NOTHING, Declared
 from comity.steps.storage.input_asset import decoded_sidecar
 from comity.steps.storage.port import FileError, Measured, Slot, Storage
 from comity.steps.storage.unpromoted import is_kept_apart, kept_in
@@ -46,6 +46,8 @@ class NewVersion:
         staged: the store's description of the staged version, while it is staged.
         measured: its content, as it was read back.
         problem: why it cannot be promoted.
+        became: `not_made`, `unanswered` while the node is asked, `not_in_place` once it is recorded, then `promoted` or
+            `kept_apart`. It ends early as `discarded`, as `not_recorded`, or after a dry run as `taken_away`.
         actuation: the id of its record.
         sidecar: the records that vouch for it. A dry run has none, because nothing is promoted.
         copied: what became of the copies for partners.
@@ -89,7 +91,7 @@ def stage(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
             version.staged = store.stage(version.slot, version.prepared)
 
 
-def verify(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
+def read_back(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
     """Read staged versions back, and check them against their permits and declarations. Sets `measured` or `problem`.
 
     Raises:
@@ -104,7 +106,7 @@ def verify(storage: Storage[Any, Any], versions: Sequence[NewVersion]) -> None:
                 version.problem = exc
 
 
-def record(
+def commit(
     storage: Storage[Any, Any],
     versions: Sequence[NewVersion],
     worked_ms: int,

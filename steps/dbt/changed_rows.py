@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.values import CONDITIONS, FIXED, Change
+from comity.protocol.value_obligations import CONDITIONS, FIXED, Change
 from comity.steps.permits.obligations import NOT_ENFORCEABLE, unfit
 from comity.steps.permits.replacing import fixed_value, meets, replaced, row_test
 from comity.steps.tables.arrow import pa

@@ -15,7 +15,7 @@ import msgspec
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.earlier_values import without_lists
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.values import Change
+from comity.protocol.value_obligations import Change
 from comity.steps.dbt.internals import ADAPTERS, Model
 from comity.steps.dbt.lost_classes import require_classed_history, without_lost_classes
 from comity.steps.dbt.narrowing import Withheld, narrow, within_obligations, without_small_groups

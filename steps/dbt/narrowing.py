@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from comity.node.client import PermittedOutput
-from comity.protocol.values import VALUE_OBLIGATIONS
+from comity.protocol.value_obligations import VALUE_OBLIGATIONS
 from comity.steps.permits.names import allowed_names, changes_for, groups_for, require_columns
 from comity.steps.permits.obligations import (
     MIN_COUNT,

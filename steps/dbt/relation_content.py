@@ -6,8 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.steps.storage.content_digest import content_digest
-from comity.steps.storage.loaded_content import UNBOUND
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import UNBOUND, Measured
 from comity.steps.tables.arrow import pa, pd
 from comity.steps.tables.duckdb_types import reader_of
 from comity.steps.tables.formats import UnhashableError

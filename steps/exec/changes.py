@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from comity.node.client import PermittedOutput
-from comity.protocol.values import CONDITIONS
+from comity.protocol.value_obligations import CONDITIONS
 from comity.steps.permits.names import changes_of_columns
 
 if TYPE_CHECKING:

@@ -359,9 +359,9 @@ class _Output:
                 course.begun(permitted).discard(nothing, made.causes[0])
             return
         try:
-            with course.holding(self.store, [version]):
-                course.verify(self.store, [version])
-                course.record(self.store, [version])
+            with course.releasing(self.store, [version]):
+                course.read_back(self.store, [version])
+                course.commit(self.store, [version])
         except StepError as exc:
             made.causes += [version.problem.cause] if version.problem and exc.node_error else []
             made.causes += exc.causes[:1]

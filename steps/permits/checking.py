@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from comity.node.client import PermittedOutput
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.values import CONDITIONS, Change
+from comity.protocol.value_obligations import CONDITIONS, Change
 from comity.steps.permits.names import (
     Folded,
     allowed_names,

@@ -16,7 +16,7 @@ from typing import TypeAlias
 
 from comity.node.client import PermittedOutput
 from comity.protocol.column_classes import stems
-from comity.protocol.values import CONDITIONS, Change
+from comity.protocol.value_obligations import CONDITIONS, Change
 from comity.steps.permits.obligations import Obliged, all_obliged, changes_in, unfit
 from comity.steps.tables.formats import unwritable
 

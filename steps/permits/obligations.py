@@ -8,7 +8,7 @@ from typing import Final
 
 from comity.node.client import PermittedOutput, TermForm
 from comity.protocol.errors import DecodeError
-from comity.protocol.values import VALUE_OBLIGATIONS, Change, changes_of
+from comity.protocol.value_obligations import VALUE_OBLIGATIONS, Change, changes_of
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 NOT_ENFORCEABLE: Final = "restriction_not_enforceable"

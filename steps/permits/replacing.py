@@ -25,7 +25,7 @@ from comity.node.client import PermittedOutput, WithheldForm
 from comity.node.client.earlier_values import KEYS_DIFFER, Replaced, cure, list_term, pseudonyms_in
 from comity.node.client.subject_index import plain_spelling, subject_text
 from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
-from comity.protocol.values import (
+from comity.protocol.value_obligations import (
     COARSER,
     CONDITIONS,
     FIXED,

@@ -17,7 +17,7 @@ from typing import Any, Final
 import numpy as np
 
 from comity.node.client import PermittedOutput, WithheldForm
-from comity.protocol.values import CONDITIONS
+from comity.protocol.value_obligations import CONDITIONS
 from comity.steps.permits import same_kind
 from comity.steps.permits.names import changes_of_columns, require_columns
 from comity.steps.permits.obligations import (

@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from comity.node.client import PermittedOutput
-from comity.protocol.values import REPLACEMENTS
+from comity.protocol.value_obligations import REPLACEMENTS
 from comity.steps.permits.names import replaced_names
 from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE, withholds
 from comity.steps.tables.arrow import Table, check_names, is_query, is_reader, pa, pd, shows_no_value

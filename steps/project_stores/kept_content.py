@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from comity.protocol.encoding import pack
 from comity.steps.storage.dataset_names import file_dataset
-from comity.steps.storage.loaded_content import UNBOUND
-from comity.steps.storage.port import Found, Measured
+from comity.steps.storage.port import UNBOUND, Found, Measured
 from comity.steps.tables.formats import FORMATS, is_spark, is_table, unwritable
 from comity.steps.tables.open_file import AnyPath, files_below
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 from comity.node.client import PermittedOutput
 from comity.node.client.subject_index import subject_text
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.values import CONDITIONS, REPLACEMENTS, Change, columns_of
+from comity.protocol.value_obligations import CONDITIONS, REPLACEMENTS, Change, columns_of
 from comity.steps.permits.checking import Result, require_within
 from comity.steps.permits.names import allowed_names, any_case, as_permitted, named
 from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE, limits
@@ -26,8 +26,7 @@ from comity.steps.permits.restriction import restricted
 from comity.steps.permits.same_kind import arranged
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import DataPlace, KeptTable, data_at, declared_content
-from comity.steps.storage.loaded_content import UNBOUND
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import UNBOUND, Measured
 from comity.steps.tables.arrow import Table, pa, pc, pd
 from comity.steps.tables.data_frames import kind_of_class
 from comity.steps.tables.duckdb_types import is_relation

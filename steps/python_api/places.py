@@ -25,12 +25,11 @@ from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import PICKLE, KeptInput, loaded_content
 from comity.steps.project_stores.stored_table import distinct_values, placed_content
 from comity.steps.python_api.assets import Asset, StoreOrPath, store_at
-from comity.steps.storage.declared import Declared
+from comity.steps.storage.declared_columns import Declared
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.loaded_content import with_older_rows
-from comity.steps.storage.port import FileMissingError, Found, Measured, WrittenFile
+from comity.steps.storage.port import FileMissingError, Found, Measured, WrittenFile, with_older_rows
 from comity.steps.storage.store import Store
 from comity.steps.storage.unpromoted import IN_PLACE, kept_in
 from comity.steps.tables.arrow import Table, arrow_table, gives_table
@@ -67,8 +66,7 @@ class Place(ABC):
     def parsed(self, found: Found[Any]) -> object:
         """The table that was found, of Arrow or of pandas."""
 
-    @abstractmethod
-    def require_room(self, course: Course) -> None:
+    def require_room(self, course: Course) -> None:  # noqa: B027  # most places have room
         """Check before the work that the output could be kept."""
 
     def table_of(self, value: object) -> object:
@@ -86,7 +84,7 @@ class Place(ABC):
 
     def verify(self, course: Course) -> NewVersion | None:
         """Check what was written, before any output is committed. Returns the version if it has a problem."""
-        if course.judged:
+        if course.has_permit:
             course.require_same_code()
         return None
 
@@ -122,7 +120,7 @@ class InStore(Place):
         course.require_place(self._store, [self.asset.slot])
 
     def write(self, course: Course, table: object) -> None:
-        if not course.judged:
+        if not course.has_permit:
             taken = table if self._store.is_written(table) else in_kind(_own_copy(table), kind_of(table))
             self._ungoverned = self._store.prepare_ungoverned(taken)
             return
@@ -134,7 +132,7 @@ class InStore(Place):
     def verify(self, course: Course) -> NewVersion | None:
         if self._version is None:
             return None
-        course.verify(self._store, [self._version])
+        course.read_back(self._store, [self._version])
         return self._version if self._version.problem is not None else None
 
     def commit(self, course: Course) -> NewVersion | None:
@@ -142,13 +140,13 @@ class InStore(Place):
             with self._store.in_place.together() as storage:
                 storage.put(self.asset.slot, self._ungoverned)
         else:
-            course.record(self._store, [self._version])
+            course.commit(self._store, [self._version])
         return self._version
 
     def drop(self, course: Course) -> None:
         version, self._version, self._ungoverned = self._version, None, None
         if version is not None:
-            with course.holding(self._store, [version]):
+            with course.releasing(self._store, [version]):
                 course.discard(self._store, version)
 
 
@@ -174,12 +172,9 @@ class Unstaged(Place):
     def input(self) -> InputAsset[Any]:
         return KeptInput(self.name, lambda _: self._content(), partners=self.is_partners)
 
-    def require_room(self, course: Course) -> None:
-        del course
-
     def write(self, course: Course, table: object) -> None:
         self._kind = kind_of(table)
-        if not course.judged:
+        if not course.has_permit:
             self._kept = Restricted(_own_copy(table), (), ())
             return
         permitted = course.begun(course.permitted(self.name, self.asset.partition)).permitted
@@ -193,7 +188,7 @@ class Unstaged(Place):
         if kept is None:
             return None
         self._save(in_kind(kept.table, self._kind))
-        if not course.judged:
+        if not course.has_permit:
             return None
         content = replace(self._stored(course, kept), subjects=self._subjects(kept.table))
         (version,) = course.record_kept({self.asset.slot: content}, kept)

@@ -270,7 +270,7 @@ class Step:
         for place in self._outputs:
             if id(place) not in self._written:
                 log.warning("Comity: %s was not written, so it stays as it was.", place.asset.slot.words())
-        for place in self._inputs if written and course.judged else ():
+        for place in self._inputs if written and course.has_permit else ():
             # The records name every input. The block may have opened one by itself.
             if (place.name, place.asset.partition) not in course.reads and self._is_verified(place):
                 with _refusing(ReadRefused, f"{place.name} is not verified", course):

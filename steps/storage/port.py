@@ -8,13 +8,15 @@ puts the version in place (`unfinished`, `finish`).
 
 from __future__ import annotations
 
+import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, Self, TypeAlias, TypeVar
 
+from comity.node.client.earlier_values import OLDER_ROWS
 from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ComityError
 from comity.steps.tables.formats import CsvSettings
@@ -22,7 +24,7 @@ from comity.steps.tables.formats import CsvSettings
 if TYPE_CHECKING:
     from comity.node.client import PermittedOutput
     from comity.node.client.subject_index import Subjects
-    from comity.steps.storage.declared import Declared
+    from comity.steps.storage.declared_columns import Declared
     from comity.steps.tables.arrow import Table
     from comity.steps.tables.batches import Batches
 
@@ -99,6 +101,15 @@ class Measured:
     """The digest of their index, once the node has it."""
     older_columns: Sequence[str] = ()
     """As in `ActuationForm`."""
+
+
+UNBOUND: Final = Measured(hashlib.sha256(b"").hexdigest(), 0, "", bound_by="nothing")
+"""The content of a version that nobody can hash."""
+
+
+def with_older_rows(found: Measured, *, kept: bool) -> Measured:
+    """A content that says whether its table may have kept rows of earlier runs. One that is not bound always may."""
+    return replace(found, media_type=found.media_type + OLDER_ROWS) if kept and found.media_type else found
 
 
 @dataclass(frozen=True, slots=True)

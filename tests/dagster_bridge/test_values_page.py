@@ -18,7 +18,7 @@ from comity.attestation.policy.rules import compile_rules
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.value_forms import ListedValues, PermitValues
 from comity.protocol.governance import AssetRule, ColumnClass
-from comity.protocol.values import VALUE_OBLIGATIONS
+from comity.protocol.value_obligations import VALUE_OBLIGATIONS
 from comity.steps.permits.checking import require_within, result_in
 from comity.steps.permits.restriction import restricted
 from comity.steps.tables.data_frames import in_kind, kind_of

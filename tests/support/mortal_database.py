@@ -23,7 +23,7 @@ import pyarrow as pa
 
 from comity.node.client import NodeClient, PermittedOutput, StartForm, StepAnswer
 from comity.steps.course.starts import BegunOutput
-from comity.steps.course.versions import NewVersion, record, stage, verify
+from comity.steps.course.versions import NewVersion, commit, read_back, stage
 from comity.steps.storage.duckdb import connection as duckdb_connection
 from comity.steps.storage.duckdb import storage as duckdb_storage
 from comity.steps.storage.port import Slot
@@ -120,8 +120,8 @@ def do(path: Path, home: str, request: dict[str, Any]) -> None:
         for each in request["partitions"]
     ]
     stage(storage, versions)
-    verify(storage, versions)
-    record(storage, versions, 0, lambda _: None)
+    read_back(storage, versions)
+    commit(storage, versions, 0, lambda _: None)
 
 
 def in_child(path: Path, home: str, request: dict[str, Any]) -> int:

@@ -37,7 +37,7 @@ from comity.protocol.limits import INT_MAX
 
 if TYPE_CHECKING:
     from comity.attestation.policy.guard import LintProblem
-    from comity.attestation.policy.obligations import Obliged
+    from comity.attestation.policy.obligation_lint import Obliged
     from comity.attestation.policy.vocabulary import PolicyNames
     from comity.node.client.governance_answers import LeftOpen
     from comity.node.client.governance_forms import DraftForm
@@ -214,7 +214,7 @@ def _known_assets(at: Here) -> set[str]:
 
 def _obligations(rules: str, names: PolicyNames) -> list[dict[str, Any]]:
     """The obligations of rules, by the entries that they apply to, and what they count, in words."""
-    from comity.attestation.policy.obligations import obligations_of
+    from comity.attestation.policy.obligation_lint import obligations_of
 
     return [
         {

@@ -19,7 +19,7 @@ from comity.attestation.judgement.following import listing, packed
 from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lineage import Input
 from comity.attestation.judgement.weighting import ONE
-from comity.attestation.policy.obligations import (
+from comity.attestation.policy.obligation_lint import (
     classed_as_count,
     compared_columns,
     count_doubt,

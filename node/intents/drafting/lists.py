@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import lru_cache
 
 from comity.attestation.judgement.case import CompiledPolicy
-from comity.attestation.policy.obligations import obligations_of
+from comity.attestation.policy.obligation_lint import obligations_of
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.client.forms import InputForm, StepForm, TermForm
 from comity.node.client.problems import first_of
@@ -26,7 +26,7 @@ from comity.protocol.execution import Actuation, Intent
 from comity.protocol.governance import Policy
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.protocol.outcome import Obligation
-from comity.protocol.values import LISTS
+from comity.protocol.value_obligations import LISTS
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 

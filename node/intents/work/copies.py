@@ -22,7 +22,7 @@ from comity.node.home.copy_notes import Note
 from comity.node.home.home import Home
 from comity.node.home.owner_files import write_file
 from comity.node.intents.drafting.lists import require_lists_of_version
-from comity.node.intents.work.refusals import forget_copies
+from comity.node.intents.work.reported_refusals import forget_copies
 from comity.node.intents.work.sidecars import sidecar_for
 from comity.node.messages.copy_causes import copy_lacks
 from comity.node.messages.terms import governance_form

@@ -36,7 +36,7 @@ from comity.protocol.governance import Credential
 from comity.protocol.identifiers import PRODUCTION
 from comity.protocol.outcome import Obligation
 from comity.protocol.spelling import column_spelled
-from comity.protocol.values import (
+from comity.protocol.value_obligations import (
     CONDITIONS,
     FIXED,
     LISTS,

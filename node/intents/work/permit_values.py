@@ -26,7 +26,7 @@ from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 from comity.protocol.execution import Actuation, Intent, Start
 from comity.protocol.extracts import source_of
-from comity.protocol.values import LISTS, OWN, PSEUDONYM, SHARED, WITHOUT_LISTED
+from comity.protocol.value_obligations import LISTS, OWN, PSEUDONYM, SHARED, WITHOUT_LISTED
 from comity.protocol.verified import VerifiedRecord
 
 _SHARES: Final = re.compile(r"key\s*=\s*\W{0,2}shared")

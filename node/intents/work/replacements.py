@@ -22,7 +22,7 @@ from comity.protocol.extracts import ORCHESTRATOR, source_of
 from comity.protocol.identifiers import PRODUCTION
 from comity.protocol.outcome import Obligation
 from comity.protocol.spelling import column_as_written
-from comity.protocol.values import FIXED, LISTS, OWN, PSEUDONYM, REPLACEMENTS, columns_of
+from comity.protocol.value_obligations import FIXED, LISTS, OWN, PSEUDONYM, REPLACEMENTS, columns_of
 from comity.protocol.verified import VerifiedRecord, only
 from comity.protocol.ways import APART
 

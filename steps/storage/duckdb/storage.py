@@ -16,7 +16,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.permits.checking import Result, require_within, result_in
 from comity.steps.permits.obligations import as_met, withholds
 from comity.steps.storage.dataset_names import table_dataset
-from comity.steps.storage.declared import Declared, require_declared
+from comity.steps.storage.declared_columns import Declared, require_declared
 from comity.steps.storage.disk.asset_folder import APART_FOLDER, LEFT_OVER_S, NEXT_MAX
 from comity.steps.storage.duckdb import large as duckdb_large
 from comity.steps.storage.duckdb import versions as duckdb_versions

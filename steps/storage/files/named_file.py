@@ -11,7 +11,7 @@ from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.forms import DatasetForm
 from comity.steps.permits.obligations import limits
 from comity.steps.storage.dataset_names import file_dataset
-from comity.steps.storage.declared import Declared
+from comity.steps.storage.declared_columns import Declared
 from comity.steps.storage.disk.asset_folder import FILE_BYTES_MAX, AssetFolder
 from comity.steps.storage.exchange.location import FolderExchange
 from comity.steps.storage.files.storage import FilesStorage, StagedFile

@@ -17,7 +17,7 @@ from comity.steps.permits.checking import Result, require_within, result_in
 from comity.steps.permits.names import replaced_names
 from comity.steps.permits.obligations import all_obliged, as_met, changes_values, withholds
 from comity.steps.storage.dataset_names import file_dataset
-from comity.steps.storage.declared import Declared, require_declared
+from comity.steps.storage.declared_columns import Declared, require_declared
 from comity.steps.storage.disk.asset_folder import (
     NEXT_MAX,
     AssetFolder,

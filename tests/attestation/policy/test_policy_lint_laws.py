@@ -12,7 +12,7 @@ from comity.attestation.policy.engine import ColumnFacts, PolicyFault, PolicyReq
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.places import Places, parts
 from comity.attestation.policy.rules import Action, compile_rules, examine
-from comity.attestation.policy.satisfaction import Premises, constant, possible
+from comity.attestation.policy.satisfiability import Premises, constant, possible
 from comity.attestation.policy.vocabulary import glob, meets
 from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.identifiers import pattern_matches

@@ -188,7 +188,7 @@ def test_contradictions(condition: str) -> None:
 
 def test_what_is_too_long_to_walk_counts_as_possible(monkeypatch: pytest.MonkeyPatch) -> None:
     rule = f"{HEAD}when {{ context.ticket && !context.ticket }};"
-    monkeypatch.setattr("comity.attestation.policy.satisfaction.STEPS_MAX", 2)
+    monkeypatch.setattr("comity.attestation.policy.satisfiability.STEPS_MAX", 2)
     assert told(rule, None) == []
     monkeypatch.undo()
     assert [each[2] for each in told(rule, None)] == [NEVER]

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from comity.attestation.policy.lint import PolicyNames, lint
-from comity.attestation.policy.obligations import looks_like_count, obligations_of
+from comity.attestation.policy.obligation_lint import looks_like_count, obligations_of
 from comity.protocol.governance import AssetRule, AuthorityClass, ColumnClass
 from world import policy_body, taxonomy_body
 

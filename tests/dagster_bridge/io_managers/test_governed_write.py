@@ -220,7 +220,7 @@ from types import SimpleNamespace
 import pandas as pd
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.files.storage import FilesStorage
-from comity.steps.course.versions import NewVersion, record, release, stage, verify
+from comity.steps.course.versions import NewVersion, commit, read_back, release, stage
 from comity.steps.course.starts import BegunOutput
 from comity.steps.storage.port import Slot
 from comity.steps.tables.arrow import arrow_table
@@ -258,8 +258,8 @@ def write(number, at, after, put_back):
         output = BegunOutput(dying, answer, permitted, client.start(StartForm(answer.intent, permitted.asset)))
         versions = [NewVersion(Slot(("released",)), output, prepared)]
         stage(storage, versions)
-        verify(storage, versions)
-        record(storage, versions, 0, lambda _: None)
+        read_back(storage, versions)
+        commit(storage, versions, 0, lambda _: None)
         release(storage, versions)
 
 for line in sys.stdin:

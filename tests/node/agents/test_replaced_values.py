@@ -19,7 +19,7 @@ from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError
 from comity.steps.course.starts import begin_work
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.storage.declared import Declared
+from comity.steps.storage.declared_columns import Declared
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.port import Slot
 from comity.steps.tables.formats import UnwritableError

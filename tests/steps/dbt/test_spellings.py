@@ -21,7 +21,7 @@ from comity.node.home.data_keys import derived_key, make_secret
 from comity.node.home.home import Home
 from comity.node.home.subject_indexes import listed, search
 from comity.protocol.errors import ConfigError
-from comity.protocol.values import Change
+from comity.protocol.value_obligations import Change
 from comity.steps.dbt.changed_rows import Changer
 from comity.steps.permits.restriction import restricted
 from comity.steps.storage.files.storage import written_cells

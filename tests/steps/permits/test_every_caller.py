@@ -24,7 +24,7 @@ from comity.steps.permits.names import allowed_names, any_case
 from comity.steps.permits.restriction import restricted
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.stored_table import within_permit
-from comity.steps.storage.declared import NOTHING
+from comity.steps.storage.declared_columns import NOTHING
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable
 from comity.steps.storage.files.storage import FilesStorage

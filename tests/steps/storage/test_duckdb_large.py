@@ -16,7 +16,7 @@ import pyarrow as pa
 import pytest
 
 from comity.node.client import PermittedOutput
-from comity.steps.storage.declared import NOTHING
+from comity.steps.storage.declared_columns import NOTHING
 from comity.steps.storage.duckdb.storage import WrittenTable
 from comity.steps.tables import batches
 from comity.steps.tables.digest import LargeDigest, table_form

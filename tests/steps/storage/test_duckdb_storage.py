@@ -14,7 +14,7 @@ import pytest
 
 from comity.node.client import PermittedOutput, StartAnswer
 from comity.protocol.errors import ConfigError
-from comity.steps.storage.declared import NOTHING
+from comity.steps.storage.declared_columns import NOTHING
 from comity.steps.storage.duckdb.connection import DatabaseBusyError, catalog_of, opened, translated
 from comity.steps.storage.duckdb.large import StoredTable
 from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable

@@ -17,17 +17,17 @@ from unicodedata import combining, normalize
 
 from comity.attestation.policy.guard import LintProblem, Positions
 from comity.attestation.policy.rules import Written, examine
-from comity.attestation.policy.satisfaction import Premises, possible_from
+from comity.attestation.policy.satisfiability import Premises, possible_from
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.outcome import Obligation, Parameter
 from comity.protocol.spelling import column_as_written, column_in_term, column_spelled
-from comity.protocol.values import VALUE_OBLIGATIONS
+from comity.protocol.value_obligations import VALUE_OBLIGATIONS
 
 MIN_COUNT: Final = "min_count"
 MIN_GROUP_ROWS: Final = "min_group_rows"
 OBLIGATIONS: Final = (MIN_COUNT, MIN_GROUP_ROWS)
-"""The obligations about groups and counts. `protocol/values.py` has the others that this version can meet."""
+"""The obligations about groups and counts. `value_obligations.py` has the others that this version can meet."""
 
 _WORDS: Final = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])|[^\W\d_A-Za-z]+")
 _COUNTS: Final = frozenset(
