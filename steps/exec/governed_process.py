@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 import msgspec
 
@@ -30,22 +30,22 @@ from comity.node.client import (
 from comity.node.client.version_answers import ExecReport, OutputState
 from comity.protocol.errors import ConfigError
 from comity.protocol.toml_document import TomlDocument
+from comity.protocol.value_obligations import CONDITIONS
 from comity.steps.course.asking import GOES_AHEAD, WAIT_SLICE_S, decided
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError
 from comity.steps.course.versions import NewVersion
 from comity.steps.evidence.measurement import measure_distributions, own_distributions
-from comity.steps.exec.assets import require_assets
-from comity.steps.exec.changes import changes_of
 from comity.steps.exec.command import run_command
 from comity.steps.exec.measurement import ProcessMeasurement, measure_process
 from comity.steps.exec.plan import PlannedOutput, ProcessPlan, read_plan
 from comity.steps.exec.work_folder import laid, work_folder
-from comity.steps.node_access.asset_names import not_ours
+from comity.steps.node_access.asset_names import file_problem, name_problem, not_ours
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import client_of, node_place
-from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.node_access.patient_client import NODE_WAIT_S_MIN, PatientClient
 from comity.steps.node_access.preview_choice import authority, preview_of
+from comity.steps.permits.names import changes_of_columns
 from comity.steps.permits.obligations import require_met_by_work
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file
 from comity.steps.storage.files.named_file import NamedFile, require_whole
@@ -54,8 +54,9 @@ from comity.steps.storage.port import FileError, FileMissingError, Measured, Slo
 from comity.steps.storage.unpromoted import kept_in
 from comity.steps.tables.formats import UnwritableError
 
-NODE_WAIT_S_MIN: Final = 60.0
-"""Shortest time that finished outputs wait for a node that is not running, even if the plan has no `wait_s`."""
+if TYPE_CHECKING:
+    from comity.steps.permits.restriction import Restricted
+
 Say: TypeAlias = Callable[[str], None]
 
 
@@ -108,6 +109,18 @@ def run_process(intent: TomlDocument, say: Say) -> ExecReport:
     client = PatientClient(client_of(node_place(plan.home)), max(plan.wait_s, NODE_WAIT_S_MIN))
     report: ExecReport = msgspec.to_builtins(_Process(plan, client, say).run())
     return report
+
+
+def require_assets(plan: ProcessPlan, document: TomlDocument) -> None:
+    """Raises: ConfigError: the name of an asset is wrong, or its file is another asset according to its records."""
+    governed = read_governed_assets(node_place(plan.home))
+    for kind, files in (("inputs", plan.inputs), ("outputs", plan.outputs)):
+        for name, each in files.items():
+            if problem := name_problem(each.asset, governed):
+                raise document.error((kind, name, "asset"), problem)
+            file, is_input = plan.path(each.file), kind == "inputs"
+            if problem := file_problem(each.asset, each.partition, file, governed, is_input=is_input):
+                raise document.error((kind, name, "file"), problem)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -369,7 +382,7 @@ class _Output:
             made.became, made.actuation = version.became, version.actuation
             if version.actuation and (kept := version.restricted) is not None:
                 made.columns_withheld, made.rows_withheld = list(kept.columns_withheld), kept.rows_withheld
-                made.changes = changes_of(kept, permitted, self.planned)
+                made.changes = _changes_of(kept, permitted, self.planned)
 
     def _prepared(self, course: Course) -> NewVersion:
         """The version that the command wrote. Raises: FileError, UnwritableError: as `Course.prepare`."""
@@ -402,6 +415,38 @@ class _Output:
             f" {_variable_of(self.name)}, from where it is put in place as {self.store.file}"
         )
         return TermForm("file_missing", {"asset": asset}, message=message)
+
+
+def _changes_of(kept: Restricted, permitted: PermittedOutput, planned: PlannedOutput) -> list[str]:
+    """A sentence for each change that Comity has made to a table, with its reason. No sentence shows a value."""
+    asset, gone = planned.asset, kept.columns_withheld
+    undeclared = [name for name in gone if planned.columns is not None and name not in planned.columns]
+    others = [name for name in gone if name not in undeclared]
+    said: list[str] = []
+    if undeclared:
+        said.append(f"{_left_out(undeclared)}: not listed in `columns` of the output in the intent file")
+    if others and permitted.all_columns:
+        said.append(f"{_left_out(others)}: not listed in `columns` of {asset} in the policy")
+    elif others:
+        said.append(
+            f"{_left_out(others)}: not included in the permit. `comity why {asset}` names the rule. If no rule names a"
+            " column, add it to `columns` of the asset in the policy"
+        )
+    said += [
+        f"{'1 row is' if each.rows == 1 else f'{each.rows} rows are'} left out: the permit asks for {each.obligation}"
+        f" of {each.column!r}"
+        for each in kept.withheld
+    ]
+    return said + [
+        f"values of {each.column!r} are replaced: the permit asks for {each.code}"
+        for each in changes_of_columns(kept.table.schema.names, permitted)
+        if each.code not in CONDITIONS
+    ]
+
+
+def _left_out(names: list[str]) -> str:
+    listed = ", ".join(map(repr, names))
+    return f"the column {listed} is left out" if len(names) == 1 else f"the columns {listed} are left out"
 
 
 def _variable_of(name: str) -> str:

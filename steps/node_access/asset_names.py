@@ -6,8 +6,11 @@ not pass as ungoverned.
 
 from __future__ import annotations
 
+import contextlib
+import os
 from collections.abc import Iterable
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -16,6 +19,8 @@ from comity.node.client import TermForm
 from comity.protocol.identifiers import AssetId
 from comity.protocol.spelling import asset_spelled, is_whole
 from comity.steps.node_access.governed_assets import GovernedAssets
+from comity.steps.storage.disk.asset_folder import actuation_beside, kept_versions, sidecar_of
+from comity.steps.storage.port import words_of
 
 _SHOWN_MAX: Final = 80
 _SOMEBODY: Final = "a.example"
@@ -36,6 +41,40 @@ def name_problem(asset: str, governed: GovernedAssets | None) -> str:
     return ""
 
 
+def file_problem(
+    name: str, partition: str, file: Path, governed: GovernedAssets | None, *, is_input: bool
+) -> str:
+    """Why a file is not the asset that a step names; empty if its records say that it is, or if it has none.
+
+    Records that cannot be read are a problem only for an input that no policy covers: the node refuses the others.
+    """
+    places = [file]
+    if is_input:
+        # Its records may be lost, and those of its earlier versions still there.
+        with contextlib.suppress(OSError):
+            places += reversed(kept_versions(file))
+    recorded = next((each for each in places if os.path.lexists(sidecar_of(each))), None)
+    if recorded is None:
+        return ""
+    beside, made = sidecar_of(recorded), actuation_beside(recorded)
+    if made is None:
+        is_covered = governed is None or governed.name([name])
+        return (
+            ""
+            if is_covered or not is_input
+            else f"{beside} cannot be read: restore it, or make the file again"
+        )
+    asset, (member, _, own) = asset_spelled(name), made.asset.partition("/")
+    members = _own_members(governed)
+    is_same = asset == made.asset or (asset == own and (member in members or "" in members))
+    if is_same and partition == made.partition:
+        return ""
+    return (
+        f"this file is {words_of(made.asset, made.partition)}, according to the records beside it ({beside}): correct"
+        " `asset`, `partition` or `file`"
+    )
+
+
 def not_ours(outputs: Iterable[str], governed: GovernedAssets | None) -> list[TermForm]:
     """A cause for each output that belongs to another organization: only its writer makes an asset."""
     member = governed.member if governed is not None else ""
@@ -46,11 +85,11 @@ def not_ours(outputs: Iterable[str], governed: GovernedAssets | None) -> list[Te
             message=f"{asset} is another organization's asset: only {asset.partition('/')[0]} makes it",
         )
         for asset in outputs
-        if is_whole(asset) and asset.partition("/")[0] not in own_members(governed)
+        if is_whole(asset) and asset.partition("/")[0] not in _own_members(governed)
     ]
 
 
-def own_members(governed: GovernedAssets | None) -> set[str]:
+def _own_members(governed: GovernedAssets | None) -> set[str]:
     """The first parts of the whole ids of own assets."""
     return {governed.member, *governed.namespaces} if governed is not None else {""}
 

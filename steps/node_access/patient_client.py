@@ -23,6 +23,8 @@ from comity.node.client import (
 from comity.node.client.node_client import ANSWER_BYTES_MAX
 from comity.steps.node_access.attesting_client import AttestingClient
 
+NODE_WAIT_S_MIN: Final = 60.0
+"""Shortest time that the finished outputs of a command or a block wait for a node that is not running."""
 PAUSE_S: Final = 0.5
 """Pause between two attempts to connect. A refused connection is cheap."""
 

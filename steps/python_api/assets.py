@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -12,6 +12,7 @@ from comity.node.client import ColumnNoteForm
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.asset_names import name_problem
 from comity.steps.node_access.preview_choice import require_filled
+from comity.steps.permits.names import named
 from comity.steps.storage.disk.local_paths import local_path
 from comity.steps.storage.duckdb.store import DuckDB
 from comity.steps.storage.files.named_file import NamedFile
@@ -98,6 +99,19 @@ class Asset:
             for column in sorted({*self.classes, *self.sources})
         ]
 
+    def require_notes_fit(self, written: Sequence[str] | None, read: Collection[str] | None) -> None:
+        """Refuse a misspelled column in `classes` or `sources`. None stands for columns that nobody has seen."""
+        for column in (*self.classes, *self.sources):
+            if written is not None and not named(written, column):
+                raise ConfigError(
+                    f"{self.name} has classes or sources for {column!r}, and its table has no such column"
+                )
+        for source in sorted({source for sources in self.sources.values() for source in sources} - {"*"}):
+            if read is not None and not named(read, source):
+                raise ConfigError(
+                    f"the sources of {self.name} name {source!r}, and no input has such a column"
+                )
+
     def store_or(self, default: Store) -> Store:
         """The store of an asset that has no `load`."""
         if self.file is not None:
@@ -106,15 +120,15 @@ class Asset:
         return default if self.store is None else store_at(self.store)
 
 
-def assets_of(named: Iterable[Asset | str] | Asset | str, option: str) -> list[Asset]:
+def assets_of(given: Iterable[Asset | str] | Asset | str, option: str) -> list[Asset]:
     """The assets that `inputs` or `outputs` names.
 
     Raises:
         ConfigError: one is wrong, or is named twice.
     """
-    if isinstance(named, Mapping):
+    if isinstance(given, Mapping):
         raise ConfigError(f"{option} is a list: give an asset its place with comity.Asset(name, file=...)")
-    listed = [named] if isinstance(named, (Asset, str)) else named
+    listed = [given] if isinstance(given, (Asset, str)) else given
     assets: dict[Slot, Asset] = {}
     for asset in (each if isinstance(each, Asset) else Asset(each) for each in listed):
         if asset.slot in assets:
@@ -123,18 +137,18 @@ def assets_of(named: Iterable[Asset | str] | Asset | str, option: str) -> list[A
     return list(assets.values())
 
 
-def store_at(named: StoreOrPath | None) -> Store:
+def store_at(given: StoreOrPath | None) -> Store:
     """The store that an option names, else the environment. A path is a folder of files, or a DuckDB database.
 
     Raises:
         ConfigError: it names no place on this machine.
     """
-    if isinstance(named, Store):
-        return named
-    if named is None:
+    if isinstance(given, Store):
+        return given
+    if given is None:
         require_filled(os.environ, STORE_VARIABLE, f"to use the folder {DEFAULT_STORE}")
-        named = os.environ.get(STORE_VARIABLE, DEFAULT_STORE)
-    path = Path(local_path("store", named))
+        given = os.environ.get(STORE_VARIABLE, DEFAULT_STORE)
+    path = Path(local_path("store", given))
     return DuckDB(path) if path.suffix.lower() in _DATABASES else Files(path)
 
 

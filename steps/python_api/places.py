@@ -71,11 +71,13 @@ class Place(ABC):
 
     def table_of(self, value: object) -> object:
         """A value that the block writes, as `write` takes it. Raises: UnwritableError: it is no table."""
-        if self.store is not None and self.store.is_written(value):
-            return value
         if isinstance(value, WrittenFile):
             form = "csv" if Path(value.path).suffix.lower() == ".csv" else "parquet"
+            if isinstance(self.store, Files) and (self.store.form == "csv" or form == "parquet"):
+                return value
             return Files(Path(value.path).parent, format=form).table_written(value)
+        if self.store is not None and self.store.is_written(value):
+            return value
         return _require_table(value, "what the step writes")
 
     @abstractmethod

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from comity.node.client import InputForm, NodeError, OutputForm, RefusalForm, StepAnswer, StepForm, TermForm
-from comity.node.client.local_node import LocalNode, answers
+from comity.node.client.local_node import OUTSIDE, LocalNode, answers
 from comity.protocol.errors import ConfigError
 from comity.steps.course import asking
 from comity.steps.course.course import Course
@@ -30,25 +30,26 @@ from comity.steps.course.left_out import left_out
 from comity.steps.course.versions import NewVersion
 from comity.steps.evidence.caller import measure_running
 from comity.steps.evidence.measurement import CELLS, CodeMeasurement, measure_context
-from comity.steps.node_access.asset_names import name_problem, not_ours
+from comity.steps.node_access.asset_names import file_problem, name_problem, not_ours
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.node_place import NodePlace, chosen_place, client_of
-from comity.steps.node_access.patient_client import PatientClient
+from comity.steps.node_access.patient_client import NODE_WAIT_S_MIN, PatientClient
 from comity.steps.node_access.preview_choice import authority
 from comity.steps.node_access.requester import TicketFacts, encoded_ticket, who_asks
+from comity.steps.permits.names import replaced_names
 from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, require_texts
 from comity.steps.python_api.places import Place, WithCaller, places_of
 from comity.steps.storage.exchange.partner_copies import CopyFailedError, tell_not_copied
+from comity.steps.storage.files.named_file import NamedFile
 from comity.steps.storage.port import FileError, FileMissingError, Found
 from comity.steps.tables.data_frames import PANDAS, Wanted
 from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.seen_tables import columns_in
 
 if TYPE_CHECKING:
     import pandas as pd
 
 ORCHESTRATOR: Final = "comity-step"
-NODE_WAIT_S_MIN: Final = 60.0
-"""Shortest time that finished outputs wait for a node that is not running."""
 _RUN_AGAIN: Final = (
     "When that has arrived, run the step again: approvals count for the same step of the same job, with the same code"
     " and the same inputs."
@@ -159,6 +160,7 @@ class Step:
     def __init__(self, course: Course, inputs: Sequence[Place], outputs: Sequence[Place]) -> None:
         self._course, self._inputs, self._outputs = course, inputs, outputs
         self._written: dict[int, Place] = {}
+        self._columns_read: dict[str, set[str]] = {}
         self._is_open = True
         self.versions: list[Version] = []
 
@@ -218,7 +220,11 @@ class Step:
             )
         places = self._named(self._inputs, "inputs", asset, partition)
         with _refusing(ReadRefused, f"{asset} is not read", self._course):
-            tables = [place.parsed(self._found(place)) for place in places]
+            tables: list[Any] = [place.parsed(self._found(place)) for place in places]
+            names = (
+                name for table in tables for name in getattr(table, "column_names", None) or table.columns
+            )
+            self._columns_read.setdefault(asset, set()).update(names)
             return wanted.table(tables[0]) if len(tables) == 1 else wanted.joined(tables)
 
     def write(self, asset: str, table: object, *, partition: str | None = None) -> None:
@@ -231,12 +237,15 @@ class Step:
 
         Raises:
             WriteRefused: the table cannot be brought within the permit, or the store refuses it.
-            ConfigError: the step has no such output.
+            ConfigError: the step has no such output, or `classes` or `sources` name a column that is not there.
         """
         place, *others = self._named(self._outputs, "outputs", asset, partition)
         if others:
             raise ConfigError(f"the step makes several partitions of {asset}: name one with partition=...")
         self._written.pop(id(place), None)
+        has_read_all = len(self._columns_read) == len({each.asset.name for each in self._inputs})
+        read = set[str]().union(*self._columns_read.values()) if has_read_all else None
+        place.asset.require_notes_fit(columns_in(table), read)
         with _refusing(WriteRefused, f"{asset} is not written", self._course):
             place.drop(self._course)
             place.write(self._course, place.table_of(table))
@@ -259,7 +268,8 @@ class Step:
         try:
             return self._course.read(asset, partition) if self._is_verified(place) else asset.find(partition)
         except FileMissingError as exc:
-            raise missing(f"{place.asset.name} is not read: {exc}", place.asset.name) from exc
+            advice = "If it lies elsewhere, name its store with store=... or COMITY_STORE"
+            raise missing(f"{place.asset.name} is not read: {exc}. {advice}", place.asset.name) from exc
 
     def _is_verified(self, place: Place) -> bool:
         return place.is_partners or self._course.verifies(place.name)
@@ -292,6 +302,13 @@ class Step:
         """Note a recorded version, and warn of what differs from the table that the block wrote."""
         course, kept, content = self._course, version.restricted, version.measured
         sentences = [sentence for _, sentence in left_out(asset.name, [version])]
+        written = content.columns if content is not None else ()
+        sentences += [
+            f"the permit replaces {source} by its name, and not {column}, which is made from it."
+            for column in set(asset.sources).intersection(written)
+            - replaced_names(written, version.permitted)
+            for source in replaced_names(asset.sources[column], version.permitted)
+        ]
         if version.became != "promoted":
             way = course.answer.way_reason or f"the step runs in {course.answer.apart}"
             sentences.append(f"{asset.name} does not replace the version before: {way}")
@@ -301,7 +318,7 @@ class Step:
             sentences.append(tell_not_copied(course.client, form, [copied])[0])
         for sentence in filter(None, sentences):
             log.warning("Comity: %s", sentence)
-        rows, columns = (content.rows, tuple(content.columns)) if content is not None else (0, ())
+        rows, columns = content.rows if content is not None else 0, tuple(written)
         withheld = (tuple(kept.columns_withheld), kept.rows_withheld) if kept is not None else ((), 0)
         self.versions.append(
             Version(asset.name, asset.partition, version.actuation, rows, columns, *withheld)
@@ -325,7 +342,7 @@ def _governed(
     outputs: Sequence[Place],
 ) -> Generator[Step]:
     """Take a block through the course of a step."""
-    course = _asked(form, code, node, wait_max_s)
+    course = _asked(form, code, node, wait_max_s, [*inputs, *outputs])
     block = Step(course, inputs, outputs)
     try:
         if causes := [cause for output in course.answer.left_out for cause in output.causes]:
@@ -348,6 +365,10 @@ def _governed(
             asking.say_refused(PatientClient(course.client, 0.0), refusal)
         raise
     except BaseException as exc:
+        if isinstance(exc, SystemExit):
+            log.warning(
+                "Comity: the block of step %s was left by an exit, so nothing is recorded.", form.step
+            )
         course.say_failed()
         course.explain(exc, form.step)
         raise
@@ -355,7 +376,9 @@ def _governed(
         block._close()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
-def _asked(form: StepForm, code: CodeMeasurement, node: NodePlace | None, wait_max_s: float) -> Course:
+def _asked(
+    form: StepForm, code: CodeMeasurement, node: NodePlace | None, wait_max_s: float, places: Sequence[Place]
+) -> Course:
     """Ask the node. Raises: StepError: the work may not be done. ConfigError: the name of an asset is wrong."""
     began, wait_s = time.monotonic(), min(wait_max_s, asking.WAIT_SLICE_S) or asking.FIRST_WAIT_S
     form = replace(form, context=measure_context(code), wait_s=wait_s)
@@ -371,9 +394,15 @@ def _asked(form: StepForm, code: CodeMeasurement, node: NodePlace | None, wait_m
         governed = read_governed_assets(node)
     except ConfigError as exc:
         raise unavailable(f"step {form.step} cannot be decided", exc) from exc
-    for asset in {each.asset for each in form.inputs} | {each.asset for each in form.outputs}:
-        if problem := name_problem(asset, governed):
+    for number, place in enumerate(places):
+        asset, store, is_input = place.asset, place.store, number < len(form.inputs)
+        if problem := name_problem(place.name, governed):
             raise ConfigError(problem)
+        # A local node's samples and its inputs from outside have other names than their records.
+        if isinstance(store, NamedFile) and not place.name.startswith(OUTSIDE):
+            problem = file_problem(asset.name, asset.partition, store.file, governed, is_input=is_input)
+        if problem:
+            raise ConfigError(f"{asset.file} is not {asset.slot.words()}: {problem}")
     if causes := not_ours([output.asset for output in form.outputs], governed):
         raise StepRefused(f"step {form.step} is refused: {asking.listed(causes)}", causes)
     try:

@@ -18,7 +18,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from reader_forms import BUNDLE_RECORDS_MAX, Bad, decode, encode, fits, is_form, known
+from reader_forms import (
+    BUNDLE_RECORDS_MAX,
+    Bad,
+    decode,
+    encode,
+    fits,
+    is_form,
+    known,
+)
 from reader_records import (
     Key,
     Record,
@@ -128,7 +136,7 @@ def closure(bundle: Bundle, ids: Iterable[bytes]) -> set[bytes]:
             record = bundle.records[record_id]
             ahead += depended_on(record.header, record.body)
             if record.kind == "ask":
-                relied = relied_on(bundle.body, record)
+                relied = relied_on(bundle, record)
                 ahead += relied
                 found = [bundle.records[i] for i in relied if i in bundle.records]
                 ahead += [each.body["credential"] for each in found if each.kind == "intent"]

@@ -192,7 +192,7 @@ def planted_silence(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def planted_quick_restoration(monkeypatch: pytest.MonkeyPatch) -> None:
     """Restored nodes that speak before they have read what they had said."""
-    monkeypatch.setattr(Choosing, "_remembers", lambda choosing: True)
+    monkeypatch.setattr(Choosing, "_remembers", lambda *_: True)
 
 
 def planted_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -146,7 +146,7 @@ def _list(
     if held is None:
         hint = "a list is a governed asset of this organization without partitions, which another step makes"
         raise Refused("list_unusable", f"the step reads no version of the list {name}", 409, hint)
-    hint = f'give the asset metadata={{"comity/subject": "COLUMN"}}, and make {name} again'
+    hint = f'give the asset metadata={{"comity/subject": "COLUMN"}}, or subject=..., and make {name} again'
     if (index := held[1].body.subjects) is None:
         raise Refused("list_unusable", f"the list {name} has no index of subjects", 409, hint)
     try:

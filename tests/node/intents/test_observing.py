@@ -278,7 +278,12 @@ async def test_old_observations_go_and_times_without_a_node_are_named(
         (form("plain/a"), FOUR, "", "enforce it"),
         (form("plain/a"), FOUR[:2], "no_quorum", "comity node status"),
         (form("plain/a", purpose="care"), FOUR, "", "comity observe end plain/a"),
-        (form("plain/a", purpose="survival_studdy"), FOUR, "purpose_unknown", "govern(defs, purpose=...)"),
+        (
+            form("plain/a", purpose="survival_studdy"),
+            FOUR,
+            "purpose_unknown",
+            "purpose=... of govern or comity.step",
+        ),
         (form("pooled"), FOUR, "approval_missing", "data-protection-officer"),
         (form("guarded"), FOUR, "", "comity observe end guarded"),
         (form("plain/a", credential="00" * 32), FOUR, "credential_unknown", "comity credential list"),

@@ -227,6 +227,40 @@ def test_older_rows_in_a_store_of_dagster_do_not_lose_their_classes(warehouse, t
     )
 
 
+@pytest.mark.parametrize(
+    "notes", [{"sources": {"n": ["nmae"]}}, {"sources": {"nn": ["name"]}}, {"classes": {"nn": "identifier"}}]
+)
+def test_a_misspelled_column_in_the_notes_is_an_error(notes, tmp_path):
+    before = files()
+    with (
+        pytest.raises(comity.ConfigError, match=r"'nmae'|'nn'"),
+        comity.step(
+            inputs=["patients"], outputs=[comity.Asset("released", **notes)], code_root=tmp_path
+        ) as step,
+    ):
+        step.write("released", step.read("patients").rename(columns={"name": "n"}))
+    assert files() == before
+
+
+def test_an_output_does_not_replace_the_file_of_another_asset():
+    before = files()
+    with pytest.raises(comity.ConfigError, match=r"this file is \S+/patients, according to the records"):
+        copy("patients", comity.Asset("released", file="data/patients.parquet"))
+    assert files() == before
+
+
+def test_a_written_csv_file_goes_into_a_store_of_parquet():
+    Path("mine.csv").write_text("days\n3\n")
+    make("own/from_csv", comity.WrittenFile("mine.csv"))
+    assert pd.read_parquet("data/own/from_csv.parquet").to_dict("list") == {"days": ["3"]}
+
+
+def test_an_exit_from_the_block_says_that_nothing_is_recorded(caplog, tmp_path):
+    with pytest.raises(SystemExit), comity.step(outputs=["own/left"], code_root=tmp_path):
+        raise SystemExit(0)
+    assert "was left by an exit, so nothing is recorded" in caplog.text
+
+
 def test_a_query_that_load_returns_is_executed_once():
     """Otherwise the block could get other rows than were verified."""
     runs = []
