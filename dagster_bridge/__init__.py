@@ -9,6 +9,8 @@ Each name is imported when it is first used, so that a process loads only the pa
 
 from __future__ import annotations
 
+import atexit
+import gc
 import importlib
 from typing import TYPE_CHECKING, Final
 
@@ -89,6 +91,12 @@ def __getattr__(name: str) -> object:
     from comity.dagster_bridge.dagster_facts.private_names import importing
 
     with importing():
+        from comity.dagster_bridge.dagster_facts.internals import is_step_process
+
+        if is_step_process() and not gc.get_freeze_count():
+            # Otherwise our imports make Python search all of Dagster's objects for garbage, in each step.
+            gc.freeze()
+            atexit.register(gc.unfreeze)
         value = getattr(importlib.import_module(f"comity.{module}"), name)
     globals()[name] = value
     return value

@@ -32,7 +32,7 @@ ROWS: Final = 100
 AT_FIRST_USE: Final = (
     "duckdb",
     "pyarrow.parquet",
-    "comity.dagster_bridge.gate.stored_table",
+    "comity.steps.project_stores.stored_table",
     "comity.protocol.records",
     "comity.steps.tables.columns",
     "comity.steps.storage.content_digest",

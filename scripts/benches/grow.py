@@ -19,10 +19,9 @@ from benches.figures import figure, lines, machine
 from benches.past import add_past, store_of
 from comity.node.client import ContextForm, NodeClient, OutputForm, StepForm
 from comity.protocol.identifiers import sha256
-from comity.steps.course.starts import begin_work
-from comity.steps.course.versions import record_kept
+from comity.steps.course.course import Course
 from comity.steps.node_access.patient_client import PatientClient
-from comity.steps.storage.port import Measured
+from comity.steps.storage.port import Measured, Slot
 from houses import short_folder
 
 DIGEST: Final = sha256(b"code").hex()
@@ -67,8 +66,9 @@ def decide_and_make(client: NodeClient, asset: str, run: str) -> None:
     answer = client.submit_step(form)
     if answer.outcome != "execute":
         raise SystemExit(f"not permitted: {answer.causes}")
-    _, begun = begin_work(PatientClient(client, DECIDED_S), form, answer, answer.outputs, reads=False)
-    record_kept(list(begun.values()), [Measured(DIGEST, 1, "text/csv", 1, ())])
+    course = Course(PatientClient(client, DECIDED_S), form, answer)
+    course.start(answer.outputs, has_read=False)
+    course.record_kept({Slot((asset,)): Measured(DIGEST, 1, "text/csv", 1, ())})
 
 
 def measure(coalition: Coalition, size: int, rounds: int) -> dict[str, list[float]]:

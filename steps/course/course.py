@@ -370,26 +370,19 @@ class Course:
             StepError: a version is not recorded. Those before it may be.
         """
         new = [
-            NewVersion(slot, self.begun(self.permitted(slot.name, slot.partition)), None, restricted)
-            for slot in contents
+            NewVersion(slot, self.begun(self.permitted(slot.name, slot.partition)), measured=content)
+            for slot, content in contents.items()
         ]
+        # The rows that were left out count once, and not for each partition.
+        new[0].restricted = restricted
         try:
-            actuations = versions.record_kept(
-                [version.output for version in new],
-                list(contents.values()),
-                self._worked_ms(),
-                new[0].withheld,
-            )
+            versions.record_kept(new, self._worked_ms())
         except NodeError as exc:
             name = new[0].slot.name
             what = f"{name} was stored and is not recorded, so no governed step accepts it until it is made again"
             raise unanswered(WriteRefused, what, exc, self.answer) from exc
-        for version, actuation in zip(new, actuations, strict=True):
-            version.measured, version.actuation, version.became = (
-                contents[version.slot],
-                actuation,
-                "promoted",
-            )
+        for version in new:
+            version.restricted = restricted
             self.recorded(version)
         return new
 
@@ -408,9 +401,8 @@ class Course:
         if self.answer.permit:
             # An earlier release of the node does not know this request.
             with contextlib.suppress(NodeError):
-                PatientClient(self.client, 0.0).failed(
-                    FailureForm(self.answer.intent, self.form.run, list(codes))
-                )
+                failure = FailureForm(self.answer.intent, self.form.run, list(codes))
+                PatientClient(self.client, 0.0).failed(failure)
 
     def explain(
         self, error: BaseException, step: str, withheld: Callable[[str, str, str], list[str]] | None = None

@@ -282,23 +282,16 @@ def fitting_together(forms: Iterable[ActuationForm]) -> list[ActuationForm]:
     return some
 
 
-def record_kept(
-    begun: Sequence[BegunOutput],
-    found: Sequence[Measured],
-    duration_ms: int = 0,
-    withheld: Sequence[WithheldForm] = (),
-) -> list[str]:
-    """Have the node record versions of one asset that are in their place already. Returns their actuations.
+def record_kept(versions: Sequence[NewVersion], worked_ms: int) -> None:
+    """Have the node record measured versions of one asset that are in their place already.
 
     Raises:
         NodeError: a version is not recorded. Those before it may be.
     """
-    found = [output.indexed(each) for output, each in zip(begun, found, strict=True)]
-    made: list[str] = []
-    while len(made) < len(begun):
-        left = range(len(made), len(begun))
-        forms = (begun[i].actuation(found[i], duration_ms, () if i else withheld) for i in left)
-        first, *also = fitting_together(forms)
-        answer = begun[0].client.actuate(replace(first, also=also))
-        made += [each.actuation for each in (answer, *answer.also)]
-    return made
+    for version in versions:
+        version.measured = version.measured and version.output.indexed(version.measured)
+    while left := [version for version in versions if not version.actuation]:
+        form, *also = fitting_together(_actuations(left, worked_ms))
+        answer = left[0].output.client.actuate(replace(form, also=also))
+        for version, recorded in zip(left, (answer, *answer.also), strict=False):
+            version.actuation, version.became = recorded.actuation, "promoted"

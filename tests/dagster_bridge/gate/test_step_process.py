@@ -32,7 +32,7 @@ NOT_NEEDED = (
     "comity.steps.storage.exchange.partner_copies",
 )
 DEFINITIONS = """\
-import atexit, json, os, sys
+import atexit, gc, json, os, sys
 
 import dagster as dg
 
@@ -41,13 +41,14 @@ from comity.steps.evidence.measurement import module_files
 
 opened = []
 sys.addaudithook(lambda event, given: opened.append(str(given[0])) if event == "open" else None)
+frozen = gc.get_freeze_count()
 
 
 def report():
     with open("report.json", "w") as file:
         records = [path for path in opened if path.endswith("RECORD")]
         touched_ns = max(os.stat(path).st_ctime_ns for path in module_files() if os.path.exists(path))
-        json.dump({"modules": list(sys.modules), "records": records, "touched_ns": touched_ns}, file)
+        json.dump(dict(modules=list(sys.modules), records=records, touched_ns=touched_ns, frozen=frozen), file)
 
 
 @dg.asset(key=["plain", "table"])
@@ -97,6 +98,7 @@ async def test_the_process_of_a_step_loads_little(place: Path, value: str, unuse
     report = json.loads((project / "report.json").read_text())
     assert len(intents) == 1, "the step was governed"
     assert [name for name in (*NOT_NEEDED, *unused) if name in report["modules"]] == []
+    assert report["frozen"] > 0
     assert sum(name.startswith("comity.") for name in report["modules"]) <= MODULES_MAX
     # An installer of another test may link to the files of this environment. The step then rightly measures again.
     assert report["records"] == [] or report["touched_ns"] > (project / "definitions.py").stat().st_ctime_ns
