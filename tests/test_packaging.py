@@ -1,4 +1,4 @@
-"""What a user gets: the wheel that is built from the sdist, without extras or with `tables`, in its own environment.
+"""The wheel that a user gets, built from the sdist, without extras or with `tables`, in its own environment.
 
 Building in two steps is the point: links to folders that a wheel from the tree follows can be lost in the
 sdist without an error. Needs the package index.

@@ -282,7 +282,7 @@ def standing_before(hand: Hand, named: str) -> Before:
 def awaited_revocation(
     hand: Hand, revocation: SignedRecord, wait_s: float, *, by_all: bool = False
 ) -> RevocationEntry:
-    """Who has acknowledged a revocation or suspension: as soon as a quorum has, or all have, or after `wait_s` seconds.
+    """The members that have acknowledged a revocation or suspension, once a quorum or all have, or after `wait_s`.
 
     Raises:
         NodeError: the node does not answer.

@@ -1,1 +1,1 @@
-"""What a step knows of itself: its measured code and packages, and the devices that sign for its machine."""
+"""The evidence of a step: its measured code and packages, and the devices that sign for its machine."""

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
 
 Rows: TypeAlias = Literal["restricted", "added_to", "older", "written"]
-"""Where the rows of a result come from. It decides about obligations that the result cannot show.
+"""The origin of a result's rows. It decides about obligations that the result cannot show.
 
 - `restricted`: Comity has applied the permit to all rows. Conditions are not tested again.
 - `added_to`: Comity has applied it in a database, where hooks and earlier runs add rows. All that shows is tested.

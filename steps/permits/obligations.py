@@ -1,4 +1,4 @@
-"""What a permit asks for. Importing this module imports no table library."""
+"""The obligations of a permit. Importing this module imports no table library."""
 
 from __future__ import annotations
 

@@ -500,7 +500,7 @@ def _may_be_number(cell: str) -> bool:
 
 
 def _fault_of(names: Row, below: Sequence[Row]) -> str:
-    """What names lack, and the cure: each column with values needs one of its own. Only the first may be empty."""
+    """The fault of the names, and its cure: each column with values needs a name. Only the first may be empty."""
     places: dict[str, int] = {}
     for place, name in enumerate(map(str.strip, names)):
         if not name and place and any(row[place].strip() for row in below if place < len(row)):

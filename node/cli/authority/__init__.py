@@ -1,1 +1,1 @@
-"""Who may act: `comity key`, `credential`, `agent` and `mcp`."""
+"""Commands for the authority to act: `comity key`, `credential`, `agent` and `mcp`."""

@@ -1,1 +1,1 @@
-"""Who belongs: `comity coalition`."""
+"""Commands for the members of a coalition: `comity coalition`."""

@@ -1,1 +1,1 @@
-"""What was made, and its proof: `comity lineage`, `verify`, `verification`, `uses`, `withheld`, `audit`, `usage`."""
+"""Results and their proof: `comity lineage`, `verify`, `verification`, `uses`, `withheld`, `audit`, `usage`."""

@@ -1,4 +1,4 @@
-"""What an organization sets down and publishes.
+"""Commands for the rules and statements that an organization publishes.
 
 `comity policy`, `taxonomy` and `observe` are about rules. `owner-policy`, `transition` and `release` are an owner's
 consent. `reference` and `evidence` are about trusted code and machines. `record` handles any signed record.

@@ -1,4 +1,4 @@
-"""What commands print: lines and tables for people, one JSON value for programs, and warnings."""
+"""The output of commands: lines and tables for people, one JSON value for programs, and warnings."""
 
 from __future__ import annotations
 

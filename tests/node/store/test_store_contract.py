@@ -1,4 +1,4 @@
-"""What a store promises: one suite for the real one and for the one in memory."""
+"""The promises of a store: one suite for the real one and for the one in memory."""
 
 from __future__ import annotations
 
