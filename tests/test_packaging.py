@@ -216,7 +216,7 @@ shutil.copy(os.environ["COMITY_INPUT_RELEASED"], os.environ["COMITY_OUTPUT_AGAIN
 
 
 def test_the_example_runs_without_dagster_under_a_local_node_and_in_production(terminal: Terminal) -> None:
-    example = (ROOT / "docs/python.md").read_text().partition("## What happens")[0]
+    example = (ROOT / "docs/python.md").read_text().partition("## The course of a step")[0]
     (terminal.folder / "comity").mkdir()
     for step in steps_of(example):
         if isinstance(step, Written):
