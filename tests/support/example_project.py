@@ -1,0 +1,17 @@
+"""The manual's example project, as docs/quickstart.md shows it. The tests of other pages begin with it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from transcripts import Written, steps_of
+
+QUICKSTART = Path(__file__).parents[2] / "docs" / "quickstart.md"
+GOVERN = "from comity.dagster_bridge import govern\n\ndefs = govern(defs)\n"
+
+
+def definitions(*, governed: bool = True) -> str:
+    """The text of `definitions.py`, with the line that governs it or without."""
+    steps = steps_of(QUICKSTART.read_text(encoding="utf-8"))
+    text = next(step.text for step in steps if isinstance(step, Written) and step.name == "definitions.py")
+    return text + GOVERN if governed else text
