@@ -193,7 +193,7 @@ def _found(
                 )
                 continue
             if governed is not None and governed.observes([asset_name(key, node.metadata)]):
-                why = f"it is under observation. Enforce it first: comity observe end {shown}"
+                why = f"it is in audit mode. Enforce it first: comity observe end {shown}"
                 yield NotAdopted(asset=shown, partitions=0, why=why)
                 continue
             say(f"looking at {shown} ({number} of {len(keys)})")
@@ -311,9 +311,9 @@ def _adoptable(course: Course, version: _Version) -> tuple[PermittedOutput, Meas
     try:
         columns = require_within(Result(version.content.columns, folded=any_case, what="the table"), output)
     except UnwritableError as exc:
-        raise _NotAdoptableError(f"{exc}: make the asset again") from exc
+        raise _NotAdoptableError(f"{exc}: materialize the asset again") from exc
     if version.content is UNBOUND and not answer.records_unbound:
         raise _NotAdoptableError(
-            "nobody can tell what its data are: name their place in its metadata (comity/data)"
+            "Comity cannot find its data: name their location in its metadata (comity/data)"
         )
     return output, replace(version.content, columns=columns)

@@ -116,8 +116,8 @@ def outputs_made(
     """
     if len(made) * max(1, len(partitions)) > ITEMS_MAX:
         raise ConfigError(
-            f"{where} makes {len(partitions)} partitions of {len(made)} assets at once where at most {ITEMS_MAX} may"
-            " be asked for: run it in smaller ranges"
+            f"{where} materializes {len(partitions)} partitions of {len(made)} assets at once where at most"
+            f" {ITEMS_MAX} may be asked for: run it in smaller ranges"
         )
     outside = {parent for key in made for parent in graph.get(key).parent_keys if parent not in made}
     for key in made:

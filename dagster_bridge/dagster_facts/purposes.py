@@ -61,8 +61,8 @@ def purposes_of(definitions: dg.Definitions, otherwise: str) -> Purposes:
                 f"{purpose} in the {first_of(places)}" for purpose, places in sorted(named.items())
             )
             raise ConfigError(
-                f"{assets.node_def.name} makes assets for different purposes ({said}): write a function for each"
-                f" purpose, or name the same in {PURPOSE_KEY}"
+                f"{assets.node_def.name} materializes assets for different purposes ({said}): write a function for"
+                f" each purpose, or name the same in {PURPOSE_KEY}"
             )
         for purpose in named:
             found |= {asset_name(key, assets.specs_by_key[key].metadata): purpose for key in assets.keys}

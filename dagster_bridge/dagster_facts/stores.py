@@ -70,4 +70,4 @@ def warn_of_misspelled(definitions: dg.Definitions) -> None:
         for name in published:
             near = difflib.get_close_matches(name, names.difference(published), n=1)
             if name not in names and "*" not in name and near:
-                log.warning("`publish` names %s, which is no asset here: did you mean %s?", name, near[0])
+                log.warning("`publish` names %s, which is not an asset here: did you mean %s?", name, near[0])

@@ -65,7 +65,7 @@ def _require_fit(held: Held, table: str, columns: Sequence[str]) -> None:
         text = (
             f"the permit of {held.permitted.asset} does not allow {beyond}: {held.rules()}. But {table} has that"
             " column, and takes no rows without it. Remove the column from the table, or let the IO manager overwrite"
-            " the table's schema, and make the asset again. The step does not begin"
+            " the table's schema, and materialize the asset again. The step does not begin"
         )
         raise _refused(held, text, TermForm("columns_changed", message=text))
 

@@ -77,8 +77,8 @@ from comity.steps.project_stores.kept_content import DataPlace
 STEPS_MAX: Final = 1_024
 """Steps whose answers one process caches. An in-process run has some hundred."""
 _RUN_AGAIN: Final = (
-    "When that has arrived, re-execute the run from the failed step in Dagster: approvals count only for the same step"
-    " of the same job with the same inputs. If a run makes the inputs anew, it needs new approvals."
+    "When that has arrived, re-execute the run from the failed step in Dagster: approvals count only for the same"
+    " step of the same job with the same inputs. If a run materializes the inputs again, it needs new approvals."
 )
 _FAILED: Final = "failed"
 """The outcome of a run with a permitted step that failed in its own code."""
@@ -283,7 +283,7 @@ class Gate:
         made = sorted(assets_concerned(context)[0])
         why = f"no policy is enforced for {', '.join(made)}, so it" if made else ""
         for name, writer in () if made else written_in_place(context):
-            why = f"{writer} keeps {name} where production's is, so it"
+            why = f"{writer} keeps {name} in production's location, so it"
         if why:
             raise StepRefused(
                 f"step {context.step.key} runs in {preview}, and {why} would replace production's data: let a policy"

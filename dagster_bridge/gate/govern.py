@@ -158,7 +158,7 @@ def _check_options(
 ) -> None:
     """Check options that exclude each other, or that are given together."""
     if (socket is None) != (not token):
-        raise ConfigError("govern() takes socket and token together, or the node's home alone")
+        raise ConfigError("govern() takes socket and token together, or the node directory alone")
     if requester is not None and ticket is not None:
         raise ConfigError("govern() takes a requester or a ticket, not both")
     if credential and (requester is not None or ticket is not None):

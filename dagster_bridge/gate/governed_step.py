@@ -163,8 +163,9 @@ class GovernedStep(Course):
         """
         if self.answer.apart and self.unbound.previews == "refuse":
             raise WriteRefused(
-                f"{asset} is made in {self.answer.apart}, and {writer} would put it in the place of production's data:"
-                " give previews a store of their own, and say so with govern(defs, preview_writes='allow')",
+                f"{asset} is materialized in {self.answer.apart}, and {writer} would put it in the place of"
+                " production's data: give previews a store of their own, and say so with govern(defs,"
+                " preview_writes='allow')",
                 [TermForm("preview_not_apart", {"realm": self.answer.apart})],
                 self.answer,
             )
@@ -184,9 +185,9 @@ class GovernedStep(Course):
             return
         if self.may_govern(self.origins | {output.asset.partition("/")[2]}):
             raise WriteRefused(
-                f"{output.asset} is governed, and {writer_of(context, output_name)} does not say where the data lie, so"
-                f" nobody could verify them: name the place in the asset's metadata ({DATA}), or allow it with"
-                " govern(defs, unbound_writes='allow')",
+                f"{output.asset} is governed, and {writer_of(context, output_name)} does not say where the data are"
+                f" stored, so nobody could verify them: name the place in the asset's metadata ({DATA}), or allow it"
+                " with govern(defs, unbound_writes='allow')",
                 [TermForm("output_not_bound", {"asset": output.asset})],
                 self.answer,
             )
@@ -287,9 +288,9 @@ class GovernedStep(Course):
         for output in context.op_def.output_defs:
             if reports_values(output.dagster_type):
                 raise WriteRefused(
-                    f"what step {self.name} makes may be written only in part, and the check of its type"
-                    f" {output.dagster_type.display_name} would report on the whole: annotate the output as"
-                    " a plain pandas.DataFrame or pyarrow.Table",
+                    f"the output of step {self.name} may be written only in part, and the check of its type"
+                    f" {output.dagster_type.display_name} would report on the whole: annotate the output as a plain"
+                    " pandas.DataFrame or pyarrow.Table",
                     [TermForm("type_reports_values", {"type": output.dagster_type.display_name})],
                     self.answer,
                 )
@@ -339,8 +340,8 @@ class GovernedStep(Course):
         asset, place = name_in(context, key), place_of_output(context, output_name, manager)
         if place and self.answer.apart and newest_value(context, key, PLACE, without=REALM) == place:
             raise WriteRefused(
-                f"{asset} is made in {self.answer.apart}, and {writer_of(context, output_name)} keeps it where"
-                " production's version lies: configure another folder or database for this preview",
+                f"{asset} is materialized in {self.answer.apart}, and {writer_of(context, output_name)} keeps it where"
+                " production's version is stored: configure another folder or database for this preview",
                 [TermForm("preview_not_apart", {"realm": self.answer.apart})],
                 self.answer,
             )

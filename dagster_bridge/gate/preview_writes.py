@@ -46,7 +46,7 @@ def written_in_place(context: StepExecutionContext) -> Iterator[tuple[str, str]]
             kind: Any = context.op_def.output_def_named(output.name).dagster_type.typing_type
             if (get_origin(kind) or kind) in _NO_TABLES:
                 beside = type(manager.beside(context.instance)).__name__
-                yield name, f"the IO manager of values that are no tables ({beside})"
+                yield name, f"the IO manager of values that are not tables ({beside})"
 
 
 def _stores_by_itself(function: object) -> bool:

@@ -181,7 +181,7 @@ class ProjectStores:
         except UnwritableError as exc:
             if exc.cause.code == NOT_ENFORCEABLE:
                 raise refused_late(held, f"{name} is not written: {exc}", output.value, exc.cause) from exc
-            text = f"{name} is not written: {exc}; what was there before stays"
+            text = f"{name} is not written: {exc}; the previous version stays"
             raise WriteRefused(text, [exc.cause], step.answer) from exc
         replace_at_once(manager)
         self._given[at] = held, given
@@ -364,5 +364,5 @@ def _tried(
             if isinstance(exc, UnhashableError)
             else f"it cannot be read back: {type(exc).__name__}: {exc}"
         )
-        log.warning("Comity: %s was stored, and its record names no content: %s", name, why)
+        log.warning("Comity: %s was stored, and its record has no content hash: %s", name, why)
         return UNBOUND

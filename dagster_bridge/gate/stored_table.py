@@ -111,7 +111,7 @@ def _in_files(manager: Any, loading: dg.InputContext, path: Any) -> tuple[Seen |
 
 
 def _loads(loaded: object) -> str:
-    return "" if loaded is None else f"loads a {type(loaded).__name__}, which is no table"
+    return "" if loaded is None else f"loads a {type(loaded).__name__}, which is not a table"
 
 
 def _unseen(manager: object, why: str) -> UnwritableError:

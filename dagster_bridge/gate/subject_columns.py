@@ -80,7 +80,9 @@ def subjects_of(
     from comity.steps.tables.subjects import NOT_INDEXED
 
     if not gives_table(value):
-        raise unwritable(NOT_INDEXED, f"{SUBJECT} names a column, and a {type(value).__name__} is no table")
+        raise unwritable(
+            NOT_INDEXED, f"{SUBJECT} names a column, and a {type(value).__name__} is not a table"
+        )
     if is_spark(type(value)) or (keeps_class and is_relation(value)):
         said = f"{SUBJECT} names a column, and Comity reads no rows of Spark or of a restricted relation of DuckDB"
         raise unwritable(NOT_INDEXED, f"{said}: return a table of pandas, polars or Arrow")

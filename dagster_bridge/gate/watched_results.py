@@ -60,8 +60,8 @@ class WatchedResults:
         metadata: Mapping[str, object] = given.metadata or {}
         if claimed := sorted(key for key in metadata if key.startswith(RESERVED)):
             text = (
-                f"step {self.context.step.key} sets the metadata {claimed[0]} by itself: what begins with {RESERVED} is"
-                " said by the bridge alone. Use another name"
+                f"step {self.context.step.key} sets the metadata {claimed[0]} by itself: keys that begin with"
+                f" {RESERVED} are reserved for Comity. Use another name"
             )
             raise self._refused(text, TermForm("metadata_reserved", {"key": claimed[0]}))
 
@@ -78,8 +78,8 @@ class WatchedResults:
                 if not self.names(frozenset({name})):
                     return
             text = (
-                f"step {self.context.step.key} reports a materialization of {name}, which is governed and"
-                " not its output: an asset's own step makes it, under a permit"
+                f"step {self.context.step.key} reports a materialization of {name}, which is governed and not its"
+                " output: only an asset's own step materializes it, under a permit"
             )
         raise self._refused(text, TermForm("materialization_not_an_output", {"asset": name}))
 

@@ -37,7 +37,8 @@ class GovernedFilesIOManager(GovernedIOManager):
         " Or a dict with the location of each partner, by member.",
     )
     read_from: Any = Field(
-        default="", description="Where partners' copies are read, if not in `exchange`; as there."
+        default="",
+        description="The location from which partners' copies are read, if it is not `exchange`. It has the same form.",
     )
     exchange_options: Any = Field(
         default=None,

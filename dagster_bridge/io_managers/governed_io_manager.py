@@ -119,11 +119,11 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     """Keeps tables in a store of versions. A subclass says which store."""
 
     home: str = Field(
-        default="", description=f"The node's home, if not {HOME_VARIABLE}; for reads outside of runs."
+        default="", description=f"The node directory, if not {HOME_VARIABLE}; for reads outside of runs."
     )
     versions: int = Field(
         default=VERSIONS_KEPT,
-        description="Versions before the newest that are kept of each governed asset, to be put back.",
+        description="Versions before the newest that are kept of each governed asset, for a rollback.",
         ge=0,
         le=VERSIONS_MAX,
     )
@@ -175,9 +175,9 @@ class GovernedIOManager(dg.ConfigurableIOManager):
                 self._store(), [Slot(tuple(key.path), output.partition) for output in outputs]
             )
         except UnwritableError as exc:
-            raise WriteRefused(f"{name} is not made: {exc}", [exc.cause]) from exc
+            raise WriteRefused(f"{name} is not materialized: {exc}", [exc.cause]) from exc
         except (FileError, ConfigError) as exc:
-            raise unusable(WriteRefused, f"{name} is not made", exc) from exc
+            raise unusable(WriteRefused, f"{name} is not materialized", exc) from exc
 
     @as_failures()
     def handle_output(self, context: dg.OutputContext, obj: object) -> None:
@@ -216,7 +216,9 @@ class GovernedIOManager(dg.ConfigurableIOManager):
             answer = judged.answer if judged is not None else None
             raise WriteRefused(f"{name} is not written: {exc}", [exc.cause], answer) from exc
         except CopyFailedError as exc:
-            raise unusable(WriteRefused, f"{name} is made, but partners do not get it yet", exc) from exc
+            raise unusable(
+                WriteRefused, f"{name} is materialized, but partners do not get it yet", exc
+            ) from exc
         except (FileError, ConfigError) as exc:
             raise unusable(WriteRefused, f"{name} is not written", exc) from exc
         say_left_out(context.log, name, written)
@@ -398,8 +400,9 @@ def _values(
         if all(belongs.values()):
             return split(obj, belongs)
     raise WriteRefused(
-        f"{name} is made for {len(partitions)} partitions at once: return a dict of its tables by partition, or one"
-        f" table, and name the column that tells the partition of a row in the asset's metadata {PARTITION_EXPR!r}",
+        f"{name} is materialized for {len(partitions)} partitions at once: return a dict of its tables by partition,"
+        " or one table, and name the column that tells the partition of a row in the asset's metadata"
+        f" {PARTITION_EXPR!r}",
         [TermForm("partitions_not_mapped", {"asset": name})],
     )
 

@@ -191,7 +191,7 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
             self._end_withdrawn(launcher, run, standing)
         elif _is_to_be_launched(run, standing, since, now):
             first = self._goes_first(run)
-            message = f"run {first} goes first: it makes the same under the same decision"
+            message = f"run {first} goes first: it materializes the same assets under the same decision"
             self._say(run, equal_run_tags(first, message) if first else released_tags())
         elif standing.standing != "unknown":
             self._say(run, hold_tags(_decision(run, standing), since))
@@ -262,7 +262,7 @@ def _apart(run: dg.DagsterRun) -> Generator[None]:
     try:
         yield
     except Exception:
-        log.exception("run %s could not be looked at; it is looked at again", run.run_id)
+        log.exception("run %s could not be checked; it will be checked again", run.run_id)
 
 
 def _is_lost(launcher: GovernedRunLauncher, run: dg.DagsterRun, age: float) -> bool:

@@ -97,8 +97,8 @@ HANDED: Final = "handed"
 inner launcher."""
 
 ONLY_TOGETHER: Final = (
-    "Its function makes all of its assets or none. With can_subset=True, or a function for each, what is permitted is"
-    " made"
+    "Its function materializes all of its assets or none. With can_subset=True, or a function for each, the permitted"
+    " assets are materialized"
 )
 """Advice if a part of a run is permitted, but cannot be made without the rest."""
 
@@ -155,14 +155,14 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
     @classmethod
     def config_type(cls) -> Any:
         inner = {
-            "module": dg.Field(str, description="Module of the launcher of what is permitted."),
+            "module": dg.Field(str, description="The module of the launcher that starts permitted runs."),
             "class": dg.Field(str, description="Its class."),
             "config": dg.Field(dg.Permissive(), is_required=False, description="Its configuration."),  # type: ignore[no-untyped-call]
         }
         return {
             "inner": dg.Field(dg.Shape(inner), is_required=False, default_value=dict(_INNER)),  # type: ignore[no-untyped-call]
             "home": dg.Field(
-                dg.StringSource, is_required=False, description=f"Home of the node, if not {HOME_VARIABLE}."
+                dg.StringSource, is_required=False, description=f"The node directory, if not {HOME_VARIABLE}."
             ),
             "hold_max_s": dg.Field(
                 dg.IntSource, is_required=False, description="Seconds that a run may be held. A week."
@@ -322,7 +322,7 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
                 TermForm("governed_list_missing", message="the node has not said yet what is governed")
             )
         if gate is None:
-            message = "definitions that make governed assets are passed through govern(): these are not"
+            message = "these definitions have governed assets, and were not passed through govern()"
             return refused(TermForm("definitions_not_governed", message=message))
         if gate.asks_at_step:
             return PROCEED
@@ -388,7 +388,8 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
     def _leave_to(self, run: dg.DagsterRun, decision: Decision, other: dg.DagsterRun) -> None:
         """End a run that nobody started by hand, because another held run already waits for the same."""
         message = (
-            f"Comity: run {other.run_id} is held for the same, and makes it; this one is not held beside it"
+            f"Comity: run {other.run_id} is already held for the same assets and will materialize them, so this run is"
+            " not held"
         )
         cause = TermForm("equal_run", {"run": other.run_id}, message=message.removeprefix("Comity: "))
         self._instance.add_run_tags(run.run_id, over_tags(run.tags) | equal_run_tags(other.run_id, message))
@@ -449,8 +450,8 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
 
 def _who_goes_on(permitted: list[str], waiting: list[str]) -> str:
     """Name the runs that replace a narrowed run."""
-    said = [f"run {runs_named(permitted)} makes what is permitted"] if permitted else []
-    said += [f"run {runs_named(waiting)} is asked for what something is missing for"] if waiting else []
+    said = [f"run {runs_named(permitted)} materializes the permitted assets"] if permitted else []
+    said += [f"run {runs_named(waiting)} has the assets that still wait"] if waiting else []
     text = "; ".join(said)
     return text[:1].upper() + text[1:]
 

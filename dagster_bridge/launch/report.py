@@ -89,7 +89,7 @@ def hold_tags(decision: Decision, since: int) -> dict[str, str]:
 def _declined(decision: Decision) -> list[str]:
     """List the declined approvals that a run waits for, with reason and advice. A queued run shows no log."""
     said = [
-        f"{cause.in_words()} (change what is asked for, or take it back: comity intent withdraw {each.intent})"
+        f"{cause.in_words()} (change the request, or withdraw it: comity intent withdraw {each.intent})"
         for each in decision.said
         if isinstance(each.answer, StepAnswer) and _waits(each)
         for cause in each.answer.declined

@@ -113,7 +113,7 @@ def _result(
     missing = [asset for asset in watched if not found[asset]]
     if missing:
         more = f" and {len(missing) - _NAMED_MAX} more" if len(missing) > _NAMED_MAX else ""
-        return dg.SkipReason(f"nothing is there yet of {', '.join(missing[:_NAMED_MAX])}{more}")
+        return dg.SkipReason(f"there is no version yet of {', '.join(missing[:_NAMED_MAX])}{more}")
     met = _met(cursor)
     now = _complete(found)
     new = [

@@ -54,7 +54,7 @@ def part_of(definitions: dg.Definitions, select: str, partition: str, instance: 
     keys = _selected(graph, select)
     whole = definitions.resolve_implicit_job_def_def_for_assets(sorted(keys))
     if whole is None:
-        raise ProjectError(f"--materialize {select!r}: these assets cannot be made in one run")
+        raise ProjectError(f"--materialize {select!r}: these assets cannot be materialized in one run")
     left: dict[dg.AssetKey, str] = {}
     add_partition([graph.get(key).partitions_def for key in keys], partition, instance)
     for key in sorted(keys):
@@ -78,7 +78,7 @@ def part_of(definitions: dg.Definitions, select: str, partition: str, instance: 
     rest = keys - set(left)
     if not rest:
         first = next(iter(named))
-        raise ProjectError(f"--materialize {select!r}: nothing can be made; {first}: {named[first]}")
+        raise ProjectError(f"--materialize {select!r}: nothing can be materialized; {first}: {named[first]}")
     kept = {check for each in _functions(graph, rest) for check in _checks_with(each, rest)} - set(checks)
     named |= {
         f"check {check.name} of {check.asset_key.to_user_string()}": why for check, why in checks.items()
@@ -139,7 +139,7 @@ def partition_lacking(
         return ""
     if partition:
         return f"it has no partition {partition!r}"
-    return f"a run makes one partition, so name it, e.g. --partition {(known or ['KEY'])[-1]}"
+    return f"a run materializes one partition, so name it, e.g. --partition {(known or ['KEY'])[-1]}"
 
 
 def configuration_lacking(job: dg.JobDefinition) -> str:
@@ -172,7 +172,7 @@ def _selected(graph: Any, select: str) -> set[dg.AssetKey]:
     found: set[dg.AssetKey] = set()
     for text, some in selections_of(graph, select):
         if not some & graph.materializable_asset_keys:
-            raise ProjectError(f"{text!r} selects no asset that the project makes{_near(graph, text)}")
+            raise ProjectError(f"{text!r} selects no asset that the project materializes{_near(graph, text)}")
         found |= some
     return _together(graph, found & graph.materializable_asset_keys)
 
@@ -188,7 +188,7 @@ def selections_of(graph: Any, select: str) -> Iterator[tuple[str, set[dg.AssetKe
         try:
             selection = _selection_of(text, names)
         except dg.DagsterError:
-            raise ProjectError(f"{text!r} is no selection of assets{_near(graph, text)}") from None
+            raise ProjectError(f"{text!r} is not a selection of assets{_near(graph, text)}") from None
         try:
             some = _resolved(selection, graph)
         except dg.DagsterError:
@@ -229,7 +229,11 @@ def _near(graph: Any, text: str) -> str:
     if near:
         return f"; near names are {', '.join(near)}"
     more = ", ..." if len(names) > LISTED_MAX else ""
-    return f"; there are {', '.join(names[:LISTED_MAX])}{more}" if names else "; the project makes no asset"
+    return (
+        f"; there are {', '.join(names[:LISTED_MAX])}{more}"
+        if names
+        else "; the project materializes no asset"
+    )
 
 
 def _nearest(text: str, names: list[str], groups: list[str]) -> Iterator[str]:

@@ -150,7 +150,7 @@ def table_of(agent: Agent, asset: str) -> Table:
         raise Refused("table_unknown", f"you may query no table {name!r:.120}", 404, hint)
     contents = [made.body.content for _, made in table.records()]
     problems = {
-        "no policy covers it, or it is under observation": not any(
+        "no policy covers it, or it is in audit mode": not any(
             governs(core, asset) and not core.observed().covers(asset) for core in table.cores()
         ),
         "its coalition judges by earlier rules, which know no extracts: `comity coalition upgrade` changes that": any(

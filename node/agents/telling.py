@@ -62,7 +62,7 @@ def because(said: StepAnswer | ExplainAnswer) -> list[AgentReason]:
     """The causes of a decision, and the obligations by which rows are left out."""
     terms = [*said.causes, *(term for output in said.outputs for term in output.obligations)]
     if said.outcome == "ungoverned":
-        terms = [TermForm("ungoverned", message="no policy decides on this, or it is under observation")]
+        terms = [TermForm("ungoverned", message="no policy decides on this, or it is in audit mode")]
     return [AgentReason(*each) for each in dict.fromkeys((term.code, term.in_words()) for term in terms)]
 
 

@@ -39,7 +39,7 @@ _SCHEME: Final = b"Bearer "
 _TOKEN_WRONG: Final = Problem(
     "token_wrong",
     "the token is missing or unknown",
-    "send `Authorization: Bearer TOKEN` with a token from the node's home",
+    "send `Authorization: Bearer TOKEN` with a token from the node directory",
 )
 
 log = structlog.get_logger("comity.node.api")

@@ -22,9 +22,9 @@ from comity.node.api.operations import Operation, Parameters
 
 ROLES_SAID: Final[Mapping[str, str]] = {
     "agent": "For `comity mcp`, with the token of `comity worker issue --agent`, or that in `tokens/bridge`.",
-    "bridge": "For a code location, with the token in `tokens/bridge` of the node's home.",
-    "reader": "For people who look, with the token in `tokens/reader` or `tokens/operator`. Nothing changes.",
-    "operator": "For people who hand in signed records, or let the node sign, with the token in `tokens/operator`.",
+    "bridge": "For a code location, with the token in `tokens/bridge` of the node directory.",
+    "reader": "For programs that only read, with the token in `tokens/reader` or `tokens/operator`. Nothing changes.",
+    "operator": "For people who submit signed records, or let the node sign, with the token in `tokens/operator`.",
 }
 """By the tag of an operation."""
 _SCHEME: Final = "token"

@@ -107,7 +107,7 @@ async def _body(request: Request, kind: type[Any]) -> Any:
     except msgspec.ValidationError as exc:
         raise Refused("form_invalid", misfit(exc, _value(body)), 422) from exc
     except (msgspec.DecodeError, RecursionError) as exc:
-        raise Refused("form_invalid", f"the body is no JSON in UTF-8: {exc}", 422) from exc
+        raise Refused("form_invalid", f"the body is not JSON in UTF-8: {exc}", 422) from exc
 
 
 def _value(body: bytes) -> object:

@@ -144,6 +144,6 @@ def _require_realm(worker: WorkerToken, realm: str) -> None:
     if realm != worker.realm:
         raise Refused(
             "outside_of_token",
-            f"the work is in the realm {realm}, and the worker {worker.name} is for {worker.realm}",
+            f"the work is in the environment {realm}, and the worker {worker.name} is for {worker.realm}",
             hint=f"issue another token: comity worker issue NAME --realm {realm}",
         )

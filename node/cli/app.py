@@ -40,30 +40,20 @@ from comity.node.cli.rules import (
 from comity.node.cli.running import adopt, dev, launch, preview
 from comity.node.cli.running import exec as exec_command
 from comity.node.cli.terminal.commands import Commands
-from comity.node.cli.terminal.errors import STATUSES
 
 app = typer.Typer(
     name="comity",
     cls=Commands,
-    help="A peer-to-peer attested execution network for data pipelines: organizations decide together what runs.",
-    epilog="[bold]First steps[/bold]\n\n[cyan]comity init clinic-north.example[/cyan] makes your organization's own "
-    "node, with rules for the Dagster project in the current folder.\n\n[bold]With partners[/bold]\n\n"
-    "[cyan]comity node init --member clinic-north.example HOME[/cyan] makes a node's home and its public card.\n\n"
-    "[cyan]comity policy template DIR[/cyan] writes a taxonomy, a policy "
-    "and rules to start from.\n\n[cyan]comity coalition new[/cyan], [cyan]comity coalition sign[/cyan] and "
-    "[cyan]comity coalition join[/cyan] found a coalition from the cards of its members; [cyan]comity coalition "
-    "admit[/cyan] adds a member later.\n\n[cyan]comity node start --home HOME[/cyan] runs the node; "
-    "[cyan]comity node status[/cyan] shows whom it reaches.\n\n[cyan]comity key new[/cyan] and [cyan]comity "
-    "credential issue[/cyan] give people and programs authority; [cyan]comity intent explain[/cyan] tells how a "
-    "step would be decided.\n\n[cyan]comity waiting[/cyan] lists what waits, and for whom; [cyan]comity "
-    f"verify[/cyan] checks a bundle without any node.\n\n{STATUSES} Every command has [cyan]--json[/cyan] and "
-    "[cyan]--help[/cyan] with examples.",
+    help="Govern data pipelines under signed rules, alone or with partners.",
+    epilog="Start with [cyan]comity init clinic.example[/cyan] in your project: see docs/quickstart.md.\n\n"
+    "To join or found a coalition instead, start with [cyan]comity node init[/cyan].\n\n"
+    "Every command has [cyan]--json[/cyan], and [cyan]--help[/cyan] with examples.",
     no_args_is_help=True,
     rich_markup_mode="rich",
     add_completion=False,
     pretty_exceptions_enable=False,
 )
-# Help lists the commands in this order.
+# The help of a group lists its commands in this order. `terminal/overview.py` orders those of `comity` itself.
 for module in (node_status, node_backup, node_doctor, node_prune):
     node.app.add_typer(module.app)
 for module in (coalition_changes, coalition_proposals):

@@ -30,10 +30,14 @@ from comity.node.client.process_lock import has_process
 from comity.protocol.errors import ConfigError
 
 NODE_VARIABLE: Final = "COMITY_NODE"
+"""Environment variable: the node's address, for a worker. `comity worker issue` prints it."""
 TOKEN_VARIABLE: Final = "COMITY_TOKEN"  # noqa: S105  # the name of a variable
+"""Environment variable: a worker's token. `comity worker issue` prints it."""
 CA_VARIABLE: Final = "COMITY_CA"
+"""Environment variable: the certificate by which a worker recognizes its node, as text or the path of a PEM file."""
 WORKER_VARIABLES: Final = (NODE_VARIABLE, TOKEN_VARIABLE, CA_VARIABLE)
 HOME_VARIABLE: Final = "COMITY_HOME"
+"""Environment variable: the node directory. Without it, commands use `~/.comity`."""
 WORKER_TIMEOUT_S: Final = 90.0
 """The timeout of a worker's request, without the wait that the caller asks for. The largest request then needs half a
 megabit a second."""
@@ -103,8 +107,8 @@ AT_A_WORKER: Final = (
 )
 """Cure for a command that needs a node's home, in the environment of a worker."""
 OTHER_USER: Final = (
-    "only the node's own user reads its home. Give this program a token of its own: `comity worker issue` prints the"
-    " variables for it"
+    "only the node's own user reads the node directory. Give this program a token of its own: `comity worker issue`"
+    " prints the variables for it"
 )
 
 

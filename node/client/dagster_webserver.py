@@ -232,7 +232,7 @@ class Webserver:
         those = f"the last of {len(known)}: {some}" if len(known) > PARTITIONS_SHOWN else f"there are: {some}"
         if partition:
             raise ConfigError(f"{'/'.join(path)} has no partition {partition!r}; {those}")
-        raise ConfigError(f"{'/'.join(path)} is made by partition: name one with --partition; {those}")
+        raise ConfigError(f"{'/'.join(path)} is partitioned: name one with --partition; {those}")
 
     def launch(self, wanted: Launch) -> str:
         """Launch a run, and return its id.

@@ -175,9 +175,9 @@ def cure(one: Replaced, other: Replaced) -> str:
     """Say how two columns get pseudonyms of one key."""
     if one.writer != other.writer and (one.kind, other.kind) != (SHARED, SHARED):
         own = " and ".join(each.remade() for each in (one, other) if each.kind != SHARED)
-        return f"use `key=shared` in the rules, and make {own} again"
+        return f"use `key=shared` in the rules, and materialize {own} again"
     cures = dict.fromkeys(each.cure for each in (one, other) if each.cure)
     return (
         "; ".join(cures)
-        or f"use the same `key=` in both rules, and make {one.remade()} or {other.remade()} again"
+        or f"use the same `key=` in both rules, and materialize {one.remade()} or {other.remade()} again"
     )

@@ -157,7 +157,7 @@ class NodeClient:
     def __init__(self, socket_path: Path | str, token: str, timeout_s: float = TIMEOUT_S) -> None:
         if not token or not token.isascii() or not token.isprintable() or " " in token:
             raise ConfigError(
-                "a node's token is one printable ASCII word. Copy it from its file in the node's home"
+                "a node's token is one printable ASCII word. Copy it from its file in the node directory"
             )
         self.socket_path = Path(socket_path)
         """The node's socket; an empty path if the client is that of a worker."""
@@ -181,7 +181,7 @@ class NodeClient:
             path = path.with_name("operator")
         if not path.parent.exists() and not (Path(home) / _SETTINGS_NAME).exists():
             cure = AT_A_WORKER if os.environ.get(NODE_VARIABLE) else "`comity node init` makes one"
-            raise ConfigError(f"there is no node's home at {home}: {cure}")
+            raise ConfigError(f"there is no node directory at {home}: {cure}")
         try:
             with path.open("rb") as file:
                 data = file.read(TOKEN_BYTES_MAX + 1)
@@ -603,7 +603,7 @@ def _decoded(data: bytes, answer: type[T]) -> T:
         return msgspec.json.decode(data, type=answer)
     except (msgspec.DecodeError, RecursionError) as exc:
         said = f"the node's answer is not the promised form: {exc}"
-        raise AnswerInvalidError(said, hint="node and client may be of different versions") from exc
+        raise AnswerInvalidError(said, hint="the node and the client may have different versions") from exc
 
 
 def _decoded_json(data: bytes) -> Any:

@@ -120,10 +120,10 @@ _ERROR_OF_STATUS: Final[dict[int, type[NodeError]]] = {
 }
 _ERROR_OF_CODE: Final[dict[str, type[NodeError]]] = {"not_a_member": NotAMemberError}
 HINTS: Final[dict[str, str]] = {
-    "token_wrong": "the token is that of another node, or was renewed: read it again from the node's home",
+    "token_wrong": "the token is that of another node, or was renewed: read it again from the node directory",
     "role_forbidden": "use the token of the role that may do this: bridge, operator or reader",
     "not_a_member": "join with `comity coalition join FILE`",
-    "no_quorum": "the node goes on by itself; `comity node status` shows which members are in reach",
+    "no_quorum": "the node goes on by itself; `comity node status` shows which members are reachable",
     "starting": "the node is starting; try again in a few seconds",
     "node_fault": "the node's log says why",
 }

@@ -209,7 +209,7 @@ _FORM: Final = {
     "name": Field(Annotated[str, Written("text")], required=True),
     "made": Field(Annotated[int, Written(DATE, seconds_of)], required=True),
     "coalition": _DIGEST,
-    "epoch_number": Field(Annotated[Natural, Written("a whole number")]),
+    "epoch_number": Field(Annotated[Natural, Written("an integer")]),
     "epoch": _DIGEST,
     "draft": Field(Annotated[SignedRecord, Written(_RECORD, _record)]),
     "members": Field(tuple[MemberEntry, ...]),

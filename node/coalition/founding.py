@@ -107,7 +107,10 @@ def require_readable(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) 
         ConfigError: saying what there is too much of, and what to do.
     """
     edition = engine_for(engines, ENGINES)[1]
-    wider = ". When all nodes run this release, `comity coalition upgrade` drafts an epoch with wider limits"
+    wider = (
+        ". When all nodes run this release, `comity coalition upgrade` drafts a configuration version with wider"
+        " limits"
+    )
     for entry in policies:
         found = excess(entry.policy, edition)
         if found is not None:
@@ -118,7 +121,7 @@ def require_readable(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) 
 def write_epoch(author: Author, body: Epoch, now: int, number: int) -> SignedRecord:
     problem = epoch_problem(body)
     if problem is not None:
-        raise ConfigError(f"these parts do not make an epoch: {problem[1]}")
+        raise ConfigError(f"these parts do not make a configuration version: {problem[1]}")
     if len(body.members) > MEMBERS_MAX:
         raise ConfigError(f"there are {len(body.members)} members, and a coalition has at most {MEMBERS_MAX}")
     require_begun(body, number, now)
@@ -126,7 +129,7 @@ def write_epoch(author: Author, body: Epoch, now: int, number: int) -> SignedRec
         msgspec.convert(msgspec.to_builtins(body, builtin_types=(bytes,)), Epoch, strict=True)
         return author.write("epoch", body, now, name="epoch", number=number)
     except (DecodeError, msgspec.ValidationError) as exc:
-        raise ConfigError(f"these parts do not make an epoch: {exc}") from exc
+        raise ConfigError(f"these parts do not make a configuration version: {exc}") from exc
 
 
 def governing_records(
@@ -185,7 +188,7 @@ def sign_draft(
     """
     coalition = file.coalition
     if coalition is None:
-        raise ConfigError("the file has no epoch to sign; `comity coalition new` drafts one")
+        raise ConfigError("the file has no draft to sign; `comity coalition new` drafts one")
     own = replace(author, coalition=coalition)
     draft = file.draft
     if draft is not None:
@@ -212,9 +215,9 @@ def require_begun(body: Epoch, number: int, now: int) -> None:
     """
     if body.started > now + ASK_AHEAD_S:
         raise ConfigError(
-            f"epoch {number} begins at {date_of(body.started)}, but this machine's clock says {date_of(now)}. Set "
-            "the clock that is wrong. If the clock of the drafting member was wrong, that member has to draft the "
-            "epoch again; or wait until then"
+            f"epoch {number} begins at {date_of(body.started)}, but this machine's clock says {date_of(now)}. Set the"
+            " clock that is wrong. If the clock of the drafting member was wrong, that member has to draft it again;"
+            " or wait until then"
         )
 
 

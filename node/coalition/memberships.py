@@ -122,7 +122,7 @@ def place_of(home: Home, coalition: bytes) -> Home:
         return first
     if len(home.coalitions()) >= COALITIONS_MAX:
         raise ConfigError(
-            f"{home.path} has {COALITIONS_MAX} coalitions, and that is the most: use another home"
+            f"{home.path} has {COALITIONS_MAX} coalitions, which is the maximum: use another node directory"
         )
     return further
 
@@ -152,6 +152,6 @@ def require_new_name(home: Home, file: CoalitionFile) -> None:
         is_before = any(epoch.id == before for epoch in each.file.epochs)
         if (each.file.name, each.belonging.part) == (file.name, "member") and not is_before:
             raise ConfigError(
-                f"this home belongs to another coalition already that is named {file.name!r:.80}: ask for a draft "
-                "with another name, or leave that coalition first"
+                f"this node belongs to another coalition already that is named {file.name!r:.80}: ask for a draft with"
+                " another name, or leave that coalition first"
             )

@@ -41,7 +41,7 @@ def merge_copies(copies: Sequence[Copy]) -> CoalitionFile:
     for copy in copies:
         if copy.file.coalition is None:
             raise ConfigError(
-                f"{copy.source}: there is no epoch in this file; `comity coalition new` drafts one"
+                f"{copy.source}: there is no configuration version in this file; `comity coalition new` drafts one"
             )
         try:
             verified(copy.file)

@@ -62,7 +62,7 @@ def propose(core: Core, form: ProposalForm) -> EpochProposal:
     if (form.until or form.reason) and draft.header.member != own:
         raise Refused(
             "proposal_foreign",
-            f"{draft.header.member} has drafted this epoch, so only its node can say until when, and why",
+            f"{draft.header.member} wrote this draft, so only its node can say until when, and why",
             409,
         )
     ends = core.clock.now() + SIGNING_S_MAX

@@ -86,20 +86,20 @@ def keep_to_successor(
             wanted = kept
         elif not (drafted_now and kept.here):
             cure = (
-                f"Agree with {wanted.drafter} which draft stands. If it is this one, remove the entry of yours from "
-                f"{path}, and sign. Only one of you may give way"
+                f"Agree with {wanted.drafter} which draft stands. If it is this one, remove the entry of yours from"
+                f" {path}, and sign. Only one of you may do this"
                 if kept.here
                 else f"Finish the first one. Only if every copy of it is destroyed, remove its entry from {path}"
             )
             if not kept.sent:
                 cure += (
-                    ". If your signature has never left this machine, take it back: comity coalition sign"
+                    ". If your signature has never left this machine, withdraw it: comity coalition sign"
                     f" {kept.draft[:16]} --undo --home {home.word}"
                 )
             raise ConfigError(
-                f"{member} has signed another epoch {draft.header.number} here: {kept.draft[:16]} by {kept.drafter}. "
-                f"This one is {wanted.draft[:16]}. Nobody signs two successors of one epoch, because the coalition "
-                f"would split in two if all signed both. {cure}"
+                f"{member} has signed another epoch {draft.header.number} here: {kept.draft[:16]} by {kept.drafter}."
+                f" This one is {wanted.draft[:16]}. Nobody signs two successors of one configuration version, because"
+                f" the coalition would split in two if all signed both. {cure}"
             )
         if file is not None:
             wanted = replace(wanted, files=tuple(dict.fromkeys((*wanted.files, str(file.absolute())))))
@@ -153,15 +153,19 @@ def unsent(home: Home, member: str, named: Path | str) -> tuple[str, list[Path]]
     ]
     if len(noted) != 1:
         raise ConfigError(
-            f"{named}: {member} is not bound to this draft here, so there is nothing to take back"
+            f"{named}: {member} is not bound to this draft here, so there is nothing to withdraw"
         )
     (kept,) = noted
     places = home.coalitions()
     joined = {epoch.id.hex() for each in places for epoch in read_coalition(each.coalition).epochs}
     proposed = {_newest_in(path) for each in places for path in each.proposals.glob("*.toml")}
     if kept.sent or kept.draft in joined | proposed:
-        how = "this home has joined that epoch" if kept.draft in joined else "other members may have it"
-        raise ConfigError(f"the signature under the draft {kept.draft[:16]} cannot be taken back: {how}")
+        how = (
+            "this node has joined that configuration version"
+            if kept.draft in joined
+            else "other members may have it"
+        )
+        raise ConfigError(f"the signature under the draft {kept.draft[:16]} cannot be withdrawn: {how}")
     files = [*map(Path, kept.files), *([named.absolute()] if isinstance(named, Path) else [])]
     return kept.draft, [path for path in dict.fromkeys(files) if _newest_in(path) == kept.draft]
 
@@ -197,7 +201,7 @@ def _read(path: Path) -> dict[str, Signed]:
     try:
         return msgspec.json.decode(read_file(path, SIGNED_BYTES_MAX)[0], type=dict[str, Signed])
     except msgspec.MsgspecError as exc:
-        raise ConfigError(f"{path}: this is not a list of signed epochs: {exc}") from exc
+        raise ConfigError(f"{path}: this is not a list of signed configuration versions: {exc}") from exc
 
 
 def _write(path: Path, signed: dict[str, Signed]) -> None:
@@ -217,9 +221,9 @@ def _require_first(home: Home, member: str, before: bytes) -> None:
         if draft is not None and draft.header.member != member and epoch_of(draft).previous == before:
             drafter = draft.header.member
             raise ConfigError(
-                f"{drafter} has proposed epoch {draft.header.number} already. Without ballots, a member signs one "
-                f"draft of each epoch, so {drafter} could not sign yours. Ask {drafter} to draft your change: it may "
-                "draft again"
+                f"{drafter} has proposed epoch {draft.header.number} already. Without ballots, a member signs one"
+                f" draft of each configuration version, so {drafter} could not sign yours. Ask {drafter} to draft your"
+                " change: it may draft again"
             )
 
 

@@ -137,7 +137,7 @@ def _members_after(before: Epoch, changes: Changes) -> list[str]:
     for member in sorted(coming & present):
         raise ConfigError(f"{member} is a member already")
     if leaving and leaving not in present:
-        raise ConfigError(f"{leaving} is no member; the members are {', '.join(sorted(present))}")
+        raise ConfigError(f"{leaving} is not a member; the members are {', '.join(sorted(present))}")
     if present == {leaving}:
         raise ConfigError("the last member cannot leave: to end the coalition, stop its node")
     return sorted((present | coming) - {leaving})
@@ -220,7 +220,7 @@ def draft_keys(
     before = file.keys_of(author.member)
     unknown = [key_id(key).hex()[:16] for key in drop if key not in before]
     if unknown:
-        raise ConfigError(f"{unknown[0]} is not a key of {author.member} in the newest epoch")
+        raise ConfigError(f"{unknown[0]} is not a key of {author.member} in the newest configuration version")
     keys = (*(key for key in before if key not in drop), *(key for key in add if key not in before))
     if not 1 <= len(keys) <= KEYS_MAX:
         raise ConfigError(

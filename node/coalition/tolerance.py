@@ -18,7 +18,7 @@ def tolerance(members: int, quorum: int = 0) -> str:
         quorum: votes that its epoch requires, if it requires more than its size does.
     """
     if members == SOLO:
-        return "a coalition of one judges itself; partners can join later, and then admit what it made before"
+        return "a coalition of one decides by itself; to work with partners, found a second coalition"
     if members <= FAULTLESS_MAX:
         return (
             f"a coalition of {members} works and tolerates no fault: "

@@ -148,13 +148,13 @@ def require_joinable(file: CoalitionFile, card: Card, now: int) -> Holdings:
             f"{card.member} is not a member of epoch {epoch.number}{_waiting_for(file, card.member)}"
         )
     if card.organization_key not in member.keys:
-        raise ConfigError(f"epoch {epoch.number} gives {card.member} another organization key than this home")
+        raise ConfigError(f"epoch {epoch.number} gives {card.member} another organization key than this node")
     if standing.missing:
         raise ConfigError(f"the file lacks {', '.join(standing.missing)}: get a newer file from a member")
     certificate = certificate_for(file.records, card.node, card.node_key)
     if certificate is None:
         raise ConfigError(
-            f"{card.node} has no certificate for this home's key; `comity coalition sign FILE` adds one"
+            f"{card.node} has no certificate for this node's key; `comity coalition sign FILE` adds one"
         )
     body = decode_body(certificate, NodeCertificate)
     if body.transport_key != card.transport_key:
@@ -172,7 +172,7 @@ def require_joinable(file: CoalitionFile, card: Card, now: int) -> Holdings:
             f" accepted: {', '.join(engine.hex()[:16] for engine in epoch.body.engines)}"
         )
     if holdings.governance() is None:
-        raise ConfigError("the file lacks taxonomy or policies of the epoch: get a newer file from a member")
+        raise ConfigError("the file lacks the taxonomy or the policies: get a newer file from a member")
     return holdings
 
 
@@ -195,12 +195,14 @@ def require_successor(held: CoalitionFile, file: CoalitionFile) -> None:
         ConfigError: the file is of another coalition, ends at an older epoch, or has another chain of epochs.
     """
     if held.coalition != file.coalition:
-        raise ConfigError("this home belongs to another coalition already: use another home for this one")
+        raise ConfigError(
+            "this node belongs to another coalition already: use another node directory for this one"
+        )
     if len(file.epochs) < len(held.epochs):
         raise ConfigError(
-            f"the file is older than this home: it ends at epoch {len(file.epochs) - 1}, and this home knows epoch "
-            f"{len(held.epochs) - 1}. Get a newer file from a member"
+            f"the file is older than this node: it ends at epoch {len(file.epochs) - 1}, and this node knows epoch"
+            f" {len(held.epochs) - 1}. Get a newer file from a member"
         )
     for known, given in zip(held.epochs, file.epochs, strict=False):
         if known.id != given.id:
-            raise ConfigError(f"the file has another epoch {known.header.number} than this home")
+            raise ConfigError(f"the file has another epoch {known.header.number} than this node")

@@ -172,12 +172,12 @@ def dev_folder(keep: Path | None) -> DevFolder:
     folder = DevFolder(keep.expanduser().absolute(), kept=True, found=keep.expanduser().exists())
     _require_short(folder, "choose a shorter one")
     if folder.path.exists() and not folder.path.is_dir():
-        raise ConfigError(f"{keep}: is no folder")
+        raise ConfigError(f"{keep}: this is not a folder")
     with translated(keep, "read"):
         filled = folder.path.exists() and any(folder.path.iterdir())
     if filled and not folder.mark.exists():
         raise ConfigError(
-            f"{keep}: the folder is not empty, and is none that `comity dev --keep` has made; nothing was changed"
+            f"{keep}: the folder is not empty, and `comity dev --keep` did not create it; nothing was changed"
         )
     return folder
 

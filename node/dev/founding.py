@@ -115,7 +115,9 @@ def require_resumable(folder: DevFolder) -> None:
     for each in folder.members:
         config = read_config(each.home.config)
         if config.member != each.member:
-            raise ConfigError(f"{each.home.path} is the home of {config.member}, not of {each.member}")
+            raise ConfigError(
+                f"{each.home.path} is the node directory of {config.member}, not of {each.member}"
+            )
         listen = config.listen
         remedy = f"is `comity dev` running in {folder.path} already? Else `listen` in {each.home.config}"
         require_free_port(int(listen.rpartition("/")[2]), remedy)

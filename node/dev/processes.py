@@ -230,7 +230,7 @@ def require_ready(node: Child) -> dict[str, Any]:
     try:
         said: dict[str, Any] = json.loads(node.line(READY_S))
     except ValueError as exc:
-        raise ProcessEndedError(f"{node.name} says something else than that it is ready") from exc
+        raise ProcessEndedError(f"{node.name} printed something other than its ready line") from exc
     if not said.get("ready"):
         message = said.get("error", {}).get("message", "")
         raise ProcessEndedError(f"{node.name} does not start: {message}")

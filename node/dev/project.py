@@ -56,13 +56,15 @@ def find_project(path: str) -> Project:
     found = Path(path).expanduser().absolute()
     if found.is_file():
         if found.suffix != ".py":
-            raise ConfigError(f"{path}: no Python file; name the file with the definitions, or its folder")
+            raise ConfigError(
+                f"{path}: this is not a Python file; name the file with the definitions, or its folder"
+            )
         return Project(str(found), "")
     if found.is_dir():
         return _in_folder(found)
     if not path.endswith(".py") and _MODULE.match(path):
         return Project("", path, (str(Path.cwd()),))
-    raise ConfigError(f"{path}: there is no such file or folder, and it is no name of a module")
+    raise ConfigError(f"{path}: there is no such file or folder, and it is not the name of a module")
 
 
 def find_projects(folder: Path) -> Iterator[Project]:

@@ -179,7 +179,7 @@ def bind_problem(host: str, number: int) -> str | None:
     try:
         family, _, _, _, address = socket.getaddrinfo(host, number, type=socket.SOCK_STREAM)[0]
     except OSError as exc:
-        return f"{host} is no address of this machine ({exc.strerror or exc})"
+        return f"{host} is not an address of this machine ({exc.strerror or exc})"
     with socket.socket(family, socket.SOCK_STREAM) as tried:
         # Servers set this option, too: a connection that closed a moment ago does not occupy the port.
         tried.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

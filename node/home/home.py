@@ -192,7 +192,7 @@ class Home:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.make_folders()
         except OSError as exc:
-            raise ConfigError(f"the home {self.path} cannot be made: {exc.strerror}") from exc
+            raise ConfigError(f"the node directory {self.path} cannot be made: {exc.strerror}") from exc
         self.require_private()
 
     def make_folders(self) -> None:
@@ -221,8 +221,8 @@ class Home:
         """
         if len(os.fsencode(self.socket.absolute())) > SOCKET_BYTES_MAX:
             raise ConfigError(
-                f"home {self.path}: its path is too long, because its socket {self.socket.name} may have a path of "
-                f"at most {SOCKET_BYTES_MAX} bytes; choose a shorter path"
+                f"node directory {self.path}: its path is too long, because its socket {self.socket.name} may have a"
+                f" path of at most {SOCKET_BYTES_MAX} bytes; choose a shorter path"
             )
 
     def require_private(self) -> None:
@@ -232,12 +232,12 @@ class Home:
             ConfigError: a folder is missing, or others may look into it.
         """
         if not self.config.exists() and not self.keys.exists():
-            raise ConfigError(f"{self.path} is not the home of a node: `comity node init` makes one")
+            raise ConfigError(f"{self.path} is not a node directory: `comity node init` makes one")
         for folder in (self.path, self.keys, self.tokens):
             try:
                 mode = stat.S_IMODE(folder.stat().st_mode)
             except OSError as exc:
-                cure = "`comity node init` makes the home of a node"
+                cure = "`comity node init` makes a node directory"
                 if folder == self.tokens:
                     cure = f"mkdir -m 700 {folder}, and start the node again: it makes new tokens"
                 raise ConfigError(f"{folder}: {exc.strerror}; {cure}") from exc

@@ -31,8 +31,8 @@ def make_tokens(home: Home) -> None:
     missing = [path for path in map(home.token, ROLES) if not path.exists()]
     if missing and (how := how_to_stop(home.socket)):
         raise ConfigError(
-            f"{missing[0]}: this file does not exist, and a node runs in this home. Stop that node and start it again: "
-            f"then it makes the file. To stop it: {how}"
+            f"{missing[0]}: this file does not exist, and a node runs in this directory. Stop that node and start it"
+            f" again: then it makes the file. To stop it: {how}"
         )
     for path in missing:
         write_file(path, f"{secrets.token_urlsafe(TOKEN_BYTES)}\n".encode(), replace=False)

@@ -120,7 +120,7 @@ def load_into(context: ssl.SSLContext, files: tuple[Path, Path]) -> None:
     except (OSError, ValueError) as exc:
         reason = exc.strerror if isinstance(exc, OSError) and not isinstance(exc, ssl.SSLError) else exc
         raise ConfigError(
-            f"{files[0]} and {files[1]} are no certificate with its private key in PEM: {reason}"
+            f"{files[0]} and {files[1]} are not a certificate with its private key in PEM: {reason}"
         ) from exc
 
 

@@ -173,7 +173,7 @@ class PageAccess:
                 said = "the proxy does not pass the host name on"
                 hint = "in nginx: proxy_set_header Host $http_host; in Apache: ProxyPreserveHost On"
                 return 403, Problem("host_wrong", said, hint)
-            return 403, Problem("origin_wrong", "this was asked for by another page than the node's own")
+            return 403, Problem("origin_wrong", "this request came from a page other than the node's own")
         if self._open > REQUESTS_MAX:
             return 503, Problem("busy", f"{REQUESTS_MAX} requests are open; try again when some are answered")
         if path.startswith("/api/") and path != LOGIN and session is None:

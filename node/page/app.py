@@ -206,7 +206,9 @@ async def _require_here(service: Service, name: str) -> None:
     knowing = await service.call(partial(cores_knowing, service.core, name)) if service.beside else []
     if knowing and service.core not in knowing:
         there = knowing[0]
-        raise Refused("coalition_other", f"this is of the coalition {there.name}", 409, there.coalition.hex())
+        raise Refused(
+            "coalition_other", f"this belongs to the coalition {there.name}", 409, there.coalition.hex()
+        )
 
 
 def _shown(page: Shown) -> Operations:
@@ -299,9 +301,9 @@ def _people(service: Service, watch: Watch, sessions: Sessions) -> Operations:
         if _session(request).role != "operator":
             raise Refused(
                 "role_forbidden",
-                "this session only looks",
+                "this session is read-only",
                 403,
-                "`comity page` without --look-only prints a link that also hands in what you sign",
+                "`comity page` without --look-only prints a link that can also submit what you sign",
             )
         record = _record_of(form)
         return json_answer(await service.call(partial(submit_record, core, record.encoded())))

@@ -85,9 +85,7 @@ def step_form(file: Path | None, words: StepWords) -> StepForm:
     ]
     outputs = [_as_supposed(output, words) for output in (*form.outputs, *named)]
     if not outputs:
-        raise ConfigError(
-            "it is not clear what the step makes: name it with --asset ASSET, or give --step FILE"
-        )
+        raise ConfigError("the step has no output: name it with --asset ASSET, or give --step FILE")
     ticket, run, job = form.ticket, words.run, words.job
     if words.ticket is not None:
         data = read_file(words.ticket, RECORD_BYTES_MAX)[0]

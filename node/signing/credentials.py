@@ -133,8 +133,8 @@ def patterns_of(member: str, reads: Sequence[str], makes: Sequence[str], domains
     for pattern in makes if reads and "*/**" not in reads else ():
         if pattern_within(extract_of(member, "*/**"), pattern):
             raise ConfigError(
-                f"the assets {pattern} include reading everything, so --read would bound nothing: name what may be"
-                " made, such as --asset 'drafts/**'"
+                f"the assets {pattern} include reading everything, so --read would bound nothing: name the assets that"
+                " may be materialized, such as --asset 'drafts/**'"
             )
     # A pattern has its wildcard for members only at its beginning.
     named = [
@@ -173,8 +173,8 @@ def _body(
         return msgspec.convert(raw, Credential, strict=True, builtin_types=(bytes,))
     except msgspec.ValidationError as exc:
         raise ConfigError(
-            f"this does not make a credential: {misfit(exc, raw)}. Classes are names of the taxonomy, "
-            "realms `production` or `preview/NAME`, purposes names of the policy"
+            f"this does not make a credential: {misfit(exc, raw)}. Classes are names of the taxonomy, environments"
+            " `production` or `preview/NAME`, purposes names of the policy"
         ) from exc
 
 
@@ -231,7 +231,7 @@ def _bound_of(above: Credential, wanted: Credential, bound: str) -> str:
         ),
         "actions": f"Its actions are {', '.join(above.actions)}.",
         "assets": f"Its assets are {', '.join(above.assets)}.",
-        "realms": f"Its realms are {', '.join(above.realms)}.",
+        "realms": f"Its environments are {', '.join(above.realms)}.",
         "purposes": f"Its purposes are {', '.join(above.purposes)}; name some of them (--purpose).",
         "validity": "It has expired, or expires before the new one.",
     }

@@ -117,8 +117,8 @@ class Hand:
         """
         if not self.home.config.exists():
             raise ConfigError(
-                f"{self.home.path} is not the home of a node: name the home with --home DIR or COMITY_HOME, or make "
-                "one with `comity node init`"
+                f"{self.home.path} is not a node directory: name one with --home DIR or COMITY_HOME, or make one with"
+                " `comity node init`"
             )
 
     def coalition(self) -> CoalitionFile:

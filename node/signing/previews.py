@@ -41,7 +41,7 @@ def realm_named(name: str) -> str:
             f"{name!r:.80} is not the name of a preview: write lower-case letters, digits and hyphens, such as pr-12"
         )
     if realm in APART:
-        raise ConfigError(f"{name} is a way of working, and not a preview: choose another name")
+        raise ConfigError(f"{name} is an execution mode, not a preview: choose another name")
     return realm
 
 
@@ -103,7 +103,7 @@ def _problems(told: Any) -> Iterable[str]:
     assets = ", ".join(each["asset"] for each in told["intent"]["assets"])
     promoted = [work for work in told["work"] if work["kind"] == "actuation"]
     if not promoted:
-        yield f"{assets} was not made ({told['intent']['standing']})"
+        yield f"{assets} was not materialized ({told['intent']['standing']})"
     for work in promoted:
         if work["wrong"] is not None:
             yield f"{work['asset']}: {work['wrong']['message']}"

@@ -200,7 +200,7 @@ class ColumnTypes:
             for casts in seen
             for number, cast in enumerate(casts)
         ):
-            self._refused[name] = "its type differs between partitions: make them again"
+            self._refused[name] = "its type differs between partitions: materialize them again"
         if len(seen) != 1:
             return ""
         ((casts, kind),) = seen.items()

@@ -75,7 +75,7 @@ def waits_for(answer: StepAnswer) -> str:
     """The needs of an undecided step, in words."""
     if answer.outcome == "held":
         silent = sorted(member for member, vote in answer.votes.items() if vote == "silent")
-        return "votes: no quorum in reach" + (f"; silent: {', '.join(silent)}" if silent else "")
+        return "votes: no quorum is reachable" + (f"; silent: {', '.join(silent)}" if silent else "")
     return listed(answer.waits_for)
 
 

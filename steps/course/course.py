@@ -255,7 +255,7 @@ class Course:
                 own = asset if folder == IN_PLACE else asset.apart(folder)
                 finish_recorded(self.client, own, slot.partition, self.answer.apart)
             except NodeError as exc:
-                what = f"what was staged of {slot.words()} before cannot be verified"
+                what = f"the earlier staged data of {slot.words()} cannot be verified"
                 raise unanswered(WriteRefused, what, exc, self.answer) from exc
 
     def prepare(
@@ -379,7 +379,7 @@ class Course:
             versions.record_kept(new, self._worked_ms())
         except NodeError as exc:
             name = new[0].slot.name
-            what = f"{name} was stored and is not recorded, so no governed step accepts it until it is made again"
+            what = f"{name} was stored and is not recorded, so no governed step accepts it until it is written again"
             raise unanswered(WriteRefused, what, exc, self.answer) from exc
         for version in new:
             version.restricted = restricted

@@ -210,7 +210,7 @@ def _discarded(storage: Storage[Any, Any], version: NewVersion) -> StepError:
     storage.discard(version.staged)
     version.became = "discarded"
     error: StepError = WriteRefused(
-        f"{asset} is discarded: {problem}; what was there before stays", [problem.cause], answer
+        f"{asset} is discarded: {problem}; the previous version stays", [problem.cause], answer
     )
     try:
         with contextlib.suppress(*DENIED):
@@ -225,7 +225,7 @@ def _discarded(storage: Storage[Any, Any], version: NewVersion) -> StepError:
 def _not_recorded(asked: Sequence[NewVersion], measured: Measured, error: NodeError) -> StepError:
     """The error for a request to record versions. Those that the node may have recorded stay staged."""
     output, asset = asked[0].output, asked[0].permitted.asset
-    what = f"{asset} is not recorded, so what was there before stays"
+    what = f"{asset} is not recorded, so the previous version stays"
     if isinstance(error, DENIED):
         for version in asked:
             version.became = "not_recorded"
@@ -235,7 +235,9 @@ def _not_recorded(asked: Sequence[NewVersion], measured: Measured, error: NodeEr
         for version in asked[1:]:
             version.became = "not_recorded"
     else:
-        what = f"whether {asset} is recorded is not known; the next step that reads or makes it asks the node"
+        what = (
+            f"whether {asset} is recorded is not known; the next step that reads or writes it asks the node"
+        )
     return unanswered(WriteRefused, what, error, output.answer)
 
 

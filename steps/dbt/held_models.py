@@ -49,9 +49,8 @@ class HeldModels:
         permitted = self._plan.models.get(model.id)
         if permitted is None:
             raise model.refusal(
-                f"{model.id} is no output of this step, so nobody has decided on it."
-                " Let Dagster select the models: dbt.cli([...], context=context)."
-                " After a change of the project, run `dbt parse`"
+                f"{model.id} is not an output of this step, so nobody has decided on it. Let Dagster select the"
+                " models: dbt.cli([...], context=context). After a change of the project, run `dbt parse`"
             )
         if model.dialect not in ADAPTERS:
             raise model.refusal(

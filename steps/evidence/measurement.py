@@ -47,7 +47,9 @@ LOCK_FILES: Final = (
     "requirements.lock", "requirements.txt",
 )  # fmt: skip
 IMAGE_VARIABLE: Final = "COMITY_IMAGE"
+"""Environment variable: the container image in which a step runs, as `NAME@sha256:HEX`."""
 MEASURED_VARIABLE: Final = "COMITY_MEASURED"
+"""Passes a measurement on to child processes. Users do not set it."""
 MEASURED_NS_MAX: Final = 300 * 10**9
 """The age up to which a step takes over the measurement of its run. A process that starts runs may live for days."""
 COARSE_NS: Final = 20_000_000

@@ -283,7 +283,7 @@ def _given(file: Path) -> tuple[int, bytes]:
         if data.startswith(b"\x30\x82") and bytes.fromhex(algorithm) in data:
             return index, data[: 4 + int.from_bytes(data[2:4])]
     raise ConfigError(
-        f"COMITY_TPM_CERTIFICATE={file} is no certificate of an RSA or P-256 key, in DER or PEM."
+        f"COMITY_TPM_CERTIFICATE={file} is not a certificate of an RSA or P-256 key, in DER or PEM."
     )
 
 

@@ -270,7 +270,7 @@ class _Process:
         )
 
     def _tell(self, answer: StepAnswer, needs: str, _left_s: float) -> None:
-        needs = needs if answer.outcome == "defer" else "a quorum in reach"
+        needs = needs if answer.outcome == "defer" else "a reachable quorum"
         self.say(f"intent {answer.intent[:16]} waits for {needs}")
 
     def _all_permitted(self, course: Course) -> dict[str, PermittedOutput]:

@@ -47,7 +47,7 @@ _WANTED: Final = {
     "separator": 'one character, such as ";"',
     "step": f"a name of 1 to {TEXT_MAX} characters",
     "units": "true or false",
-    "versions": f"a whole number from 0 to {VERSIONS_MAX}",
+    "versions": f"an integer from 0 to {VERSIONS_MAX}",
 }
 """The values of keys. The others are text of at most 255 characters, as the schema says itself."""
 

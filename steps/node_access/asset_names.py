@@ -33,8 +33,8 @@ def name_problem(asset: str, governed: GovernedAssets | None) -> str:
         msgspec.convert(asset_spelled(asset if is_whole(asset) else f"{_SOMEBODY}/{asset}"), AssetId)
     except msgspec.ValidationError:
         return (
-            f"{asset[:_SHOWN_MAX]!r} is no name of an asset: write an own asset as 'released' or 'study/released',"
-            " and a partner's asset with its member, as 'clinic-north.example/released'"
+            f"{asset[:_SHOWN_MAX]!r} is not the name of an asset: write an own asset as 'released' or"
+            " 'study/released', and a partner's asset with its member, as 'clinic-north.example/released'"
         )
     if governed is not None and not governed.name([asset]) and _folded(governed).name([asset.lower()]):
         return f"{asset!r} is another asset than the governed one, whose name has other capital letters"
@@ -82,7 +82,7 @@ def not_ours(outputs: Iterable[str], governed: GovernedAssets | None) -> list[Te
         TermForm(
             "not_the_writer",
             {"asset": asset, "member": member},
-            message=f"{asset} is another organization's asset: only {asset.partition('/')[0]} makes it",
+            message=f"{asset} is another organization's asset: only {asset.partition('/')[0]} writes it",
         )
         for asset in outputs
         if is_whole(asset) and asset.partition("/")[0] not in _own_members(governed)

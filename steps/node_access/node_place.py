@@ -26,9 +26,8 @@ from comity.steps.storage.disk.local_paths import local_path
 NodePlace: TypeAlias = Path | WorkerAccess | LocalNode
 
 NO_NODE: Final = (
-    f"no node is named: set {HOME_VARIABLE} to the home of this organization's node, or for a worker the variables"
-    f" that `comity worker issue` prints. On your own machine, {LOCAL_VARIABLE}=1 starts a"
-    " local node"
+    f"no node is named: set {HOME_VARIABLE} to this organization's node directory, or for a worker the variables that"
+    f" `comity worker issue` prints. On your own machine, {LOCAL_VARIABLE}=1 starts a local node"
 )
 
 

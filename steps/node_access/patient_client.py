@@ -105,7 +105,7 @@ class PatientClient(AttestingClient):
         if self._missed_at is None:
             self._missed_at = now
             if self._wait_s > 0 and self._say is not None:
-                self._say(f"{missed}; what was made waits {self._wait_s:g} s at most for it")
+                self._say(f"{missed}; the result waits {self._wait_s:g} s at most for it")
             elif self._wait_s > 0 and self._say_early is not None:
                 self._say_early(f"{missed}; the step waits {self._wait_s:g} s at most for it")
         left_s = self._missed_at + self._wait_s - now

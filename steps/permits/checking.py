@@ -99,7 +99,7 @@ def require_within(result: Result, permitted: PermittedOutput) -> list[str]:
     result.require_without([name for name in result.names if name not in allowed])
     if result.parts is None and permitted.obligations:
         asked = "; ".join(term.in_words() for term in permitted.obligations)
-        raise unwritable(NOT_ENFORCEABLE, f"the permit obliges to {asked}")
+        raise unwritable(NOT_ENFORCEABLE, f"the permit requires {asked}")
     if result.parts is None and permitted.mode == "restrict" and not result.names:
         part = (
             "a part" if permitted.all_columns else f"the columns {', '.join(permitted.columns) or '(none)'}"

@@ -194,7 +194,7 @@ def stays(change: Change, values: PermitValues) -> bool:
         if values.by_agent() or (each.is_own and (each.is_stale or is_rule or is_unclear)):
             how = (
                 each.cure
-                or f"give the rule for {each.asset} `key={change.amount}`, and make {each.remade()} again"
+                or f"give the rule for {each.asset} `key={change.amount}`, and materialize {each.remade()} again"
             )
             said = (
                 f"the permit asks for pseudonyms in the column {change.column!r}, which has pseudonyms of another key"
@@ -262,7 +262,7 @@ def require_fit(kind: Any, change: Change) -> None:
         "step": _is_number(kind),
     }
     if not (_is_text(kind) or pa.types.is_null(kind) or fits.get(change.how)):
-        hint = ", and a number has lost its leading zeros: make it a text" if change.how == "first" else ""
+        hint = ", and a number has lost its leading zeros: make it a string" if change.how == "first" else ""
         raise unfit(change, f"its type is {kind}{hint if _is_number(kind) else ''}")
 
 
@@ -290,7 +290,7 @@ def _text_of(value: object, change: Change) -> str:
         value = value.date() if value.tzinfo is None and value.time() == time() else value
     text = value.isoformat() if type(value) is date else subject_text(value)
     if text is None:
-        raise unfit(change, "it has a value that is not a text, a whole number, a UUID or a date")
+        raise unfit(change, "it has a value that is not a string, an integer, a UUID or a date")
     return text
 
 
@@ -430,7 +430,7 @@ def _apply_first(one: Replaced) -> str:
         " list rule must not cover what comes after it"
     )
     older = "" if one.via in ("", one.asset) else unseen
-    return f"apply the list before {before}, in its newest version: make {one.remade()} again{older}"
+    return f"apply the list before {before}, in its newest version: materialize {one.remade()} again{older}"
 
 
 def _entries(hashes: bytes) -> Any:

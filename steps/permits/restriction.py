@@ -332,7 +332,7 @@ def _numbers(column: Any, name: str) -> Any:
     except pa.ArrowException:
         raise unwritable(
             "obligation_column_invalid",
-            f"column {name!r} has values that are not numbers, so the permit's least number cannot be checked:"
+            f"column {name!r} has values that are not numbers, so the permit's minimum group size cannot be checked:"
             " make it a column of numbers",
         ) from None
 

@@ -96,7 +96,7 @@ class Held:
             kind: `NoneType` if there is no value, and `object` if the class is not known.
             is_held: whether one of Comity's stores can hold such a value to the permit.
         """
-        what = "its function returns no value" if kind is NoneType else f"a {kind.__name__} is no table"
+        what = "its function returns no value" if kind is NoneType else f"a {kind.__name__} is not a table"
         if self.needs_place(kind) and self.place is None:
             return self.unseen(what)
         if self._undeclared() and self.place is None and issubclass(kind, NO_ROWS) and self._has_declared():

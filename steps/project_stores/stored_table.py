@@ -60,7 +60,7 @@ def narrowed(
     is_known = kind_of_class(kind) is not None
     names = columns_in(value) if is_known or first.columns else None
     if names is None and held.must_see and not held.needs_place(kind):
-        raise unwritable(NOT_ENFORCEABLE, held.unseen(f"a {kind.__name__} is no table"))
+        raise unwritable(NOT_ENFORCEABLE, held.unseen(f"a {kind.__name__} is not a table"))
     is_counted = isinstance(value, Sized) and not is_relation(value) if is_known else kind is list
     given = Given(None, names, len(value) if is_counted else 0, had_data, is_counted=is_counted)
     part = restricted(value, first, keeps_class=True)
@@ -69,7 +69,7 @@ def narrowed(
         value, given = part.value, replace(given, restricted=replace(part, table=None, value=None))
     if part.table is not None:
         if len(permitted) > 1 and (first.obligations or not _alike(permitted)):
-            message = "the permit withholds rows of single partitions: make one partition at a time"
+            message = "the permit withholds rows of single partitions: materialize one partition at a time"
             raise unwritable("partitions_not_mapped", message)
         given = replace(given, rows=part.table.num_rows, distinct=distinct_values(part.table, first))
     kept = table_kept(part.columns_withheld) if is_known else None
@@ -186,7 +186,7 @@ def within_permit(found: Measured, seen: Seen, held: Held, given: Given) -> Meas
     except UnwritableError as exc:
         if not exc.cause.code.startswith("staged_"):
             raise
-        said = f"{exc}. Remove the older rows from the store, and make the asset again"
+        said = f"{exc}. Remove the older rows from the store, and materialize the asset again"
         raise unwritable("column_not_permitted", said, **exc.cause.parameters) from None
     except Exception as exc:  # noqa: BLE001  # its text may hold values
         said = f"its stored table cannot be compared with the permit ({type(exc).__name__})"
@@ -227,8 +227,8 @@ class _Stored(Result):
                 self.has_own_column = True
                 return
             said = (
-                f"its store still has values in the column {name!r}, which the permit does not allow. Remove them"
-                " from the store, and make the asset again"
+                f"its store still has values in the column {name!r}, which the permit does not allow. Remove them from"
+                " the store, and materialize the asset again"
             )
             raise unwritable("column_not_permitted", said, column=name)
 

@@ -22,6 +22,7 @@ from comity.steps.storage.store import Store
 from comity.steps.tables.formats import FORMATS
 
 STORE_VARIABLE: Final = "COMITY_STORE"
+"""Environment variable: the store of `comity.step`. The default is the folder `data` in the working directory."""
 DEFAULT_STORE: Final = "data"
 """The folder of the tables, in the working directory, if neither the step nor the environment names a store."""
 _DATABASES: Final = (".duckdb", ".ddb", ".db")
@@ -158,4 +159,4 @@ def require_texts(what: str, values: Iterable[object]) -> None:
         raise ConfigError(f"{what} is a list: write [{values!r}]")
     for value in values:
         if not isinstance(value, str):
-            raise ConfigError(f"{what}: {value!r:.80} is no text")
+            raise ConfigError(f"{what}: {value!r:.80} is not a string")

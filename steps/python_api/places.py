@@ -218,8 +218,8 @@ class WithCaller(Unstaged):
     def require_room(self, course: Course) -> None:
         if kept_in(course.answer) != IN_PLACE:
             text = (
-                f"{self.name} is made in {kept_in(course.answer)}, and `save` would put it in the place of production's"
-                " data: keep it in a store of Comity there"
+                f"{self.name} is materialized in {kept_in(course.answer)}, and `save` would put it in the place of"
+                " production's data: keep it in a store of Comity there"
             )
             raise WriteRefused(
                 text, [TermForm("preview_not_apart", {"realm": course.answer.apart})], course.answer
@@ -344,6 +344,6 @@ def _is_name(part: str) -> bool:
 def _require_table(value: object, what: str) -> object:
     """Raises: UnwritableError: the value is no table that this process can hold."""
     if not gives_table(value) or is_spark(type(value)):
-        message = f"{what} is a {type(value).__name__}, and no table of pandas, polars, Arrow or DuckDB"
+        message = f"{what} is a {type(value).__name__}, and not a table of pandas, polars, Arrow or DuckDB"
         raise unwritable("not_a_table", message)
     return value

@@ -350,7 +350,7 @@ def _governed(
             raise StepRefused(f"step {form.step} is refused: {asking.listed(causes)}", causes, course.answer)
         permitted = course.all_permitted()
         for place in outputs:
-            with _refusing(WriteRefused, f"{place.name} is not made", course):
+            with _refusing(WriteRefused, f"{place.name} is not materialized", course):
                 place.require_room(course)
         if permitted:
             course.start(permitted, has_read=False)
@@ -422,7 +422,7 @@ def _refusing(kind: type[StepRefused], what: str, course: Course) -> Generator[N
     except UnwritableError as exc:
         raise kind(f"{what}: {exc}", [exc.cause], course.answer) from exc
     except CopyFailedError as exc:
-        raise unusable(kind, "the asset is made, but partners do not get it yet", exc) from exc
+        raise unusable(kind, "the asset is materialized, but partners do not get it yet", exc) from exc
     except (FileError, ConfigError) as exc:
         raise unusable(kind, what, exc) from exc
 

@@ -33,9 +33,9 @@ def why_refused(answer: ReadAnswer, *, partners: bool) -> list[TermForm]:
     first, *others = answer.causes or [TermForm("read_refused")]
     helps = ""
     if answer.put_back:
-        helps = "that version is not kept here any more, or was changed: make the asset anew"
+        helps = "that version is not kept here any more, or was changed: materialize the asset again"
     elif first.code == "content_changed":
-        helps = "make the asset again, or restore the recorded data"
+        helps = "materialize the asset again, or restore the recorded data"
     if helps and not partners:
         first = replace(first, message=f"{first.message or first.code}; {helps}")
     return [first, *others]

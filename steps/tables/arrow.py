@@ -142,8 +142,8 @@ def arrow_table(value: object) -> Table:
         )
     raise unwritable(
         "not_a_table",
-        f"a {type(value).__name__} is no table: return a pandas DataFrame or an Arrow table, or give this asset another"
-        " IO manager",
+        f"a {type(value).__name__} is not a table: return a pandas DataFrame or an Arrow table, or give this asset"
+        " another IO manager",
     )
 
 
@@ -308,8 +308,8 @@ def _check_size(size: int, bounds: ReadBounds) -> None:
     if size > bounds.bytes_max:
         raise unwritable(
             "table_too_large",
-            f"the table takes more than {bounds.bytes_max} bytes in memory, the bound on what partners make:"
-            " give the IO manager a larger partner_bytes_max if it is wanted",
+            f"the table takes more than {bounds.bytes_max} bytes in memory, the limit for partners' tables: give the"
+            " IO manager a larger partner_bytes_max if it is wanted",
             bytes_max=bounds.bytes_max,
         )
 
@@ -329,7 +329,7 @@ def parsing(form: Format) -> Generator[None]:
     try:
         yield
     except (pa.ArrowException, ValueError, OSError):
-        raise unwritable("not_a_table", f"the bytes are no {form} table{hints[form]}") from None
+        raise unwritable("not_a_table", f"the bytes are not a {form} table{hints[form]}") from None
 
 
 def check_names(names: Sequence[object], *, recorded: bool = True) -> None:
@@ -362,7 +362,7 @@ def _name_problem(name: object, *, recorded: bool) -> str:
     """Why a column cannot have a name; empty if it can."""
     if not isinstance(name, str):
         kind = type(name).__name__
-        return f"is called {name!r}, which is no text ({kind}): set df.columns = df.columns.map(str)"
+        return f"is called {name!r}, which is not a string ({kind}): set df.columns = df.columns.map(str)"
     if _HALF_LETTER.search(name):
         return f"is called {name!a}, which has a character that UTF-8 cannot hold: rename it"
     if recorded and not name:

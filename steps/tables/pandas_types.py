@@ -66,7 +66,7 @@ def check_index(index: Any) -> None:
     elif (kind := pd.api.types.infer_dtype(index)) not in ("integer", "empty"):
         why = f"holds values ({kind})"
     elif len(index) and not 0 <= index.min() <= index.max() < _ROWS_MAX:
-        why = "holds numbers that are no row numbers"
+        why = "holds numbers that are not row numbers"
     else:
         return
     message = (
@@ -310,7 +310,7 @@ def _problem(name: str, column: Any) -> UnwritableError | None:
     except UnicodeError:
         return _unwritable(
             name,
-            f"column {name!r} cannot be written: a text has a character that UTF-8 cannot hold, such as half of an"
+            f"column {name!r} cannot be written: a string has a character that UTF-8 cannot hold, such as half of an"
             f" emoji that was cut off. Replace it: df[{name!r}].str.encode('utf-8', 'replace').str.decode('utf-8')",
         )
     except ARROW_ERRORS:

@@ -37,7 +37,7 @@ def subjects_in(
         for value in table.column(column).to_pylist():
             if (text := subject_text(value)) is None:
                 raise unwritable(
-                    NOT_INDEXED, f"{said}, which has a value that is not a text, a whole number or a UUID"
+                    NOT_INDEXED, f"{said}, which has a value that is not a string, an integer or a UUID"
                 )
             texts.add(text)
         texts.discard("")

@@ -197,7 +197,7 @@ async def test_data_of_before_enter_lineage_and_are_read(
         for said_of in (left_out, {e["asset"]: e["why"] for e in (await adopted(only))["left_out"]}):
             assert ["forbidden" in said_of[name] for name in ("forbidden/x", "pooled")] == [True, False]
             assert ["approv" in said_of[name] for name in ("forbidden/x", "pooled")] == [False, True]
-        with pytest.raises(ProjectError, match="'days or file' is no selection of assets"):
+        with pytest.raises(ProjectError, match="'days or file' is not a selection of assets"):
             adopt(wish | {"select": "plain/a, days or file"}, lambda _: None)
         again = await trio.to_thread.run_sync(adopt, wish, lambda _: None)
         assert (again["adopted"], again["known"]) == ([], 7)

@@ -234,7 +234,7 @@ def test_a_real_systemd_starts_the_node_with_few_rights_again_when_it_died_and_n
     limits = machine.run("cat", f"/proc/{started['MainPID']}/limits")
     assert re.search(r"^Max core file size +0 +0 ", limits, re.MULTILINE)
     asked = ["runuser", "-u", "comity", "--", "/opt/comity/bin/comity", "node", "status", "--home", HOME]
-    assert "a quorum is 1: a decision can come about" in machine.run(*asked)
+    assert "a quorum is 1: quorum available" in machine.run(*asked)
 
     listed = set(re.findall(r"`((?:comity|process)_\w+)`", (ROOT / "docs/metrics.md").read_text()))
     assert len(listed) > 40

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from comity.node.signing.agents import Narrowing, Owner
     from comity.protocol.envelope import SignedRecord
 
-app = new_app("agent", "See what agents ask for, and suspend, resume or narrow them.")
+app = new_app("agent", "See the requests of agents, and suspend, resume or narrow them.")
 
 NameArgument = Annotated[str, argument("NAME", "The agent, such as agent/a1, or the end of its name.")]
 KeyOption = Annotated[
@@ -54,7 +54,7 @@ def _name(subject: str, member: str) -> str:
 
 @command(app, "list", "comity agent list", "comity agent list --json")
 def list_agents(at: Here) -> None:
-    """List the agents of all coalitions: who has delegated to each, and whether it may work."""
+    """List the agents of all coalitions: the delegator of each, and whether it may work."""
     own = at.hand().config().member
 
     def cells(row: Any) -> Sequence[object]:
@@ -86,9 +86,9 @@ def show_agent(
     before: Annotated[
         str, option("REQUEST", "Only requests before this one, as the last page names it.")
     ] = "",
-    limit: Annotated[int, number(1, 1_000, "The most requests of one page.")] = 50,
+    limit: Annotated[int, number(1, 1_000, "The maximum number of requests on one page.")] = 50,
 ) -> None:
-    """Show who has delegated what to an agent, and everything that it has asked, got and made."""
+    """Show an agent's delegations, and everything that it has requested, received and materialized."""
     said = _client(at).agent(name, before, seconds_of("--since", since), limit)
     show(said, at.as_json, lambda out: _say_agent(out, said, at.hand().config().member))
 
@@ -153,7 +153,7 @@ def _credentials(at: Signer, name: str) -> list[AgentCredential]:
     agents = [client.agent(name, limit=1)] if name else client.agents()
     if name and agents[0]["member"] != own:
         raise ConfigError(
-            f"{agents[0]['agent']} is a partner's, and only its organization can suspend or narrow it"
+            f"{agents[0]['agent']} belongs to a partner, and only its organization can suspend or narrow it"
         )
     meant = hand.coalition_id().hex() if at.coalition and not os.environ.get("COMITY_COALITION") else ""
     return [
@@ -191,7 +191,7 @@ def suspend(
     every: Annotated[
         bool, flag("--all", "All agents of the organization; with --key, all below that key.")
     ] = False,
-    until: Annotated[str, option("TIME", "The time at which it goes on by itself, in UTC.")] = "",
+    until: Annotated[str, option("TIME", "The time at which the suspension ends, in UTC.")] = "",
     key: KeyOption = None,
     wait: WaitOption = 10,
 ) -> None:
@@ -230,9 +230,9 @@ def _add_continuing(verb: str, text: str, *examples: str) -> None:
             Several, option("PATTERN", "It may query only these assets. May be repeated.")
         ] = None,
         asset: Annotated[
-            Several, option("PATTERN", "It may make only these assets. May be repeated.")
+            Several, option("PATTERN", "It may materialize only these assets. May be repeated.")
         ] = None,
-        read_only: Annotated[bool, flag("--read-only", "It may make nothing.")] = False,
+        read_only: Annotated[bool, flag("--read-only", "It may materialize nothing.")] = False,
         purpose: Annotated[
             Several, option("NAME", "It may work only for this purpose. May be repeated.")
         ] = None,

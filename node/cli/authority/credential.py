@@ -62,7 +62,7 @@ PublicOption = Annotated[
 ]
 ActionsOption = Annotated[
     list[Action] | None,
-    typer.Option(help="What the credential allows; without it, materialize. May be repeated."),
+    typer.Option(help="An action that the credential allows. Default: materialize. May be repeated."),
 ]
 AssetsOption = Annotated[
     list[str] | None,
@@ -78,7 +78,7 @@ PurposesOption = Annotated[
     option("NAME", "A purpose that the credential is for; without it, any. May be repeated."),
 ]
 RealmsOption = Annotated[
-    list[str] | None, option("REALM", "The realm: production, or preview/NAME. May be repeated.")
+    list[str] | None, option("REALM", "The environment: production, or preview/NAME. May be repeated.")
 ]
 WaitOption = Annotated[
     int,
@@ -94,14 +94,21 @@ ReadsOption = Annotated[
     list[str] | None,
     option(
         "PATTERN",
-        "Assets that an agent may query through `comity mcp`. It then makes only those of --asset. May be repeated.",
+        "Assets that an agent may query through `comity mcp`. It then materializes only those of --asset. May be"
+        " repeated.",
     ),
 ]
 RequestsOption = Annotated[
     int,
-    number(0, 1_000_000_000, "The most queries of a day through `comity mcp`, with those of its delegates."),
+    number(
+        0,
+        1_000_000_000,
+        "The maximum number of queries a day through `comity mcp`, including those of its delegates.",
+    ),
 ]
-RowsOption = Annotated[int, number(0, 10_000, "The most rows of one answer through `comity mcp`.")]
+RowsOption = Annotated[
+    int, number(0, 10_000, "The maximum number of rows in one answer through `comity mcp`.")
+]
 PreviousOption = Annotated[
     str, option("CREDENTIAL", "The credential of the same subject that the new one continues.")
 ]
@@ -119,7 +126,7 @@ PreviousOption = Annotated[
 def issue(
     at: Signer,
     subject: Annotated[str, option("NAME", "A name, e.g. operator/7f3a, but not a person's name.")],
-    kind: Annotated[Literal["person", "agent", "automation"], typer.Option(help="What the subject is.")],
+    kind: Annotated[Literal["person", "agent", "automation"], typer.Option(help="The kind of subject.")],
     authority_class: ClassesOption,
     public: PublicOption = None,
     node_key: Annotated[
@@ -133,7 +140,9 @@ def issue(
     purpose: PurposesOption = None,
     realm: RealmsOption = None,
     days: DaysOption = 90,
-    delegations: Annotated[int, number(0, 7, "How many further links may be delegated below it.")] = 0,
+    delegations: Annotated[
+        int, number(0, 7, "The number of further delegations that are allowed below it.")
+    ] = 0,
     previous: PreviousOption = "",
     under: UnderOption = "",
     key: HolderKeyOption = None,
@@ -145,9 +154,9 @@ def issue(
 ) -> None:
     """Issue a credential, signed by the organization's key; or delegate one with --under and the delegator's own key.
 
-    A delegated credential can only narrow the delegator's: its classes, actions, assets, purposes, realms and time.
-    The credential is published through the local node, or written to a file with --out. A class, purpose or asset
-    that nobody has published has no effect, and you are warned.
+    A delegated credential can only narrow the delegator's: its classes, actions, assets, purposes, environments and
+    time. The credential is published through the local node, or written to a file with --out. A class, purpose or
+    asset that nobody has published has no effect, and you are warned.
     """
     from comity.node.signing.credentials import Wish, issued, wider_than_before
 
@@ -230,7 +239,11 @@ def _say_issued(console: Console, record: SignedRecord, body: Credential, done: 
     in_each=True,
 )
 def list_credentials(at: Lister) -> None:
-    """List the credentials that the local node holds: the subject, what it may do, and whether it is in force."""
+    """List the credentials that the local node holds: the subject, what it may do, and whether it is in force.
+
+    A credential is `replaced` if a newer one continues it. It stays usable until it ends or is revoked. A credential
+    is `void` if the organization has dropped the key that signed it.
+    """
     show_listed(
         page_of(at, "credentials"),
         at,
@@ -285,7 +298,7 @@ def revoke(
     The revocation is effective once a quorum has acknowledged it. From then on nothing new is permitted under the
     credential, even by members that have not received the revocation. Ten minutes later no permitted work can begin.
 
-    The same holder and key lose their credentials in the home's other coalitions, too, unless you give --coalition.
+    The same holder and key lose their credentials in the node's other coalitions, too, unless you give --coalition.
     """
     from comity.node.signing.credentials import awaited_revocation, revoked, standing_before
 

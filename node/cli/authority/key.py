@@ -40,8 +40,8 @@ WhoseArgument = Annotated[
     str,
     argument(
         "WHOSE",
-        "The key: `node` for this home's node; otherwise the holder as `comity credential list` shows it, "
-        "or the file of the public key.",
+        "The key: `node` for this node; otherwise the holder as `comity credential list` shows it, or the file of the"
+        " public key.",
     ),
 ]
 
@@ -94,12 +94,12 @@ def renew_keys(
     ] = None,
     days: NodeDaysOption = 365,
 ) -> None:
-    """Give this home's node a new key, and sign again what became void when an epoch dropped a key.
+    """Give this node a new key, and sign again the records of a key that the organization has dropped.
 
-    The node uses its old key until you restart it. Run this command from time to time, and after an epoch that
-    dropped a key of the organization. The records that the dropped key signed are listed. They are signed again only
-    if you name them with --again, because a thief may have signed some of them. With --again, the node keeps its key
-    if that is certified.
+    The node uses its old key until you restart it. Run this command from time to time, and after a configuration
+    version (epoch) that dropped a key of the organization. The records that the dropped key signed are listed. They
+    are signed again only if you name them with --again, because a thief may have signed some of them. With --again,
+    the node keeps its key if that is certified.
     """
     _renew(at, days=days, again=again or ())
 
@@ -140,7 +140,7 @@ def stolen(
     ] = "",
     days: NodeDaysOption = 365,
 ) -> None:
-    """Replace a stolen key: revoke at once what certifies it, and mark what was made under it.
+    """Replace a stolen key: revoke at once what certifies it, and taint the versions written under it.
 
     With --new, a new key gets the same authority. For `node` the node has to run: it tells the others its new keys,
     and the old ones are revoked when you restart it.
@@ -246,8 +246,8 @@ def _replace(at: Signer, whose: str, new: Path | None, *, reason: str, since: in
 
     if whose == ORGANIZATION:
         raise ConfigError(
-            "the key of an organization changes only with an epoch, which other members sign, too: see comity "
-            "coalition rekey --help"
+            "the key of an organization changes only with a configuration version, which other members sign, too: see"
+            " comity coalition rekey --help"
         )
     hand = at.hand()
     # Check this before anything is signed: without a node, no member would learn of the records.

@@ -25,10 +25,11 @@ def share(
     out: Annotated[Path, option("FILE", "The file for the other owners. Only you can read it.", "--out")],
     new: Annotated[bool, flag("--new", "Replace the key. New pseudonyms then join no old ones.")] = False,
 ) -> None:
-    """Write the key that you share with other owners for one purpose in one coalition. The first time, it is made.
+    """Write the pseudonymization key that you share with other owners for one purpose in one coalition.
 
-    Rules use it with `pseudonym(columns=..., key=shared)`. Everybody who has it can test which person is behind a
-    pseudonym. So give it to the other owners by a private channel, and never to those who get the tables.
+    The first call creates the key. Rules use it with `pseudonym(columns=..., key=shared)`. Everybody who has it can
+    test which person is behind a pseudonym. So give it to the other owners by a private channel, and never to those
+    who get the tables.
     """
     from comity.node.client.value_forms import key_id
     from comity.node.home.data_keys import SECRET_BYTES, as_handed, shared_key
@@ -56,7 +57,7 @@ def take(
     file: Annotated[Path, argument("FILE", "The file that `comity key share` of another owner wrote.")],
     new: Annotated[bool, flag("--new", "Replace the key that you have for its purpose.")] = False,
 ) -> None:
-    """Take the key that another owner shares, so that your pseudonyms join theirs."""
+    """Import the pseudonymization key that another owner shares, so that your pseudonyms join theirs."""
     from comity.node.client.value_forms import key_id
     from comity.node.home.data_keys import read_handed, shared_key
 
@@ -66,7 +67,7 @@ def take(
     coalitions = _coalitions(hand, at.coalition, purpose, is_new=new)
     if not new and shared_key(hand.home, purpose, coalitions) not in (None, key):
         raise ConfigError(
-            f"this home has another key for {purpose}. With --new, its old pseudonyms join no new ones"
+            f"this node has another key for {purpose}. With --new, its old pseudonyms join no new ones"
         )
     warn(_keep(hand, purpose, coalitions, key), strict=False)
     said = f"Took key {key_id(key).hex()} for the purpose {purpose}. Delete {file}, and make a new backup of the node."

@@ -27,7 +27,8 @@ def mcp(
     """Serve an agent the tools to query data under policy, by the Model Context Protocol on standard input and output.
 
     The agent's client starts this command. It finds the node by the file beside the key that ends with `.env`, as
-    `comity worker issue --agent` writes it. Without that file it takes the variables of a worker, or else the home.
+    `comity worker issue --agent` writes it. Without that file it takes the variables of a worker, or else the node
+    directory.
     """
     from comity.node.client import NodeClient, worker_access
 

@@ -45,7 +45,9 @@ if TYPE_CHECKING:
 
 app = new_app("coalition", "Found a coalition, sign it, join it, and change it.")
 
-FileArgument = Annotated[Path | None, argument("FILE", "The coalition file. Default: the one in the home.")]
+FileArgument = Annotated[
+    Path | None, argument("FILE", "The coalition file. Default: the one in the node directory.")
+]
 CardsOption = Annotated[
     list[Path], option("FILE", "The public card of a member's node. Give one for each member.", "--card")
 ]
@@ -154,14 +156,14 @@ def sign(
     force: ForceOption = False,
     undo: Annotated[
         bool,
-        flag("--undo", "Take back a signature that never left this machine, and delete the signed FILE."),
+        flag("--undo", "Withdraw a signature that never left this machine, and delete the signed FILE."),
     ] = False,
 ) -> None:
-    """Sign the epoch in a coalition file with this organization's key, and certify this home's node in it.
+    """Sign the configuration version (epoch) in a coalition file, and certify this node in it.
 
-    The command first shows what you sign. If you are not a member yet, that is all rules; otherwise it is what the
-    next epoch changes in them. `comity coalition show --full` has the text of all rules. On a terminal the command
-    asks before it signs. To sign twice has no further effect.
+    The command signs with the organization's key, and first shows what you sign. If you are not a member yet, that is
+    all rules; otherwise it is what the draft changes in them. `comity coalition show --full` has the text of all
+    rules. On a terminal the command asks before it signs. To sign twice has no further effect.
 
     Without a file, the command renews the node's certificate in each coalition in which it ends within 30 days.
 
@@ -195,8 +197,8 @@ def show_file(
 ) -> None:
     """Show what a coalition file says: who belongs, by which rules, and who has signed.
 
-    Every record in the file is verified first. If an epoch is being signed, its rules are shown, with what they
-    change. Otherwise the rules in force are shown.
+    Every record in the file is verified first. If a configuration version (epoch) is being signed, its rules are
+    shown, with what they change. Otherwise the rules in force are shown.
     """
     from comity.node.coalition.coalition_file import read_coalition
     from comity.node.coalition.governance_names import epoch_warnings, rule_warnings
@@ -247,10 +249,11 @@ def join(
         ),
     ] = None,
 ) -> None:
-    """Join a coalition: check its file, and write coalition.toml, roots.toml and roots/ into this home.
+    """Join a coalition: check its file, and write coalition.toml, roots.toml and roots/ into this node directory.
 
-    If the home belongs to the coalition already, the command takes a newer epoch from the file. A running node uses
-    it at once. If the home belongs to other coalitions, this one is added, in a folder of its own.
+    If the node belongs to the coalition already, the command takes a newer configuration version (epoch) from the
+    file. A running node uses it at once. If the node belongs to other coalitions, this one is added, in a folder of
+    its own.
     """
     from comity.node.coalition.view import standing_of
     from comity.node.maintenance.joining import join_coalition
@@ -275,14 +278,14 @@ def join(
         if joined.changed:
             say_slow_draft(console, joined.file.epochs[-1])
             console.print(
-                f"Wrote {hand.home.coalition} and {hand.home.roots}. The roots of earlier epochs are in the folder "
-                "roots/ beside them."
+                f"Wrote {hand.home.coalition} and {hand.home.roots}. The roots of earlier configuration versions are"
+                " in the folder roots/ beside them."
             )
         else:
             console.print(f"Nothing changed: {hand.home.path} belongs to epoch {value['epoch']} already.")
             if left is None:
                 console.print(
-                    f"{file} has no later epoch. If you have changed rules since, draft them first:"
+                    f"{file} has no later configuration version. If you have changed rules since, draft them first:"
                 )
                 console.print(f"  comity policy publish POLICY --out {word(file)} --force")
         if joined.told:
@@ -313,7 +316,7 @@ def _say_further(out: Console, hand: Hand, file: CoalitionFile) -> None:
     name = word(label(found[hand.home], list(found.values())))
     taxonomy = taxonomy_of(file, file.epochs[-1])
     classes = " or ".join(each.name for each in taxonomy.classes[:4]) if taxonomy is not None else "CLASS"
-    out.print(f"This home has {len(found)} coalitions now. Commands take this one with --coalition {name}.")
+    out.print(f"This node has {len(found)} coalitions now. Commands take this one with --coalition {name}.")
     out.print(
         f"Runs need a credential in each coalition that decides on them. Choose a class, such as {classes}:"
     )
@@ -383,7 +386,11 @@ def roots(
     file: FileArgument = None,
     epoch: Annotated[
         int | None,
-        typer.Option(min=0, metavar="N", help="The number of the epoch to pin. Default: the newest."),
+        typer.Option(
+            min=0,
+            metavar="N",
+            help="The number of the configuration version (epoch) to pin. Default: the newest.",
+        ),
     ] = None,
     out: Annotated[
         Path | None, option("FILE", "Write the roots to this file instead of printing them.", "--out")
@@ -392,8 +399,8 @@ def roots(
 ) -> None:
     """Print the roots of a coalition, with which anybody can verify its decisions, and their fingerprint.
 
-    A bundle verifies only with roots of an epoch that it reaches. If somebody has a bundle from before an epoch, give
-    them the roots of an earlier epoch.
+    A bundle verifies only with roots of a configuration version (epoch) that it contains. For an older bundle, print
+    the roots of an earlier version with --epoch.
     """
     from comity.attestation.bundles.roots import fingerprint, format_roots
     from comity.node.coalition.coalition_file import read_coalition
@@ -429,7 +436,7 @@ def roots(
 
 @command(app, "list", "comity coalition list", "comity coalition list --json")
 def list_coalitions(at: Here) -> None:
-    """List the coalitions of this home, with their members. The node does not have to run.
+    """List the coalitions of this node, with their members. The node does not have to run.
 
     Other commands take a name or an id of this list with --coalition.
     """
@@ -467,5 +474,5 @@ def list_coalitions(at: Here) -> None:
             row["epoch"] if row["members"] else "unknown",
             ", ".join(row["members"]),
         ),
-        "This home belongs to no coalition yet: comity coalition join FILE",
+        "This node belongs to no coalition yet: comity coalition join FILE",
     )

@@ -79,9 +79,9 @@ def _draft(
 @command(
     app,
     "admit",
-    "comity coalition admit newcomer/card.toml --home HOME --out next.toml",
-    "comity coalition sign next.toml --home EVERY-MEMBERS-HOME",
-    "comity coalition join next.toml --home EVERY-MEMBERS-HOME",
+    "comity coalition admit newcomer/card.toml --out next.toml",
+    "comity coalition sign next.toml --home NEWCOMERS-HOME",
+    "comity coalition propose next.toml",
 )
 def admit(
     at: Signer,
@@ -89,10 +89,11 @@ def admit(
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
 ) -> None:
-    """Draft the next epoch, with more members.
+    """Draft a configuration version (epoch) with more members.
 
-    All members sign the draft, the old ones and the new ones. In a coalition with ballots, a quorum of the old ones is
-    enough. Then every member joins with the file. Running nodes take the new epoch without a restart.
+    The newcomer signs the draft first. Then propose it, and the other members sign the proposal: all of them, or a
+    quorum in a coalition with ballots. Running nodes take the change without a restart. The newcomer then joins with
+    a member's coalition.toml.
 
     A new member can get all records, also earlier ones. Do not admit partners to your coalition of one.
     """
@@ -137,13 +138,14 @@ def upgrade(
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
 ) -> None:
-    """Draft the next epoch, under the newest rules of judging that this release knows.
+    """Draft a configuration version (epoch) that uses the newest judgement rules of this release.
 
-    First install this release on the nodes of all members: an older node cannot vote under the new epoch. Until then
-    all nodes judge by the old rules, and no vote is lost. The new rules allow larger steps.
+    First install this release on the nodes of all members: an older node cannot vote under the new configuration
+    version. Until then all nodes judge by the old rules, and no vote is lost. The new rules allow larger steps.
 
-    With --ballots, this is the last epoch that needs all signatures. After it, a quorum of the members signs a change,
-    and their nodes choose it within seconds. So one silent or unwilling member does not stop the coalition.
+    With --ballots, this is the last configuration version that needs all signatures. After it, a quorum of the
+    members signs a change, and their nodes choose it within seconds. So one silent or unwilling member does not stop
+    the coalition.
 
     With --publisher, a step has tier 0 until a publisher recognises its code and packages. Tiers 2 and 3 need one.
     """
@@ -191,10 +193,10 @@ def rekey(
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
 ) -> None:
-    """Draft the next epoch, with other keys for this organization: a spare key, or a new one.
+    """Draft a configuration version (epoch) with other keys for this organization: a spare key, or a new one.
 
-    In a coalition with ballots, the draft also names this home's node for them. After a node was made anew from a
-    backup, run the command without --add and --drop.
+    In a coalition with ballots, the draft also names this node for them. After a node was made anew from a backup,
+    run the command without --add and --drop.
 
     All members sign the draft, or a quorum if there are ballots. Any key of an organization can sign for it, so the
     loss of one key does no harm if you keep a spare key elsewhere. Records that a dropped key signed no longer count;
@@ -218,7 +220,7 @@ def rekey(
         say_drafted(out_, hand, value)
         if dropped:
             out_.print(
-                "When the epoch is in force, sign again what the old key had signed, and restart the node:"
+                "When the change is in force, sign the records of the old key again, and restart the node:"
             )
             out_.print(f"  comity key renew --home {hand.home.word} --organization-key FILE")
 
@@ -237,7 +239,7 @@ def dismiss(
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
 ) -> None:
-    """Draft the next epoch, without one of the members.
+    """Draft a configuration version (epoch) without one of the members.
 
     In a coalition with ballots, the others can decide this alone: the member's silence counts as a no. Without ballots
     the member has to sign, too. If it does not, found a successor coalition: `comity coalition succeed`.
@@ -258,13 +260,16 @@ def leave(
     force: ForceOption = False,
     at_once: Annotated[
         bool,
-        flag("--at-once", "Take no part from now on, without an epoch. The home needs another coalition."),
+        flag(
+            "--at-once",
+            "Stop taking part now, without a new configuration version. The node needs another coalition.",
+        ),
     ] = False,
 ) -> None:
-    """Leave a coalition: draft the next epoch, without this organization.
+    """Leave a coalition: draft a configuration version (epoch) without this organization.
 
-    The others sign it as any change. Until it is in force, your node goes on as before. With --at-once it stops to
-    vote there, and the others count it as silent until they dismiss it. Your node keeps the records either way.
+    The others sign it like any change. Until it is in force, your node goes on as before. With --at-once it stops
+    voting there, and the others count it as silent until they dismiss it. Your node keeps the records either way.
     """
     if at_once:
         _leave_at_once(at)
@@ -285,14 +290,14 @@ def _leave_at_once(at: Here) -> None:
     file = hand.coalition()
     if not any(each.home != hand.home and each.belonging.part == "member" for each in memberships(hand.home)):
         raise ConfigError(
-            f"{file.name} is the only coalition of this home: to take no part in it, stop the node"
+            f"{file.name} is the only coalition of this node: to take no part in it, stop the node"
         )
     write_file(hand.home.left, b"")
 
     show_lines(
         {"name": file.name, "coalition": hand.coalition_id().hex(), "left": True},
         at.as_json,
-        f"This home has left {file.name}. Its node keeps the records, and takes part in no decision there.",
+        f"This node has left {file.name}. Its node keeps the records, and takes part in no decision there.",
         "Steps that read data of its other members are refused, because these cannot be asked any more.",
         f"To come back: comity coalition join {word(hand.home.coalition)}",
     )
@@ -332,16 +337,19 @@ def succeed(
     old: Annotated[Path, argument("FILE", "The coalition file of the old coalition.")],
     card: Annotated[
         list[Path],
-        option("FILE", "The public card of a member's new home. Give one for each member.", "--card"),
+        option(
+            "FILE", "The public card of a member's new node directory. Give one for each member.", "--card"
+        ),
     ],
     out: DraftFileOption = Path("coalition.toml"),
     force: ForceOption = False,
 ) -> None:
     """Found the successor of a coalition that cannot change itself any more, because too many members are gone.
 
-    It has the same name, taxonomy and policies, and its first epoch names the last one of the old coalition. Each
-    member makes a new home for it, and signs as for any new coalition. The old homes stay: their bundles verify with
-    the old roots, and `comity adopt` brings the present data into the lineage of the new coalition.
+    It has the same name, taxonomy and policies, and its first configuration version (epoch) names the last one of the
+    old coalition. Each member makes a new node directory for it, and signs as for any new coalition. The old node
+    directories stay: their bundles verify with the old roots, and `comity adopt` brings the present data into the
+    lineage of the new coalition.
     """
     from comity.node.coalition.cards import card_warnings, read_card, require_distinct
     from comity.node.coalition.coalition_file import read_coalition, write_coalition

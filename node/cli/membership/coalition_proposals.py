@@ -30,7 +30,7 @@ ReasonOption = Annotated[
     str,
     option(
         "CODE",
-        "The reason, as a code in small letters, such as policy_changed or partner_silent.",
+        "The reason, as a code in lower case, such as policy_changed or partner_silent.",
         "--reason",
     ),
 ]
@@ -59,10 +59,10 @@ def propose(
     ] = None,
     reason: ReasonOption = "",
 ) -> None:
-    """Propose the next epoch: the nodes pass the draft on, and every member is asked to sign it.
+    """Propose a configuration version (epoch): the nodes pass the draft on, and every member is asked to sign it.
 
     Each member finds it with `comity coalition proposals`, in `comity waiting` and on the page. In a coalition with
-    ballots, the nodes choose the epoch as soon as a quorum has signed it. Otherwise all members have to sign.
+    ballots, the nodes adopt the draft as soon as a quorum has signed it. Otherwise all members have to sign.
     """
     from comity.node.coalition.coalition_file import read_coalition
     from comity.node.coalition.verifying import require_author, verified
@@ -79,7 +79,7 @@ def propose(
     author = given.draft.header.member
     is_own = author == hand.config().member
     if not is_own and (days or reason):
-        warn([f"{author} has drafted this epoch, so --days and --reason have no effect here"], strict=False)
+        warn([f"{author} wrote this draft, so --days and --reason have no effect here"], strict=False)
     before = _proposed_until(hand, given.draft.id)
     # The node refuses a time after the longest one, and its clock may be behind.
     lasts = min((days or DAYS) * DAY_S, SIGNING_S_MAX - 60)
@@ -178,7 +178,7 @@ def hand_in(hand: Hand, file: CoalitionFile, *, until: int = 0, reason: str = ""
 
     newest = file.newest
     if newest is None:
-        raise ConfigError("the file has no epoch")
+        raise ConfigError("the file has no configuration version")
     held = {record.id for record in hand.coalition().records}
     lacked = (record for record in file.records if record.id not in held and record.header.kind != "epoch")
     draft, *records = (base64.b64encode(r.encoded()).decode() for r in (newest, *lacked))
@@ -197,23 +197,24 @@ def hand_in(hand: Hand, file: CoalitionFile, *, until: int = 0, reason: str = ""
     in_each=True,
 )
 def proposals(at: Here) -> None:
-    """List the proposals of the next epoch: who has signed, who has declined, and until when they are open.
+    """List the proposed configuration versions (epochs), with their signatures, declines and deadlines.
 
-    The node keeps a coalition file for each of them in the folder `proposals` of its home. Look at it with `comity
-    coalition show FILE`, and sign it with `comity coalition sign FILE`.
+    The node keeps a coalition file for each of them in the folder `proposals` of its node directory. Look at it with
+    `comity coalition show FILE`, and sign it with `comity coalition sign FILE`.
     """
     hand = at.hand()
     found = hand.reader().proposals()
 
     def say(out: Console) -> None:
         if not found:
-            out.print("No proposals of another epoch.")
+            out.print("No proposals are open.")
             out.print(
-                "Proposals that were not chosen end with each new epoch. Draft them again if you need them."
+                "Proposals that were not chosen end with each new configuration version. Draft them again if you need"
+                " them."
             )
         say_proposals(out, hand, found)
         if sum(each["state"] in ("signing", "ballot") for each in found) > 1:
-            out.print("Only one of them becomes the next epoch, and the others end.")
+            out.print("Only one of them comes into force, and the others end.")
 
     show([*found], at.as_json, say)
 

@@ -91,9 +91,7 @@ def _say_signed(console: Console, value: Any, given: CoalitionFile, hand: Hand) 
             signed = f"{hand.config().member} has signed epoch {given.draft.header.number} already"
             console.print(f"Nothing changed: {signed}.")
     elif value["changed"]:
-        console.print(
-            "The file has a new certificate for this home's node, which uses it from its next start."
-        )
+        console.print("The file has a new certificate for this node, which uses it from its next start.")
         console.print(f"Next: comity coalition join {value['file']} --home {hand.home.word}")
         if hand.home.has_several:
             console.print(
@@ -101,7 +99,7 @@ def _say_signed(console: Console, value: Any, given: CoalitionFile, hand: Hand) 
             )
         console.print("Then restart the node.")
     else:
-        done = f"epoch {value['epoch']} is signed by all, and the certificate of this home's node is in it"
+        done = f"epoch {value['epoch']} is signed by all, and the certificate of this node is in it"
         console.print(f"Nothing changed: {done}.")
 
 
@@ -180,7 +178,7 @@ def renew_certificates(at: Signer, days: int) -> None:
             done = "has a new certificate" if row["renewed"] else "keeps its certificate"
             said = f"nothing was renewed: {row['problem']}" if row["problem"] else ""
             out.print(
-                f"{row['name']}: {said or f'the node {done}, which holds until ' + when(row['until'])}."
+                f"{row['name']}: {said or f'the node {done}, which is valid until ' + when(row['until'])}."
             )
         if any(row["renewed"] for row in rows):
             out.print("Restart the node. Until then it uses the old certificates.")
@@ -219,8 +217,8 @@ def undo_signature(at: Signer, named: Path, *, yes: bool) -> None:
     if not yes and not at.can_ask:
         raise ConfigError(f"nothing was changed. Repeat the command with --yes only if {claim}")
     if not yes:
-        require_yes(f"Go on only if {claim}. Take the signature back?")
+        require_yes(f"Go on only if {claim}. Withdraw the signature?")
     take_back(hand.home, draft, files)
     deleted = f", and deleted {', '.join(map(str, files))}" if files else ""
-    said = f"Took back the signature under the draft {draft[:16]}{deleted}. You can sign another draft now."
+    said = f"Withdrew the signature under the draft {draft[:16]}{deleted}. You can sign another draft now."
     show_lines({"draft": draft, "deleted": list(map(str, files))}, at.as_json, said)

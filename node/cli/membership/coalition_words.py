@@ -105,7 +105,7 @@ def say_next(console: Console, hand: Hand, value: Any) -> None:
             console.print(f"First send {value['file']} to {', '.join(value['own_missing'])}. Each signs it")
             console.print("(`comity coalition sign`) and sends it back.")
         console.print(f"Next: comity coalition propose {value['file']} --home {hand.home.word}")
-        console.print("The nodes pass it on. They choose the epoch when enough members have signed it.")
+        console.print("The nodes pass it on. They choose it when enough members have signed it.")
         return
     if not value["unsigned"]:
         # In a coalition of one, nobody else has to see the draft.
@@ -150,8 +150,8 @@ def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
     out.print("")
     observers = f"; observers {', '.join(policy['observers'])}" if policy["observers"] else ""
     out.print(
-        f"Policy {policy['name']}: an intent needs a weight of at least {policy['weight_min']} ppm; each other "
-        f"member that found it good adds {policy['observation_weight']} ppm{observers}"
+        f"Policy {policy['name']}: an intent needs a weight of at least {policy['weight_min']} ppm; each other member"
+        f" that endorses it adds {policy['observation_weight']} ppm{observers}"
     )
     table(
         out,
@@ -184,7 +184,7 @@ def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
     )
     table(
         out,
-        ("  PURPOSE", "COLUMNS NEEDED", "WAYS"),
+        ("  PURPOSE", "COLUMNS NEEDED", "EXECUTION MODES"),
         (
             (
                 f"  {p['name']}",
@@ -222,9 +222,9 @@ def _approvals(release: Any) -> str:
 def say_changes(out: Console, changes: Sequence[Any], before: int) -> None:
     """Print the changes of a draft against the epoch before it: every changed rule with its old and its new text."""
     if not changes:
-        out.print(f"Nothing changes against epoch {before} except the signatures.")
+        out.print(f"Nothing changes from epoch {before} except the signatures.")
         return
-    out.print(f"Changes against epoch {before}: + added, - removed, ~ changed")
+    out.print(f"Changes from epoch {before}: + added, - removed, ~ changed")
     for each in changes:
         what = f"{_WORDS.get(each['what'], each['what'])} {each['name']}".rstrip()
         note = f" ({each['note']})" if "note" in each else ""
@@ -251,8 +251,8 @@ def _lines(what: str, value: Any) -> list[str]:
 
 _UNBOUND: Final = {
     None: "",
-    True: "; everybody may read versions without a digest of their content",
-    False: "; nobody may read versions without a digest of their content",
+    True: "; everybody may read versions without a content hash",
+    False: "; nobody may read versions without a content hash",
 }
 
 _WRITTEN: Final[Mapping[str, Callable[[Any], str]]] = {
@@ -300,7 +300,7 @@ def say_slow_draft(out: Console, epoch: SignedRecord | None) -> None:
         f"{before}."
     )
     out.print(
-        f"Outputs made under epoch {before} between {when(started + late_s)} and now: once epoch {before + 1} is in "
-        "force, partners' votes refuse them as inputs until their writers have made them again. If an output has "
-        "inputs from the same time, make the inputs again first."
+        f"Outputs made under epoch {before} between {when(started + late_s)} and now: once epoch {before + 1} is in"
+        " force, partners' votes refuse them as inputs until their writers have materialized them again. If an output"
+        " has inputs from the same time, materialize the inputs again first."
     )

@@ -21,9 +21,9 @@ from comity.protocol.governance import Epoch
 from comity.protocol.identifiers import pattern_matches
 
 ALL_RECORDS: Final = (
-    "this is your coalition of one. A partner that you admit can get all of its records, also earlier ones: the names,"
-    " columns and sizes of your internal assets, and who made them. You cannot take that back. Found a second coalition"
-    " with the partner instead: comity coalition new"
+    "this is your coalition of one. A partner that you admit can get all of its records, also earlier ones: the"
+    " names, columns and sizes of your internal assets, and who wrote them. You cannot undo that. Found a second"
+    " coalition with the partner instead: comity coalition new"
 )
 _STAY: Final = "Its versions stay valid, and bundles that hold them verify."
 
@@ -115,7 +115,7 @@ def departures(hand: Hand, file: CoalitionFile) -> list[str]:
 def _of_departure(hand: Hand, member: str) -> list[str]:
     """The effects on the data, the consent, the credentials and the open intents of a member that leaves."""
     general = [
-        f"{member} makes no new versions. {_STAY}",
+        f"{member} writes no new versions. {_STAY}",
         f"Credentials that {member} issued end, and nobody votes on its intents.",
     ]
     try:
@@ -123,11 +123,11 @@ def _of_departure(hand: Hand, member: str) -> list[str]:
     except NodeError as exc:
         return [
             *general,
-            f"The node does not answer, so nobody counted what is concerned here: {exc.message}.",
+            f"The node does not answer, so the affected assets and credentials were not counted: {exc.message}.",
         ]
     ends = "ends" if known["credentials"] == 1 else "end"
     said = [
-        f"{member} makes {counted(known['assets'], 'asset')} that this node knows. {_STAY}",
+        f"{member} writes {counted(known['assets'], 'asset')} that this node knows. {_STAY}",
         f"Its {counted(known['credentials'], 'credential')} in force {ends}, and nobody votes on its intents.",
     ]
     if known["shared"]:
@@ -135,19 +135,20 @@ def _of_departure(hand: Hand, member: str) -> list[str]:
         first = ", ".join((*known["shared_first"], *((f"{more} more",) if more else ())))
         if member == hand.config().member:
             said.append(
-                f"You have a say over {counted(known['shared'], 'asset')} of other members: {first}."
-                " Nobody may read their present versions after you have left, whatever you consented to before."
-                " Release your say first, with comity transition publish."
+                f"You have a consent right over {counted(known['shared'], 'asset')} of other members: {first}. Nobody"
+                " may read their present versions after you have left, whatever you consented to before. Waive your"
+                " consent right first, with comity transition publish."
             )
             return said
         said.append(
-            f"It has a say over {counted(known['shared'], 'asset')} of yours: {first}."
-            " Nobody may read their present versions after it has left, whatever it consented to before. Ask it to"
-            " release its say first, with comity transition publish; or make them again without its data."
+            f"It has a consent right over {counted(known['shared'], 'asset')} of yours: {first}. Nobody may read their"
+            " present versions after it has left, whatever it consented to before. Ask it to waive its consent right"
+            " first, with comity transition publish; or materialize them again without its data."
         )
     if known["intents"]:
         said.append(
-            f"{member} has a say over inputs of {counted(known['intents'], 'open intent')} of yours. Such an intent "
-            "cannot be decided while it is no member. Your node withdraws it when an input has a newer version."
+            f"{member} has a consent right over inputs of {counted(known['intents'], 'open intent')} of yours. Such an"
+            " intent cannot be decided while it is not a member. Your node withdraws it when an input has a newer"
+            " version."
         )
     return said

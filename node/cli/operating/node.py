@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from comity.node.home.home import Home
     from comity.node.run import HomeContents, MakeTransport, Ready
 
-app = new_app("node", "Make a node's home, run the node, and check it.")
+app = new_app("node", "Create, run, check and back up a node.")
 
 
 AddressesOption = Annotated[
@@ -49,8 +49,8 @@ NewOrganizationKeyOption = Annotated[
     Path | None,
     option(
         "FILE",
-        "The file for the organization's key outside the home, e.g. on a USB stick. It is used if it "
-        "exists, and otherwise made.",
+        "The file for the organization's key outside the node directory, e.g. on a USB stick. It is used if it"
+        " exists, and otherwise made.",
         "--organization-key",
     ),
 ]
@@ -82,15 +82,15 @@ def init(
     purpose: Annotated[str, option("NAME", "The purpose of steps that do not name one.")] = "",
     observe: Annotated[
         bool,
-        flag("--observe", "Put all assets under observation: they run as before, until comity observe end."),
+        flag("--observe", "Put all assets in audit mode: they run as before, until comity observe end."),
     ] = False,
     passphrase_file: PassphraseOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Make a node's home: keys, tokens, settings, and the public card for other members.
+    """Create a node directory: keys, tokens, settings, and the public card for other members.
 
-    The organization's key signs epochs, certificates and credentials. A running node never needs it: once the node is
-    certified, keep the key elsewhere.
+    The organization's key signs the coalition's configuration, certificates and credentials. A running node never
+    needs it: once the node is certified, keep the key elsewhere.
     """
     from comity.node.maintenance.new_home import NewHome, make_home
 

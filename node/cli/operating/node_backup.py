@@ -91,14 +91,12 @@ def restore(
     passphrase_file: PassphraseOption = None,
     confirm: Annotated[
         bool,
-        flag(
-            "--confirm", "List the lists and credentials that wait after a restore, and let them count again."
-        ),
+        flag("--confirm", "Show the lists and credentials that wait after a restore, and confirm them."),
     ] = False,
     home: HomeOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Make a node's home from a backup. The node gets a new key, which the organization's key certifies.
+    """Create a node directory from a backup. The node gets a new key, which the organization's key certifies.
 
     The old node must not run any more. The new key keeps the new node from contradicting what the old one signed
     after the backup. The new node gets its missing records back from other members by itself.
@@ -112,7 +110,7 @@ def restore(
             " `comity node restore --confirm --home HOME`"
         )
     if place is not None and home is not None:
-        raise ConfigError("the home is named twice: give HOME or --home")
+        raise ConfigError("the node directory is named twice: give HOME or --home")
     hand = hand_of(place or home, passphrase_file)
     if confirm:
         _confirm(hand, as_json=as_json)
@@ -153,8 +151,8 @@ def _restore(hand: Hand, file: Path, organization_key: Path | None, *, days: int
         out.print("Make sure that the old node cannot start again.")
         if not has_ballots:
             out.print(
-                "If the organization signed a draft of an epoch since the backup, do not sign another successor of the "
-                "same epoch."
+                "If the organization signed a coalition draft since the backup, do not sign another draft of the same"
+                " configuration version."
             )
         out.print("Then:")
         out.print(f"  comity node doctor --home {hand.home.word}")
@@ -178,7 +176,7 @@ def _confirm(hand: Hand, *, as_json: bool) -> None:
     said = (
         "Confirmed: the lists and credentials that waited count again."
         if is_new
-        else "Nothing waits for a confirmation in this home."
+        else "Nothing waits for a confirmation in this node directory."
     )
     value = {"home": str(hand.home.path), "confirmed": is_new} | asdict(found)
     show_lines(value, as_json, said)

@@ -25,7 +25,7 @@ _MARKS: Final = {"ok": "ok       ", "warning": "warning  ", "wrong": "WRONG    "
 
 @command(app, "doctor", "comity node doctor", "comity node doctor --home HOME --json")
 def doctor(at: Here) -> None:
-    """Find problems of a node's home and its node, and print the command that fixes each. Nothing is changed.
+    """Find problems of a node and its directory, and print the command that fixes each. Nothing is changed.
 
     The command works whether the node runs or not. Checks that need a running node are otherwise not tried. Status 1
     if something is wrong; a warning alone gives 0.

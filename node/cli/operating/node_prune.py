@@ -34,9 +34,10 @@ def prune(
 ) -> None:
     """Remove the records of old decisions from the store of a stopped node.
 
-    The command first says what it removes, and asks on a terminal. Without a terminal it removes nothing unless you add
-    --yes. While the node runs, the command only says what could go. Standing versions, their ancestors and every proof
-    of them stay, and so do all records that count against others. Assets that read their own past keep all of it.
+    The command first says what it removes, and asks on a terminal. Without a terminal it removes nothing unless you
+    add --yes. While the node runs, the command only says what it could remove. Current versions, their ancestors and
+    every proof of them stay, and so do all records that count against others. Assets that read their own past keep
+    all of it.
     """
     from comity.node.home.config import read_config
     from comity.node.maintenance.pruning import carry_out, open_store, plan
@@ -94,7 +95,7 @@ def _say(out: Console, value: dict[str, Any]) -> None:
     versions = list(value["versions_stay"].items())
     if versions:
         out.print(
-            "Old versions that stay, because they are the newest two of an asset, or others were made from them:"
+            "Old versions that stay, because they are the newest two of an asset, or others were derived from them:"
         )
     for asset, count in versions[:ASSETS_SHOWN]:
         out.print(f"  {asset}: {counted(count, 'version')}")

@@ -33,8 +33,8 @@ def status(
     until: Annotated[
         Literal["quorum", "all"] | None,
         typer.Option(
-            help="Wait until the node runs and votes, and a quorum or all members are in reach. Status 1 if that "
-            "takes too long."
+            help="Wait until the node runs and votes, and a quorum or all members are reachable. Status 1 if that"
+            " takes too long."
         ),
     ] = None,
     within: Annotated[
@@ -120,7 +120,7 @@ def _waits_for(said: NodeStatus, until: str) -> str:
         return "waiting: members cannot meet, so no decision is possible"
     wanted = said["quorum"] if until == "quorum" else len(said["members"])
     if said["reachable"] < wanted:
-        return f"waiting: {counted(said['reachable'], 'member')} in reach, {wanted} are needed"
+        return f"waiting: {counted(said['reachable'], 'member')} reachable, {wanted} are needed"
     if until == "quorum" and not said["quorum_reachable"]:
         return f"waiting: {_votes_missing(said)}"
     return "waiting: the node reads the records of other members, and does not vote yet"
@@ -128,10 +128,10 @@ def _waits_for(said: NodeStatus, until: str) -> str:
 
 def _can_decide(said: NodeStatus) -> str:
     if said["quorum_reachable"]:
-        return "a decision can come about"
+        return "quorum available"
     if said.get("undecidable") and said["reachable"] >= said["quorum"]:
         return "no decision is possible"
-    return "no quorum is in reach" if said["reachable"] < said["quorum"] else _votes_missing(said)
+    return "no quorum is reachable" if said["reachable"] < said["quorum"] else _votes_missing(said)
 
 
 def _votes_missing(said: NodeStatus) -> str:
@@ -154,7 +154,7 @@ def _say_late(out: Console, said: NodeStatus, until: str) -> None:
         out.print("If they do, look for the cause here and there: comity node doctor")
     else:
         out.print(
-            f"All members are in reach, so wait longer: comity node status --until {until} --within 300"
+            f"All members are reachable, so wait longer: comity node status --until {until} --within 300"
         )
 
 
@@ -174,7 +174,7 @@ def _say_obstacles(out: Console, said: NodeStatus) -> None:
     if not said["votes"]:
         out.print(_why_no_vote(said["quorum"] - 1))
     if not said["governance_complete"]:
-        out.print("Taxonomy or policies of the epoch have not arrived yet: nothing can be judged.")
+        out.print("The taxonomy or the policies have not arrived yet: nothing can be judged.")
     if not said["engine_accepted"]:
         out.print(
             "This version judges by an engine that the coalition does not accept: its votes do not count."
@@ -182,11 +182,11 @@ def _say_obstacles(out: Console, said: NodeStatus) -> None:
 
 
 def _say_status(out: Console, said: NodeStatus) -> None:
-    out.print(f"{said['node']} runs since {when(said['started'])}")
+    out.print(f"{said['node']} has been running since {when(said['started'])}")
     if not _is_member(said):
         out.print(
-            f"{said['member']} is no member of {said['coalition_name']} in epoch {said['epoch']}. Its node shows and "
-            "exports what it has, and takes part in no decision."
+            f"{said['member']} is not a member of {said['coalition_name']} in epoch {said['epoch']}. Its node shows"
+            " and exports what it has, and takes part in no decision."
         )
         out.print(
             "To come back, send your card to a member, which runs: comity coalition admit CARD --out FILE"
@@ -194,13 +194,13 @@ def _say_status(out: Console, said: NodeStatus) -> None:
         return
     out.print(f"Coalition {said['coalition_name']}, epoch {said['epoch']}: {said['tolerance']}.")
     out.print(
-        f"{said['reachable']} of {len(said['members'])} members in reach, a quorum is {said['quorum']}: "
-        f"{_can_decide(said)}."
+        f"{said['reachable']} of {len(said['members'])} members reachable, a quorum is {said['quorum']}:"
+        f" {_can_decide(said)}."
     )
     _say_obstacles(out, said)
     table(
         out,
-        ("MEMBER", "IN REACH", "SINCE", "VERSION"),
+        ("MEMBER", "REACHABLE", "SINCE", "VERSION"),
         (
             (
                 each["member"],
@@ -216,7 +216,7 @@ def _say_status(out: Console, said: NodeStatus) -> None:
     away = [each["member"] for each in said["members"] if not each["connected"] and not each["problem"]]
     if away:
         out.print(
-            f"If the address of {' or '.join(away)} has changed, join with the coalition.toml in the home of its node:"
+            f"If the address of {' or '.join(away)} has changed, join with the coalition.toml in its node directory:"
         )
         out.print("  comity coalition join FILE")
     for each in said["members"]:
@@ -244,7 +244,9 @@ def _say_misbehaviour(out: Console, member: str, said: Misbehaviour, *, counted:
     proofs = said["proofs"]
     rules = ", ".join(sorted({each["rule"] for each in proofs}))
     held = "1 proof is held" if said["count"] == 1 else f"{said['count']} proofs are held"
-    without = "" if counted else "; its votes make up no quorum before the next epoch"
-    out.print(f"{member} is shown to have contradicted itself ({rules}): {held}{without}.")
+    without = (
+        "" if counted else "; its votes do not count towards a quorum until the next configuration version"
+    )
+    out.print(f"{member} has provably contradicted itself ({rules}): {held}{without}.")
     first = short(proofs[0]["id"])
     out.print(f"To let anybody verify this: comity lineage export {first} --out proof.bundle")

@@ -22,8 +22,8 @@ def page(
 
     The link gives access to one browser, once, within two minutes. The session lasts eight hours, or as many as
     `session_hours` in the table `page` of node.toml says. The node serves the page if `listen` is set there. Other
-    machines reach it through a proxy, whose address `address` there names. The session signs nothing: a person signs
-    an approval in the browser with their own key.
+    machines reach it through a proxy: set `address` in the same table to the proxy's address. The session signs
+    nothing: a person signs an approval in the browser with their own key.
     """
     hand = at.hand()
     made = (hand.reader() if look_only else hand.operator()).page_link()

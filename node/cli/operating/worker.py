@@ -36,15 +36,17 @@ def issue(
     name: NameArgument,
     asset: Annotated[
         list[str] | None,
-        option("PATTERN", "Assets that it may make: released, 'reports/**' for all below, '**' for all."),
+        option(
+            "PATTERN", "Assets that it may materialize: released, 'reports/**' for all below, '**' for all."
+        ),
     ] = None,
     agent: Annotated[
         bool, flag("--agent", "The token is for `comity mcp` alone. The agent's key says what it may do.")
     ] = False,
     realm: Annotated[
-        str, option("REALM", "The realm in which it works: production, or preview/NAME.")
+        str, option("REALM", "The environment in which it works: production, or preview/NAME.")
     ] = "production",
-    days: Annotated[int, number(1, 3_650, "Days for which the token holds.")] = 90,
+    days: Annotated[int, number(1, 3_650, "Days for which the token is valid.")] = 90,
     out: Annotated[
         Path | None, option("FILE", "Write the variables to this file, which only you can read.", "--out")
     ] = None,
@@ -136,7 +138,7 @@ def check(*, as_json: JsonOption = False) -> None:
 
 @command(app, "list", "comity worker list", "comity worker list --json")
 def list_workers(at: Here) -> None:
-    """List the workers that have a token, with what they may make, and until when."""
+    """List the workers that have a token, with the assets that they may materialize, and until when."""
     from comity.node.home.workers import list_tokens
 
     now = int(time.time())
@@ -154,7 +156,7 @@ def list_workers(at: Here) -> None:
     show_rows(
         rows,
         at.as_json,
-        ("worker", "may make", "realm", "until"),
+        ("worker", "may materialize", "environment", "until"),
         lambda row: (
             row["name"],
             ", ".join(row["assets"]) or "nothing: it is for comity mcp",

@@ -41,7 +41,7 @@ def content_of(file: Path) -> bytes:
     with file.open("rb") as opened:
         if len(data := opened.read(FILE_BYTES_MAX + 1)) > FILE_BYTES_MAX:
             raise ConfigError(
-                f"{file} has more than {FILE_BYTES_MAX} bytes, so it is no evidence or endorsement"
+                f"{file} has more than {FILE_BYTES_MAX} bytes, so it is not evidence or an endorsement"
             )
     with suppress(ValueError):
         text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
@@ -65,8 +65,8 @@ def _evidence(file: Path, others: list[bytes]) -> tuple[Hardware, Quoted]:
         if re.match(start, quoted.report):
             return kind, _from_tools(quoted.report, others) if kind == "tpm2" and not quoted.key else quoted
     raise ConfigError(
-        f"{file} is no evidence of a TPM 2.0, AMD SEV-SNP, Azure, Intel TDX or AWS Nitro, in binary, hex or base64. "
-        "Name the evidence first, and certificates after it"
+        f"{file} is not evidence of a TPM 2.0, AMD SEV-SNP, Azure, Intel TDX or AWS Nitro, in binary, hex or base64."
+        " Name the evidence first, and certificates after it"
     )
 
 
@@ -125,7 +125,15 @@ def check(
 ) -> None:
     """Check the evidence of a TPM, AMD SEV-SNP, Azure, Intel TDX or AWS Nitro, and say which tier it can give.
 
-    Each check prints a line with the highest tier that it allows. The lowest line decides. Nothing is fetched.
+    Each check prints a line with the highest tier that it allows. The lowest line decides. The command needs no node
+    and fetches nothing. Unless a line has tier 0, it prints the platform and firmware for `comity reference publish`.
+
+    Give the further files in any order. AMD SEV-SNP needs the VCEK or VLEK and AMD's chain, and Azure's JSON needs
+    AMD's chain; AMD's revocation list is optional. Intel TDX needs Intel's collateral, or its tier is at most 2. AWS
+    Nitro needs no file, but a document older than three hours needs --at.
+
+    A message of `tpm2_quote` needs its signature and register values, the key from `tpm2_readpublic -o`, and the
+    endorsement certificate. Name the maker's root with --root.
     """
     from comity.attestation.evidence import nitro
     from comity.attestation.evidence.verdict import (
@@ -192,7 +200,7 @@ def _say(out: Console, result: Json) -> None:
         if result["kind"] == "tpm2":
             out.print("Only other members' challenges can show that the key is in the certified TPM.")
         for caveat in platform_caveats(result["kind"], Edition.FOURTH):
-            out.print(f"Mind that {caveat}.")
+            out.print(f"Note that {caveat}.")
         out.print(
             "A coalition also needs reference values for it. Add these options to `comity reference publish`:"
         )

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from comity.node.client.observed import Observed
     from comity.node.home.home import Home
 
-app = new_app("observe", "Let assets run as before, and see what policy would change.")
+app = new_app("observe", "Audit mode: let assets run as before, and see what policy would change.")
 
 _ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", "ungoverned")
 """The outcomes in the order of the report: first come the assets for which policy would change something."""
@@ -42,9 +42,9 @@ PatternsArgument = Annotated[
 
 @command(app, "start", "comity observe start '*/**'", "comity observe start released 'reports/**'")
 def start(at: Here, patterns: PatternsArgument) -> None:
-    """Put assets under observation: their steps run as before, and the node notes how it would have decided.
+    """Put assets in audit mode: their steps run as before, and the node notes how it would have decided.
 
-    This is in force at once, without a restart. Partners see nothing of these steps, and what they make has no
+    This is in force at once, without a restart. Partners see nothing of these steps, and their outputs have no
     lineage.
     """
     _change(at, patterns, lambda observed, pattern: observed.start(pattern))
@@ -52,9 +52,10 @@ def start(at: Here, patterns: PatternsArgument) -> None:
 
 @command(app, "end", "comity observe end released", "comity observe end '*/**'")
 def end(at: Here, patterns: PatternsArgument) -> None:
-    """End the observation of assets: from their next step on, policy is enforced.
+    """End audit mode for assets: from their next step on, policy is enforced.
 
-    Enforce the inputs of an asset first, and make them: an enforced step reads no governed input without lineage.
+    Enforce the inputs of an asset first, and materialize them: an enforced step reads no governed input without
+    lineage.
     """
     _change(at, patterns, lambda observed, pattern: observed.end(pattern))
 
@@ -95,8 +96,8 @@ def _in_words(patterns: list[str]) -> str:
     from comity.node.client.observed import Observed
 
     if not patterns:
-        return "Nothing is under observation: policy is enforced for all assets that it covers."
-    return f"Under observation: {Observed(tuple(patterns)).words()}."
+        return "No asset is in audit mode: policy is enforced for all assets that it covers."
+    return f"In audit mode: {Observed(tuple(patterns)).words()}."
 
 
 @command(
@@ -110,11 +111,9 @@ def _in_words(patterns: list[str]) -> str:
 def report(
     at: Here,
     asset: Annotated[str, option("PATTERN", "Only assets that match.")] = "",
-    days: Annotated[
-        int, number(1, 90, "Only what was seen within so many days. The node forgets after 90.")
-    ] = 90,
+    days: Annotated[int, number(1, 90, "Only steps of the last so many days. The node keeps 90 days.")] = 90,
 ) -> None:
-    """Show how the steps under observation would have been decided, by asset and reason, and what to do next."""
+    """Show how the steps in audit mode would have been decided, by asset and reason, and what to do next."""
     found = at.hand().reader().observations(asset, int(time.time()) - days * DAY_S)
     show(found, at.as_json, lambda out: say_report(out, found))
 
@@ -124,11 +123,11 @@ def say_report(out: Console, found: ObservationReport) -> None:
     out.print(_in_words(found["patterns"]))
     for gap in sorted(found["gaps"], key=lambda each: each["first"]):
         out.print(
-            f"Nothing was noted from {when(gap['first'])} to {when(gap['last'])}: the node was down, or nothing was"
-            " under observation."
+            f"Nothing was noted from {when(gap['first'])} to {when(gap['last'])}: the node was down, or nothing was in"
+            " audit mode."
         )
     if not found["assets"]:
-        out.print("No step under observation has run in this time.")
+        out.print("No step in audit mode has run in this time.")
     elif found["ungoverned"]:
         named = first_of(found["ungoverned"])
         without = f"{len(found['ungoverned'])} of them without any policy: {named}"
@@ -178,7 +177,7 @@ def _say_assets(out: Console, group: list[list[ObservationEntry]]) -> None:
         if each["readers"]:
             out.print(f"    these read it, and would not get that part either: {', '.join(each['readers'])}")
         if not each["in_newest"]:
-            out.print("    this has gone: the newest run does not have it")
+            out.print("    this is resolved: the newest run does not have it")
         elif each["outdated"]:
             out.print(
                 "    the policy has changed since: run the step again to see how it would be decided now"

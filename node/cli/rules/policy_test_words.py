@@ -77,8 +77,9 @@ def say_tried(out: Console, said: dict[str, Any], own: str) -> None:
     for each in said["unjudged"]:
         count = counted(len(each["decisions"]), "decision")
         out.print(f"{count} cannot be judged again: {each['message'] or each['code']} [{each['code']}]")
-    verb = "would have been another" if said["others"] == 1 else "would have been others"
-    out.print(f"{counted(said['judged'], 'past decision')} judged again: {said['others']} {verb}.")
+    out.print(
+        f"{counted(said['judged'], 'past decision')} judged again: {said['others']} would have been different."
+    )
 
 
 def _columns(difference: dict[str, Any]) -> str:

@@ -55,8 +55,8 @@ def publish_reference(
 ) -> None:
     """Publish measurements of contexts that this organization recognises.
 
-    They count only if the epoch names the organization as a publisher. A newer record does not withdraw an older one:
-    each is valid until its own end.
+    They count only if the coalition names the organization as a publisher. A newer record does not withdraw an older
+    one: each is valid until its own end.
     """
     from comity.node.signing.publications import Machines, measured_for, publisher_warnings, reference_record
 

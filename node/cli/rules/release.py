@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from comity.node.client.forms import TermForm
     from comity.node.signing.hand import Hand
 
-app = new_app("release", "Agree that partners get copies of an asset.")
+app = new_app("release", "Agree to share an asset: partners then get copies of it.")
 
 KeyOption = Annotated[
     Path | None,
@@ -88,7 +88,7 @@ def approve(
         for each in lacking:
             console.print(f"  still missing: {each.message}")
         if not lacking:
-            console.print("  the next run that makes the asset, or reads it, makes the copy")
+            console.print("  the next run that materializes or reads the asset writes the copy")
 
     show(done, at.as_json, say)
     if problem:
@@ -166,8 +166,8 @@ def _why_in_vain(hand: Hand, credential: str, asset: str, lacking: list[TermForm
     if not any(pattern_matches(each, asset) for each in body.assets):
         return f"the credential of {body.subject} does not cover {asset}"
     return (
-        f"{wanted} has to agree, but the credential of {body.subject} has another class, realm or purpose, or the "
-        "version is its own work"
+        f"{wanted} has to agree, but the credential of {body.subject} has another class, environment or purpose, or"
+        " the version is its own work"
     )
 
 

@@ -24,7 +24,7 @@ from comity.node.cli.terminal.words import minute, short
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import whole_pattern
 
-app = new_app("transition", "Release an owner's say over data, or let its trust tier fall.")
+app = new_app("transition", "Waive an owner's consent right over data, or allow a lower trust tier.")
 
 
 @command(
@@ -43,7 +43,7 @@ def publish_transition(
         Literal["release", "trust", "cross"],
         flag(
             "--type",
-            "release: give up the say over these outputs; trust: allow a lower tier; cross: let them into a"
+            "release: waive the consent right over these outputs; trust: allow a lower tier; cross: let them into a"
             " coalition that you are not in.",
         ),
     ] = "release",
@@ -58,11 +58,12 @@ def publish_transition(
     strict: StrictOption = False,
     out: OutOption = None,
 ) -> None:
-    """Sign a transition with the organization's key: release your say over outputs, or allow a tier or a crossing.
+    """Sign a transition: waive your consent right over outputs, or allow a lower tier or another coalition.
 
-    If all owners of an input release an output, the classes of its columns end there, too.
+    The organization's key signs. If all owners of an input waive their right over an output, the classes of its
+    columns end there, too.
 
-    The owner of an input also owns the output, until it releases its say by such a record.
+    The owner of an input also owns the output, until it waives its consent right with such a record.
     """
     from comity.node.signing.hand import is_id
     from comity.node.signing.known_names import known_names
@@ -91,7 +92,7 @@ def publish_transition(
         author, kind, whole, purpose=purpose, tier_to=tier_to, days=days, to=bytes.fromhex(to) or None
     )
     what = {
-        "release": "releases its say over",
+        "release": "waives its consent right over",
         "trust": f"lets its data flow to tier {tier_to} in",
         "cross": f"lets its data cross into the coalition {short(to)}, whose members then decide without it, in",
     }[kind]

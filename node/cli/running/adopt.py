@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 app = new_app()
 
 ENTRY_POINTS: Final = "comity.adoption"
+_CONTENT: Final = {True: "with a content hash", False: "without a content hash"}
 
 
 @command(
@@ -51,8 +52,8 @@ def adopt(
     """Bring data that exist already into lineage, so that governed steps can read them.
 
     Run it once in a project that has data from before it was governed: its tables, their partitions, and the external
-    assets that it reads. One signed statement lists their present content, and the coalition decides on it like on any
-    work. Nothing is changed or made again. Versions that are in lineage already stay as they are.
+    assets that it reads. One signed statement lists their present content, and the coalition decides on it like on
+    any work. Nothing is changed or materialized again. Versions that are in lineage already stay as they are.
 
     Set DAGSTER_HOME as for your runs, so that the partitions that exist are known.
     """
@@ -98,7 +99,7 @@ def _program() -> Callable[[dict[str, Any], Callable[[str], None]], AdoptionRepo
 
 def _print(out: Console, report: AdoptionReport) -> None:
     rows = [
-        (visible_word(each["asset"]), each["partitions"], "adopted", f"content {each['content']}")
+        (visible_word(each["asset"]), each["partitions"], "adopted", _CONTENT[each["content"] == "bound"])
         for each in report["adopted"]
     ]
     rows += [

@@ -52,8 +52,8 @@ MaterializeOption = Annotated[
     str,
     option(
         "SELECTION",
-        "Materialize these assets of the project once, then end: * for all, NAME,NAME for some, +NAME for an asset "
-        "and what it is made from, or any selection of Dagster. Assets that need a configuration are left out.",
+        "Materialize these assets of the project once, then end: * for all, NAME,NAME for some, +NAME for an asset"
+        " and its upstream assets, or any selection of Dagster. Assets that need a configuration are left out.",
         "--materialize",
     ),
 ]
@@ -88,9 +88,10 @@ def dev(
 ) -> None:
     """Try Comity on one laptop: run a coalition of three throw-away members, until Ctrl-C.
 
-    The command makes homes for three organizations (first.dev.test, second.dev.test, third.dev.test). It founds their
-    coalition, with a taxonomy and a policy that governs every asset. It starts a node for each, and gives each node a
-    credential. Then it says what to try: every other command works on these homes, e.g. with COMITY_HOME=DIR/first.
+    The command creates node directories for three organizations (first.dev.test, second.dev.test, third.dev.test). It
+    founds their coalition, with a taxonomy and a policy that governs every asset. It starts a node for each, and
+    gives each node a credential. Then it says what to try: every other command works on these node directories, e.g.
+    with COMITY_HOME=DIR/first.
 
     With --dagster the first member governs an existing project. Its code is not changed: a generated code location
     imports its definitions. Each step asks the three nodes for a permit. Data are kept in this folder, also those that
@@ -98,12 +99,13 @@ def dev(
     Without --once and --materialize, Dagster's webserver and daemon run on 127.0.0.1.
 
     Do not rely on this coalition. All three keys lie in one folder of one user: anybody who can read it can act as
-    all three members, and none is protected from another. Everything is in the realm preview/dev. The credentials,
-    the policy and the owners' rules refuse any other realm, and nobody admits the output of a preview in production.
+    all three members, and none is protected from another. Everything is in the environment preview/dev. The
+    credentials, the policy and the owners' rules refuse any other environment, and nobody admits the output of a
+    preview in production.
 
-    For a real coalition, each organization makes its own home (comity node init) on its own machine. One drafts the
-    coalition (comity policy template, comity coalition new), and all sign and join. In the project, definitions.py
-    gets one line: govern(defs). docs/dev.md explains the way from here to there.
+    For a real coalition, each organization makes its own node directory (comity node init) on its own machine. One
+    drafts the coalition (comity policy template, comity coalition new), and all sign and join. In the project,
+    definitions.py gets one line: govern(defs). docs/dev.md explains these steps.
 
     With --json the command prints one line when it is ready, and one at its end.
     """
@@ -301,7 +303,7 @@ def _say_ready(out: Console, made: dict[str, Any], *, runs: bool) -> None:
     """
     out.print(
         f"Ready after {made['seconds']} s: the coalition {made['coalition_name']} ({short(made['coalition'])}), three"
-        f" throw-away members, realm {made['realm']}."
+        f" throw-away members, environment {made['realm']}."
     )
     if runs:
         _say_project(out, made["project"])
@@ -323,7 +325,7 @@ def _say_ready(out: Console, made: dict[str, Any], *, runs: bool) -> None:
 def _say_next(out: Console, made: dict[str, Any]) -> None:
     third = made["members"][-1]
     lines = (
-        ("comity node status", "who is in reach, and whether anything can be decided"),
+        ("comity node status", "the reachable members, and whether anything can be decided"),
         ("comity decision list", "past decisions; `comity decision show ID` tells who voted what, and why"),
         (
             f"comity lineage show {made['first']['asset'] if 'first' in made else 'ASSET'}",
@@ -334,7 +336,7 @@ def _say_next(out: Console, made: dict[str, Any]) -> None:
             f"kill {third['pid']}",
             f"{third['member']} fails. A coalition of three tolerates no fault, so new requests are held",
         ),
-        (f"comity node start --home {word(third['home'])}", "it comes back, and what was held goes on"),
+        (f"comity node start --home {word(third['home'])}", "it comes back, and the held requests continue"),
     )
     out.print("Try, in another terminal:")
     out.print(f"  export COMITY_HOME={word(made['members'][0]['home'])}")
@@ -358,7 +360,7 @@ def say_real_stores(out: Console, project: Any) -> bool:
     ]
     if not stored:
         return False
-    out.print("If the trial makes these assets, their data replace the real data of the project:")
+    out.print("If the trial materializes these assets, their data replace the real data of the project:")
     for each in stored:
         out.print(f"  {each['asset']}: stored by {each['stored_by']}")
     out.print(
@@ -370,7 +372,7 @@ def say_real_stores(out: Console, project: Any) -> bool:
 def _say_project(out: Console, project: Any) -> None:
     assets, jobs = project["assets"], project["jobs"]
     out.print(
-        f"The project has {counted(len(assets), 'asset')} to make"
+        f"The project has {counted(len(assets), 'asset')} to materialize"
         + (f", and the jobs {', '.join(jobs)}" if jobs else "")
         + ". Its default io_manager is replaced by one that keeps data in this folder."
     )
@@ -380,8 +382,8 @@ def _say_project(out: Console, project: Any) -> None:
     )
     if project["outside"]:
         out.print(
-            f"It reads assets that it does not make: {', '.join(project['outside'])}. Steps read them as before, and no"
-            " record vouches for them."
+            f"It reads assets that it does not materialize: {', '.join(project['outside'])}. Steps read them as"
+            " before, and no record vouches for them."
         )
         out.print(
             "  A real coalition refuses them if its policy covers them. docs/dev.md says what to do then."
@@ -391,7 +393,7 @@ def _say_project(out: Console, project: Any) -> None:
         out.print(f"  {each['asset']}: {each['unbound']}")
     if loose:
         out.print(
-            "  Their records name no content. docs/dagster-reference.md says how an asset names the place of its data."
+            "  Their records have no content hash. docs/stores.md says how an asset names the place of its data."
         )
 
 
@@ -421,7 +423,7 @@ def _say_run(out: Console, run: Any, kept: str) -> None:
             )
             for each in run["outcomes"]
         ),
-        "No asset was made.",
+        "No asset was materialized.",
     )
     for each in run["outcomes"]:
         if each["message"]:

@@ -44,9 +44,9 @@ Process: TypeAlias = Callable[["TomlDocument", Callable[[str], None]], "ExecRepo
 """Runs a process, and returns its report. It takes an intent file, and a function that shows what it waits for."""
 
 _STATUSES: Final = (
-    "[bold]Exit status:[/bold] once the command has started, its own, or 128 and the number of the signal that "
-    f"ended it; 1 also if an output is not promoted; {DEFERRED} not decided yet. "
-    f"{STATUSES.replace('[bold]Exit status:[/bold] ', 'Before the command starts: ')}"
+    "[bold]Exit status:[/bold] once the command has started, its own, or 128 and the number of the signal that ended"
+    f" it; 1 also if an output is not committed; {DEFERRED} not decided yet."
+    f" {STATUSES.replace('[bold]Exit status:[/bold] ', 'Before the command starts: ')}"
 )
 
 
@@ -64,7 +64,7 @@ def exec_process(
         Path,
         option(
             "FILE",
-            "The intent file: what is made, from which inputs, and for which purpose (docs/exec.md).",
+            "The intent file: what is written, from which inputs, and for which purpose (docs/exec.md).",
             "--intent",
         ),
     ],
@@ -88,7 +88,7 @@ def exec_process(
 ) -> None:
     """Run a command under a permit, and record its outputs as lineage.
 
-    The intent file says what is made, from which inputs, and for which purpose. The command starts when this is
+    The intent file says what is written, from which inputs, and for which purpose. The command starts when this is
     permitted, its inputs are verified and its start is recorded. It finds its inputs and outputs in the environment
     variables COMITY_INPUT_NAME and COMITY_OUTPUT_NAME. COMITY_PERMITTED says what the permit allows.
 
@@ -205,7 +205,7 @@ def _say_report(report: ExecReport) -> None:
             tell(f"  to continue under the same intent: --run {report['run']}")
         return
     if report["status"]:
-        tell(f"nothing is promoted: the command ended with {report['status']}{intent}")
+        tell(f"nothing is committed: the command ended with {report['status']}{intent}")
         return
     _say_outputs(report, intent)
 
@@ -216,7 +216,7 @@ def _say_outputs(report: ExecReport, intent: str) -> None:
         became = made["became"].replace("_", " ")
         record = f" by {short(made['actuation'])}" if made["actuation"] else ""
         if made["became"] == "taken_away":
-            tell(f"{name}: a dry run, verified and taken away{record}; {made['file']} is as it was{intent}")
+            tell(f"{name}: a dry run, verified and discarded{record}; {made['file']} is as it was{intent}")
         else:
             tell(f"{name}: {became}{record}, {made['file']}{intent}")
         for change in made["changes"]:

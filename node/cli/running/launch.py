@@ -33,6 +33,7 @@ app = new_app()
 POLL_S: Final = 1.0
 CONFIG_BYTES_MAX: Final = 1_048_576
 HEADERS_VARIABLE: Final = "COMITY_DAGSTER_HEADERS"
+"""Environment variable: headers that `comity launch` sends to Dagster's webserver, one `NAME: VALUE` on each line."""
 _PARTITION_TAGS: Final = frozenset({"dagster/partition", "dagster/asset_partition_range_start"})
 """Dagster's own tags. If `--tag` sets one of them, it says which partitions are made."""
 _SHOWN: Final = ("comity/outcome", "comity/hold", "comity/needs", "comity/reason", "comity/narrowed_to")
@@ -55,7 +56,7 @@ SelectOption = Annotated[
     list[str] | None,
     option(
         "ASSET",
-        "An asset of the job to make, e.g. `released`; without it, all of the job. May be repeated.",
+        "An asset of the job to materialize, e.g. `released`; without it, all of the job. May be repeated.",
         "--select",
     ),
 ]
@@ -63,12 +64,12 @@ AssetOption = Annotated[
     list[str] | None,
     option(
         "PATTERN",
-        "An asset that the ticket allows the run to make, if you do not use --select: `drafts/**`. May be "
-        "repeated.",
+        "An asset that the ticket allows the run to materialize, if you do not use --select: `drafts/**`. May be"
+        " repeated.",
         "--asset",
     ),
 ]
-PartitionOption = Annotated[str, option("KEY", "The partition to make.", "--partition")]
+PartitionOption = Annotated[str, option("KEY", "The partition to materialize.", "--partition")]
 PurposeOption = Annotated[
     str, option("NAME", "The purpose that the ticket is for; without it, any.", "--purpose")
 ]
@@ -138,7 +139,9 @@ def launch(  # options of a command
 
     patterns = tuple(select or asset or ())
     if not patterns:
-        raise ConfigError("the ticket has to name what may be made: give --select ASSET, or --asset PATTERN")
+        raise ConfigError(
+            "the ticket has to name the assets that the run may materialize: give --select ASSET, or --asset PATTERN"
+        )
     tags = _tags(tag or [])
     hand = at.hand(passphrase_file)
     held, *others = credentials_for_run(hand, credential)

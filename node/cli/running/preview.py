@@ -36,7 +36,7 @@ def start(
     purpose: PurposesOption = None,
     hours: Annotated[int, number(1, HOURS_MAX, "Hours for which the preview can work.")] = HOURS_MAX,
 ) -> None:
-    """Issue a credential with which runs make their own versions of your assets, beside production.
+    """Issue a credential with which runs write their own versions of your assets, beside production.
 
     It gives no rights in production, ends by itself, and is held by the key of the node. Runs with the variable
     COMITY_PREVIEW=NAME use it, and so do branch deployments of Dagster+.
@@ -81,10 +81,10 @@ def accept(
     name: NameArgument,
     days: Annotated[int, number(1, 3_650, "Days for which production may run this code.", "--days")] = 90,
 ) -> None:
-    """Say that a preview has passed: publish the measurement of its code, with the versions that the code has made.
+    """Say that a preview has passed: publish the measurement of its code, with the versions that the code has written.
 
-    A policy can then permit production only code that has passed. Production's permits name this statement as evidence.
-    The command refuses if something of the preview is undecided, was not made, or was found wrong.
+    A policy can then permit production only code that has passed. Production's permits name this statement as
+    evidence. The command refuses if something of the preview is undecided, was not materialized, or was invalidated.
     """
     from comity.node.signing.previews import passed, realm_named
     from comity.node.signing.publications import publisher_warnings, reference_record
@@ -99,7 +99,9 @@ def accept(
     value = {"code": found.code, "assets": list(found.assets), "warnings": warnings} | done
 
     def say(out: Console) -> None:
-        out.print(f"{realm} has passed with the code {short(found.code)}: it made {', '.join(found.assets)}.")
+        out.print(
+            f"{realm} has passed with the code {short(found.code)}: it materialized {', '.join(found.assets)}."
+        )
         if not warnings:
             out.print(f"  Production's permits for this code name the record {short(record.id.hex())}.")
 

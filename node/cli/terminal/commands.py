@@ -16,6 +16,7 @@ from comity.node.cli.terminal import invocation
 from comity.node.cli.terminal.errors import NEGATIVE, OK, STATUSES, USAGE, fail
 from comity.node.cli.terminal.options import Here, Lister, Signer
 from comity.node.cli.terminal.output import print_json
+from comity.node.cli.terminal.overview import GROUPS, meant_by
 from comity.node.messages.escaping import visible
 from comity.protocol.errors import ComityError, ConfigError
 
@@ -79,18 +80,30 @@ class Commands(TyperGroup):
                 exc.message = _number_wanted(exc.param) or exc.message.removeprefix("Value error, ")
             raise
 
+    def list_commands(self, ctx: Any) -> list[str]:
+        """Name the commands in the order of their groups."""
+        grouped = [name for group in GROUPS.values() for name in group]
+        return list(dict.fromkeys([*grouped, *super().list_commands(ctx)]))
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        """Print the help, with each command in its group."""
+        for title, group in GROUPS.items():
+            for name, line in group.items():
+                listed: Any = self.commands[name]
+                listed.rich_help_panel, listed.short_help = title, line
+        super().format_help(ctx, formatter)
+
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Find the command. If only groups have a command of that name, the error names them."""
+        """Find the command. If there is none of that name, the error names the commands that may be meant."""
         try:
             return super().resolve_command(ctx, args)
         except _USAGE_ERROR as exc:
-            groups = self.commands.items()
-            found = [
-                f"comity {group} {args[0]}"
-                for group, each in groups
-                if args[0] in getattr(each, "commands", ())
+            below = [
+                f"{group} {name}"
+                for group, each in self.commands.items()
+                for name in getattr(each, "commands", ())
             ]
-            if found:
+            if found := meant_by(args[0], [*self.commands, *below]):
                 exc.message = f"No such command {args[0]!r}. Did you mean {', '.join(found)}?"
             raise
 
@@ -131,7 +144,7 @@ def _number_wanted(parameter: Any) -> str:
     least, most = getattr(limits, "min", None), getattr(limits, "max", None)
     if least is None:
         return ""
-    kind = "a whole number" if isinstance(least, int) else "a number"
+    kind = "an integer" if isinstance(least, int) else "a number"
     return f"write {kind} from {least}" + (f" to {most}" if most is not None else " on")
 
 

@@ -34,7 +34,7 @@ def run_in_each(home: Home, command: Callable[[str], None]) -> None:
             command(each.coalition or each.name)
         except NotFoundError as exc:
             unanswered.append(exc)
-            out.print("Nothing is known of it in this coalition.")
+            out.print("This coalition has no record of it.")
         except ComityError as exc:
             code, message, _ = described(exc)
             if code != OUT and not (isinstance(exc, ConfigError | StoreError) and place in problems(home)):

@@ -25,9 +25,33 @@ UNREACHABLE: Final = 3
 """The node does not answer."""
 DEFERRED: Final = 75
 """Not decided yet: `sysexits.h` calls 75 a temporary failure."""
-STATUSES: Final = (
-    "[bold]Exit status:[/bold] 0 done; 1 refused, or the answer is no; 2 an option, a file or a setting is wrong;"
-    " 3 the node does not answer."
+INTERRUPTED: Final = 130
+MEANINGS: Final = {
+    OK: ("done", ""),
+    NEGATIVE: (
+        "refused, or the answer is no",
+        (
+            "The node lacks the record; a step would not run; a bundle does not verify; a fingerprint differs; a draft"
+            " lacks a signature; `--until` was not reached; the doctor found something wrong."
+        ),
+    ),
+    USAGE: (
+        "an option, a file or a setting is wrong",
+        "A file is missing or damaged; a token is wrong; a package is not installed; a disk cannot be written.",
+    ),
+    UNREACHABLE: (
+        "the node does not answer",
+        "The node is stopped or too slow. For `comity launch`, Dagster's webserver does not answer.",
+    ),
+    DEFERRED: (
+        "not decided yet",
+        "`comity exec` is deferred or has no quorum; the run of `comity launch --wait` has not ended in time.",
+    ),
+    INTERRUPTED: ("interrupted", "Somebody pressed Ctrl-C."),
+}
+"""Each exit status with its meaning, and with examples for the manual."""
+STATUSES: Final = "[bold]Exit status:[/bold] {}.".format(
+    "; ".join(f"{status} {MEANINGS[status][0]}" for status in (OK, NEGATIVE, USAGE, UNREACHABLE))
 )
 
 

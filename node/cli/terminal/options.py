@@ -40,10 +40,10 @@ def argument(metavar: str, text: str) -> Any:
 JsonOption = Annotated[bool, flag("--json", "Print one JSON value for programs, instead of text for people.")]
 HomeOption = Annotated[
     Path | None,
-    option("DIR", "The home folder of the node. Default: COMITY_HOME, or else ~/.comity.", "--home"),
+    option("DIR", "The node directory. Default: COMITY_HOME, or else ~/.comity.", "--home"),
 ]
 NewHomeArgument = Annotated[
-    Path | None, argument("HOME", "The home folder to make. Default: COMITY_HOME, or else ~/.comity.")
+    Path | None, argument("HOME", "The node directory to create. Default: COMITY_HOME, or else ~/.comity.")
 ]
 CoalitionOption = Annotated[
     str,
@@ -52,12 +52,16 @@ CoalitionOption = Annotated[
         metavar="NAME",
         envvar="COMITY_COALITION",
         show_envvar=False,
-        help="The coalition that is meant, if the home has several: its name or its id. Default: COMITY_COALITION.",
+        help="The coalition to use, if the node has several: its name or its id. Default: COMITY_COALITION.",
     ),
 ]
 OrganizationKeyOption = Annotated[
     Path | None,
-    option("FILE", "The organization's private key, if it is kept outside the home.", "--organization-key"),
+    option(
+        "FILE",
+        "The organization's private key, if it is kept outside the node directory.",
+        "--organization-key",
+    ),
 ]
 PassphraseOption = Annotated[
     Path | None,
@@ -74,7 +78,7 @@ StrictOption = Annotated[bool, flag("--strict", "Sign nothing if there is a warn
 ForceOption = Annotated[bool, flag("--force", "Overwrite the output file if it exists already.")]
 DaysOption = Annotated[int, number(1, 3_650, "Days for which the record is valid.", "--days")]
 NodeDaysOption = Annotated[
-    int, number(1, 3_650, "Days for which the certificate of the home's node is valid.", "--days")
+    int, number(1, 3_650, "Days for which the certificate of this node is valid.", "--days")
 ]
 DraftFileOption = Annotated[Path, option("FILE", "The coalition file to write.", "--out")]
 IntentArgument = Annotated[str, argument("INTENT", "The id of the intent, or at least its first 6 digits.")]
@@ -82,8 +86,8 @@ VersionArgument = Annotated[
     str,
     argument(
         "ASSET",
-        "An asset, or the id of an actuation or at least its first 6 digits. Name a partner's asset with its "
-        "member, as in clinic-north.example/released.",
+        "An asset, or the id of a materialization record or at least its first 6 digits. Name a partner's asset with"
+        " its member, as in clinic-north.example/released.",
     ),
 ]
 VersionPartitionOption = Annotated[
@@ -169,13 +173,16 @@ class Lister(Here):
         str, option("TIME", "Only entries from this time on, in UTC: 2026-01-31, or 2026-01-31T18:00:00.")
     ] = ""
     before: Annotated[
-        str, option("TIME", "Only entries before this time, or before the place that the last page names.")
+        str,
+        option("TIME", "Only entries before this time, or before the position that the previous page names."),
     ] = ""
     asset: Annotated[str, option("PATTERN", "Only entries about assets that match.")] = ""
     data_class: Annotated[
         str,
         option(
-            "CLASS", "Only entries about this data class; of credentials, this class of authority.", "--class"
+            "CLASS",
+            "Only entries about this data class; for credentials, this class of authority.",
+            "--class",
         ),
     ] = ""
     outcome: Annotated[
@@ -185,7 +192,7 @@ class Lister(Here):
         str, option("NAME", "Only entries of this person or agent, such as operator/me, also as an approver.")
     ] = ""
     member: Annotated[str, option("DOMAIN", "Only entries of this member.")] = ""
-    limit: Annotated[int, number(0, 1_000, "The most entries of one page.")] = 0
+    limit: Annotated[int, number(0, 1_000, "The maximum number of entries on one page.")] = 0
 
 
 def require_free(out: Path | None, *others: Path, force: bool) -> None:

@@ -99,7 +99,7 @@ def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
 def _require_member(core: Core) -> None:
     member, epoch = core.identity.member, core.holdings.epoch
     if member not in epoch.members:
-        message = f"{member} has left the coalition: it is no member of epoch {epoch.number}"
+        message = f"{member} has left the coalition: it is not a member of epoch {epoch.number}"
         raise Refused("member_left", message, 409, "comity coalition show")
 
 

@@ -74,7 +74,7 @@ def shares_of(step: Division, defaults: Defaults) -> dict[Core, Share]:
         if not border.foresee(shares, defaults):
             return shares
     said = f"the data of this step cross between coalitions more than {ROUNDS_MAX} times in a row"
-    raise Refused("crossing_not_possible", said, 422, "make it in smaller parts: fewer assets in one step")
+    raise Refused("crossing_not_possible", said, 422, "run it in smaller parts: fewer assets in one step")
 
 
 class _Border:
@@ -263,7 +263,7 @@ def _require_agreed(core: Core, asset: str, purpose: str, data: Iterable[_Data])
     if core.holdings.edition < Edition.THIRD:
         raise Refused(
             "crossing_not_possible",
-            f"{asset} is made from data that {core.name} has no record of, and its rules cannot take them in yet",
+            f"{asset} is derived from data that {core.name} has no record of, and its rules cannot take them in yet",
             409,
             f"when all of its nodes run this release: comity coalition upgrade --coalition {word(core.name)}",
         )
@@ -276,7 +276,7 @@ def _require_agreed(core: Core, asset: str, purpose: str, data: Iterable[_Data])
             seats = (each.name for each in core.coalitions if owner in each.holdings.epoch.members)
             raise Refused(
                 "crossing_not_agreed",
-                f"{asset} is made from data of {owner}, which has not agreed that they cross into {core.name}",
+                f"{asset} is derived from data of {owner}, which has not agreed that they cross into {core.name}",
                 409,
                 f"ask {owner} to run: comity transition publish --type cross --to {core.coalition.hex()}"
                 f" --asset {word(asset)} --coalition {word(next(seats, 'NAME'))}",

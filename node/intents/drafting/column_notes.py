@@ -135,6 +135,6 @@ def _notes(asset: str, forms: Iterable[ColumnNoteForm], classed: set[bytes]) -> 
                 found.append(msgspec.convert({"name": name, "classes": classes, "sources": kept}, ColumnNote))
             except msgspec.ValidationError as exc:
                 said = f"the column {form.name!r:.80} of {asset} has the classes {classes!r:.80}: {exc}"
-                hint = "write a class in small letters, digits and _, as in personal"
+                hint = "write a class in lower-case letters, digits and _, as in personal"
                 raise Refused("form_invalid", said, 422, hint) from exc
     return tuple(found)

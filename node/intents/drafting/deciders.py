@@ -147,7 +147,7 @@ def divided(cores: Sequence[Core], form: StepForm, realm: str) -> Division:
     for asset, output in step.outputs.items():
         above = (*(heard_for[name] for name in output.inputs), *(heard[name] for name in output.parents))
         heard[asset] = set[Core]().union(*above)
-        _require_present(heard[asset], present, f"has members that own data which {asset} is made from")
+        _require_present(heard[asset], present, f"has members that own data which {asset} is derived from")
         deciders[asset] = heard[asset] | covering[asset].intersection(present)
     # A governed step makes nothing without a record. The organization's own coalition takes what no policy covers.
     otherwise = [core for core in present if core.is_alone] + [core for core in present if core in covered]
@@ -187,7 +187,7 @@ def _outputs(core: Core, form: StepForm, inputs: frozenset[str]) -> dict[str, Ou
         return {asset: outputs[asset] for asset in order}
     except CycleError as exc:
         raise Refused(
-            "intent_unwritable", f"assets are made from each other: {', '.join(exc.args[1])}", 422
+            "intent_unwritable", f"assets depend on each other: {', '.join(exc.args[1])}", 422
         ) from exc
 
 
@@ -217,7 +217,10 @@ def _require_certified(cores: Iterable[Core]) -> None:
     """An intent under a certificate that has ended would be refused even after the renewal. So the step waits."""
     for core in cores:
         if (ends := certificate_end(core)) is not None and ends <= core.clock.now():
-            said = f"the coalition {core.name} decides on the step, and is out: this node's certificate in it ended"
+            said = (
+                f"the coalition {core.name} decides on the step, and is out: this node's certificate in it"
+                " ended"
+            )
             raise Refused(
                 OUT, f"{said} on {date_of(ends)}", 503, "run `comity coalition sign`, and restart the node"
             )

@@ -361,7 +361,7 @@ def _parents_first(slots: list[_Slot], origins: Mapping[str, _Origins]) -> list[
     try:
         order = {asset: place for place, asset in enumerate(TopologicalSorter(above).static_order())}
     except CycleError as exc:
-        raise ValueError(f"assets are made from each other: {', '.join(exc.args[1])}") from exc
+        raise ValueError(f"assets depend on each other: {', '.join(exc.args[1])}") from exc
     return sorted(slots, key=lambda slot: order[slot[0]])
 
 
@@ -417,8 +417,8 @@ def observed_hint(core: Core, asset: str) -> str:
         return ""
     name = word(named_here(core, asset))
     return (
-        f"it is under observation, so its versions have no lineage. Enforce it first, with `comity observe end {name}`."
-        f" Then bring its data into lineage, with `comity adopt {name} --file FILE`, or make it again"
+        f"it is in audit mode, so its versions have no lineage. Enforce it first, with `comity observe end {name}`."
+        f" Then bring its data into lineage, with `comity adopt {name} --file FILE`, or materialize it again"
     )
 
 
@@ -433,7 +433,7 @@ def input_hint(core: Core, asset: str, realm: str, partition: str = "", others: 
         first = "; materialize this one under governance first" if partition else ""
         return f"known partitions are {listed}{first}"
     if is_previewed(core, asset):
-        return "it was made only in a preview, which nobody else reads: make it in production"
+        return "it was materialized only in a preview, which nobody else reads: materialize it in production"
     if core.holdings.epoch.writer_of(asset) is None:
         return "its writer has left the coalition: have the members admit it again, or use other inputs"
     if core.holdings.epoch.writer_of(asset) != core.identity.member:
@@ -441,8 +441,8 @@ def input_hint(core: Core, asset: str, realm: str, partition: str = "", others: 
     own = [each for each in (asset, *others) if core.holdings.epoch.writer_of(each) == core.identity.member]
     name = word(",".join(named_here(core, each) for each in own))
     return (
-        "make it in a governed step first; a Dagster project can also bring its data in with"
-        f" `comity adopt {name} --file FILE`"
+        "materialize it in a governed step first; a Dagster project can also bring its data in with `comity adopt"
+        f" {name} --file FILE`"
     )
 
 

@@ -138,4 +138,4 @@ def require_lists(core: Core, lists: Iterable[str], realm: str) -> None:
     if old:
         names = first_of(old)
         doubt = f"the list{'s' if len(old) > 1 else ''} {names} may have changed since"
-        raise waiting(core, doubt, f"make {names} again")
+        raise waiting(core, doubt, f"materialize {names} again")

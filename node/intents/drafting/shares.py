@@ -86,7 +86,7 @@ def drafts_of(forms: Mapping[Core, StepForm], defaults: Defaults) -> list[Part]:
     realms = [(part.chosen.draft.intent.header.realm, part.core.name) for part in parts]
     if len({realm for realm, _ in realms}) > 1:
         listed = ", ".join(sorted(f"{realm} in {name}" for realm, name in realms))
-        message = f"the credentials of the step are for different realms: {listed}"
+        message = f"the credentials of the step are for different environments: {listed}"
         raise Refused("realm_mixed", message, 409, "`comity credential list` shows them")
     # An intent is found again only by a step that is equal in all of its coalitions.
     equal = sha256(b"".join(part.chosen.draft.dedup for part in parts))

@@ -98,7 +98,9 @@ def way_for_all(shares: Mapping[Core, StepForm], defaults: Defaults) -> Way:
     ways = tuple[Way, ...](w for w in named[0] if all(w in each for each in named)) if named else _STAGED
     if not ways:
         names = " and ".join(core.name for core in shares)
-        raise Refused("way_not_possible", f"the policies of {names} name no common way for the purpose", 409)
+        raise Refused(
+            "way_not_possible", f"the policies of {names} name no common execution mode for the purpose", 409
+        )
     (first, form), *_ = shares.items()
     for row in first.store.intents(run=run_of(form), step=form.step, limit=1) if len(ways) > 1 else ():
         asked = first.holdings.get(row.intent, Intent)
@@ -163,10 +165,10 @@ def ways_that_serve(core: Core, form: StepForm, defaults: Defaults) -> tuple[Way
     )
     ways = least_harmful_first(way for way in serving - whole if able or way == "staged")
     if not ways:
-        served = ", ".join(sorted(serving)) or "no way that all policies name"
+        served = ", ".join(sorted(serving)) or "no execution mode that all policies name"
         raise Refused(
             "way_not_possible",
-            f"the purpose {purpose} allows only {served}, and this step cannot work in any of these ways",
+            f"the purpose {purpose} allows only {served}, and this step cannot work in any of these execution modes",
             409,
             "ask for a purpose that is served by `staged`, or give the outputs an IO manager that keeps results "
             "apart. A step with an external effect can only work directly, and an output that is not a table has no "

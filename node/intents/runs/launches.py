@@ -175,7 +175,7 @@ def submit_unit(
         term = TermForm(
             "refused_before",
             {"until": known.until},
-            message="an equal step was refused before; it is asked for again later, or when what that rests on changes",
+            message="an equal step was refused before; it is asked for again later, or when its evidence changes",
         )
         return replace(said, causes=[*said.causes, term])
 

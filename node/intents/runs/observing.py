@@ -246,7 +246,7 @@ def _judged(
     ]
     if chosen.way != "staged":
         message = (
-            f"its purpose is served in the way {chosen.way}: no reader of the asset would see the result"
+            f"its purpose uses the execution mode {chosen.way}: no reader of the asset would see the result"
         )
         common.append(Seen("restrict", TermForm("kept_apart", {"way": chosen.way}, message=message)))
     reads_governed = is_governed(core, replace(form, outputs=[]))

@@ -179,7 +179,7 @@ def _recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) ->
     """
     asset, _, permit, intent = _begun(core, forms[0])
     if way_in(intent.header.realm) == "dry_run":
-        raise Refused("not_permitted", "a dry run is verified and taken away: it promotes nothing")
+        raise Refused("not_permitted", "a dry run is verified and discarded: it commits nothing")
     if source_of(asset) and core.holdings.edition >= Edition.THIRD:
         raise Refused("not_permitted", f"{asset} is the name of an extract, which never becomes a version")
     under = core.holdings.under(permit.id)
@@ -198,7 +198,7 @@ def _recordable(core: Core, forms: Sequence[ActuationForm], *, repeats: bool) ->
             if held is None or not _is_same_version(each, held.body):
                 held = None
                 if each.partition in filled:
-                    raise Refused("permit_used", "something was made under this permit already")
+                    raise Refused("permit_used", "something was written under this permit already")
                 require_free_slot(core, intent, asset, each.partition)
                 if not looked:
                     require_nothing_adverse(core.holdings, intent, permit)
@@ -305,7 +305,7 @@ def _discard_records(core: Core, form: DiscardForm, *, repeats: bool) -> tuple[S
     """
     asset, started, permit, intent = _begun(core, form)
     if form.partition in promoted_partitions(core.holdings.under(permit.id), permit.id, asset):
-        raise Refused("permit_used", "something was made under this permit already")
+        raise Refused("permit_used", "something was written under this permit already")
     for record in _own(core, core.holdings.under(permit.id), "staged") if repeats else ():
         is_same = record.body.start == started.id and _is_same_version(form, record.body)
         if is_same and (verdicts := verdicts_on(core, record)):
@@ -386,7 +386,7 @@ def _actuation(core: Core, version: _Version, outcome: str) -> SignedRecord:
         require_within(body, permitted)
         _require_classes_kept(core, body, permitted, form.older_columns)
     if (found := excess(body, core.holdings.edition)) is not None:
-        what = f"{found.count} {found.what} where the epoch's engines read {found.most}"
+        what = f"{found.count} {found.what} where the coalition's engines read {found.most}"
         raise Refused("actuation_unwritable", what, 422)
     try:
         record = core.identity.author.write(

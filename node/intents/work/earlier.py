@@ -166,7 +166,9 @@ class StepValues:
         purpose = f" for the purpose {step.purpose}" * (one.purpose != step.purpose)
         realm = f" in {step.realm}" * (step.realm not in (one.realm, PRODUCTION))
         key = " under the same shared key" * (one.kind == SHARED and not is_own and is_alike)
-        cure = f"{'' if is_own else f'have {one.writer} '}make {one.remade()} again{purpose}{realm}{key}"
+        cure = (
+            f"{'' if is_own else f'have {one.writer} '}materialize {one.remade()} again{purpose}{realm}{key}"
+        )
         # A partner's version for the same purpose has met the rule, although this node lacks the key.
         is_partners = is_extract and is_alike and not is_own
         return replace(
@@ -190,7 +192,7 @@ class StepValues:
                 f"{name} cannot be queried: an agent has chosen values of {probed}, and these got pseudonyms or were"
                 " looked up in a list. The table could show who is behind a pseudonym, or who is in the list",
                 409,
-                "query the tables that it is made from",
+                "query its upstream tables",
             )
         met: dict[str, list[str]] = {}
         for condition, column in sorted(self._met(asset, versions)):
@@ -217,7 +219,7 @@ class StepValues:
                     listed = named_here(self._core, asset_id(self._core, str(term.parameters.get("list"))))
                     said = (
                         f"{name} cannot be queried: it was made with an earlier version of the list {listed}, and the"
-                        f" newest cannot be applied to it any more: make {name} again"
+                        f" newest cannot be applied to it any more: materialize {name} again"
                     )
                     raise Refused("table_unusable", said, 409)
 

@@ -127,7 +127,9 @@ def _shared(core: Core, home: Home, asked: VerifiedRecord[Intent]) -> bytes:
     if others:
         names = " and ".join(each.name for each in keys)
         said = f"the coalitions {names} decide on the step, and each has its own shared key for {purpose}"
-        raise Refused("key_not_shared", said, 409, "make the tables of each coalition in a step of their own")
+        raise Refused(
+            "key_not_shared", said, 409, "materialize the tables of each coalition in a step of their own"
+        )
     return first
 
 
@@ -144,7 +146,7 @@ def _list(
 ) -> ListedValues:
     held = list_read(core, intent, name)
     if held is None:
-        hint = "a list is a governed asset of this organization without partitions, which another step makes"
+        hint = "a list is a governed asset of this organization without partitions, which another step materializes"
         raise Refused("list_unusable", f"the step reads no version of the list {name}", 409, hint)
     hint = f'give the asset metadata={{"comity/subject": "COLUMN"}}, or subject=..., and make {name} again'
     if (index := held[1].body.subjects) is None:
@@ -152,5 +154,5 @@ def _list(
     try:
         listed = subject_indexes.listed(home, index, in_any_spelling=in_any_spelling)
     except ConfigError as exc:
-        raise Refused("list_unusable", f"the list {name}: {exc}: make {name} again", 409) from exc
+        raise Refused("list_unusable", f"the list {name}: {exc}: materialize {name} again", 409) from exc
     return replace(listed, pseudonyms=step.of_list(*held)) if listed.has_pseudonyms else listed

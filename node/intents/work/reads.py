@@ -191,7 +191,7 @@ def _whereabouts(core: Core, found: VerifiedRecord[Actuation], wanted: VerifiedR
         return ""
     is_newer = found.member == wanted.member and found.body.generation > wanted.body.generation
     if is_newer and any(each.backup <= found.header.at <= each.at for each in core.restored.read()):
-        return ". This node was restored from a backup that is older than these bytes: make the asset again"
+        return ". This node was restored from a backup that is older than these bytes: materialize the asset again"
     # Two programs may make one asset, each in a folder of its own.
     return ", and lies where that run writes"
 

@@ -144,7 +144,7 @@ def _beginning(core: Core, form: StartForm, since: int | None) -> _Beginning:
         raise Refused("not_found", f"no intent {intent_id.hex()[:16]} of this node", 404)
     permit, intent, now = pursuit.standing_permit, pursuit.intent, core.clock.now()
     if permit is None:
-        raise Refused("not_permitted", f"the intent stands at {pursuit.standing}")
+        raise Refused("not_permitted", f"the intent's state is {pursuit.standing}")
     _require_listed(intent.body, permit.body, asset, form.partition)
     if since is None:
         _require_in_time(permit, now)
@@ -154,7 +154,7 @@ def _beginning(core: Core, form: StartForm, since: int | None) -> _Beginning:
         raise Refused("voted_twice", what, hint="ask again: the others' votes may suffice")
     about = core.holdings.under(permit.id)
     if form.partition in promoted_partitions(about, permit.id, asset):
-        raise Refused("permit_used", "something was made under this permit already")
+        raise Refused("permit_used", "something was written under this permit already")
     run = msgspec.structs.replace(intent.body.run, run=form.run[:RUN_CHARS] or intent.body.run.run)
     if not may_begin(core, intent_id, run.run):
         raise Refused(
@@ -198,7 +198,7 @@ def _ready(core: Core, form: StartForm, beginning: _Beginning, partition: str) -
     about = beginning.about.get(partition, [])
     _require_listed(intent.body, permit.body, asset, partition)
     if partition in promoted_partitions(about, permit.id, asset):
-        raise Refused("permit_used", "something was made under this permit already")
+        raise Refused("permit_used", "something was written under this permit already")
     require_free_slot(core, intent, asset, partition)
     back = _to_put_back(core, asset, partition, intent.header.realm)
     begun = only(Start, about)

@@ -117,7 +117,7 @@ function asked(shown, said) {
       ["asked for by", quoted(body.requester)],
       ["organization", quoted(header.member)],
       ["purpose", quoted(body.purpose)],
-      ["realm", quoted(header.realm)],
+      ["environment", quoted(header.realm)],
       ["asked", time(header.at)],
       ["open until", time(body.expires), `, at most ${body.attempts_max} attempts`],
       ["run", quoted(run.run)],
@@ -190,7 +190,7 @@ function crossing({ asset, state, marked }) {
   return [
     asset ? el("bdi", { class: "asset" }, asset) : "internal data",
     `, by the requester's own word owned by ${state.owners.join(", ")} and classed ${(state.data_classes ?? []).join(", ") || "nothing"}`,
-    marked ? ", made from something that was found wrong" : null,
+    marked ? ", derived from a version that was invalidated" : null,
   ];
 }
 
@@ -198,8 +198,8 @@ const isLasting = (group) => group.external_effect || !group.reversible;
 
 /** Whether the work can be undone, as far as the requester says so. */
 function takenBack(group) {
-  if (group.external_effect) return "It also has an effect elsewhere, which nobody can take back.";
-  return group.reversible ? "The requester says that the result can be taken back." : "The requester does not say that the result can be taken back.";
+  if (group.external_effect) return "It also has an effect elsewhere, which nobody can undo.";
+  return group.reversible ? "The requester says that the result can be rolled back." : "The requester does not say that the result can be rolled back.";
 }
 
 function input(bytes, said) {
@@ -354,7 +354,7 @@ function taking(each, records, words, key, coalition, state, again) {
       await post("/api/records", { record: toBase64(made.bytes) });
       Object.assign(state, { said: words, failed: false });
     } catch (error) {
-      Object.assign(state, { said: `Not taken back: ${error.message}`, failed: true });
+      Object.assign(state, { said: `Not withdrawn: ${error.message}`, failed: true });
     }
     again("outcome");
   };
@@ -362,7 +362,7 @@ function taking(each, records, words, key, coalition, state, again) {
 
 /** Who does not approve, and why; with the way to take it back, for whoever signed it. */
 function declinedRow(each, key, coalition, state, again) {
-  const take = taking(each, each.records, "Your decline was taken back.", key, coalition, state, again);
+  const take = taking(each, each.records, "Your decline was withdrawn.", key, coalition, state, again);
   return [
     badge("away", "declined"),
     " ",
@@ -378,7 +378,7 @@ function declinedRow(each, key, coalition, state, again) {
 export function approvalRow(each, key, coalition, state, again) {
   const mine = key && each.key === key.id;
   const short = each.approval.slice(0, 16);
-  const take = taking(each, [each.approval], "Your approval was taken back.", key, coalition, state, again);
+  const take = taking(each, [each.approval], "Your approval was withdrawn.", key, coalition, state, again);
   return [
     each.state === "counts" ? badge("counts") : badge("away", each.state),
     " ",

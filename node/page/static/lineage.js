@@ -38,7 +38,7 @@ const pathOf = (asset) => asset.slice(asset.indexOf("/") + 1);
 function outcome(each) {
   return [
     each.modes.length ? badge(each.modes.includes("restrict") ? "restrict" : "execute") : null,
-    each.wrong ? [" ", badge("barred", "found wrong")] : each.marked ? [" ", badge("marked")] : null,
+    each.wrong ? [" ", badge("barred", "invalidated")] : each.marked ? [" ", badge("marked")] : null,
   ];
 }
 

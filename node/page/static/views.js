@@ -193,7 +193,7 @@ function toldCard(each, said, i) {
       ways(asked, said.codes, `y-${i}`),
       facts(
         ["makes", slots(asked.assets)],
-        ["realm", asked.realm],
+        ["environment", asked.realm],
         ["run", quoted(asked.run), asked.step ? [", step ", quoted(asked.step)] : null],
         ["asked", time(asked.at)],
         each.codes > 1 && ["with the code", id(asked.body.code.digest), each.code_before ? ["; the code was changed in between, before it was ", id(each.code_before)] : null],
@@ -300,7 +300,7 @@ export async function people() {
         "nodes",
         "Technical details",
         list(said.members.flatMap((member) => member.nodes.map((node) => [quoted(node.node), node.connected ? ", connected" : ", gone", " since ", time(node.since)]))),
-        facts(["this node", quoted(said.node)], ["epoch", said.epoch], ["runs since", time(said.started)]),
+        facts(["this node", quoted(said.node)], ["configuration version", said.epoch], ["running since", time(said.started)]),
       ),
     ],
   };

@@ -556,7 +556,7 @@ def read_file(path: Path, bytes_max: int = FILE_BYTES_MAX) -> ReadFile | None:
         with os.fdopen(handle, "rb") as file:
             found = os.fstat(file.fileno())
             if not stat.S_ISREG(found.st_mode):
-                raise FileError(f"{path} is no regular file")
+                raise FileError(f"{path} is not a regular file")
             if found.st_size > bytes_max:
                 raise FileError(f"{path} is larger than {bytes_max} bytes")
             data = file.read(found.st_size + 1)

@@ -35,7 +35,7 @@ def local_path(setting: str, value: Path | str) -> str:
         path = _FILE.fullmatch(value)
         if path is None:
             raise ConfigError(
-                f"{setting} is no path of this machine: after file:// comes an absolute path, as in file:///data"
+                f"{setting} is not a local path: after file:// comes an absolute path, as in file:///data"
             )
         return unquote(path[1])
     if windows := _WINDOWS.match(value):
@@ -47,7 +47,7 @@ def local_path(setting: str, value: Path | str) -> str:
     if elsewhere := _ELSEWHERE.match(value):
         # The rest of an address may hold a password.
         raise ConfigError(
-            f"{setting} begins with {elsewhere[1]} and is no path of this machine; object stores, remote and in-memory"
+            f"{setting} begins with {elsewhere[1]} and is not a local path; object stores, remote and in-memory"
             " databases are not supported: give the path of a local or mounted folder"
         )
     if value.partition("/")[0] == "~":

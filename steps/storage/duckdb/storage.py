@@ -295,7 +295,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
             table = rows_of(connection, table_of(staged.name))
         if table_digest(table) != staged.digest:
             # Somebody else has changed the table since it was written.
-            raise unwritable("staged_bytes_changed", "what was staged is not what was written")
+            raise unwritable("staged_bytes_changed", "the staged data differ from the written data")
         return _verified(staged, result_in(table), table, permitted, declared)
 
     def describe(self, staged: StagedTable) -> Measured:
@@ -379,7 +379,7 @@ class DuckDBStorage(Storage[PreparedTable, StagedTable]):
         kept = self.current(slot)
         if kept is None:
             raise FileMissingError(
-                f"there is no version of {words} yet, in {self.path}: make it, or wait until its step has"
+                f"there is no version of {words} yet, in {self.path}: materialize it, or wait until its step has"
             )
         return self._found(kept)
 

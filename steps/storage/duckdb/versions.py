@@ -186,7 +186,7 @@ def versions_of(connection: Connection, slot: Slot, *, vouched: bool = True) -> 
         return [Version(*row) for row in msgspec.convert(rows, list[_Row])]
     except msgspec.ValidationError as exc:
         raise FileError(
-            f"{OWN_SCHEMA}.versions has a row of {slot.words()} that is none of ours: {exc}"
+            f"{OWN_SCHEMA}.versions has a row of {slot.words()} that Comity did not write: {exc}"
         ) from None
 
 
@@ -396,7 +396,7 @@ def _selection(connection: Connection, slot: Slot) -> str:
     )
     names = [str(name) for _, name in counted]
     if not names:
-        return _says(f"the rows of {slot.name} are gone: make it anew")
+        return _says(f"the rows of {slot.name} are gone: materialize it again")
     if not slot.partition:
         return f"SELECT * FROM {table_of(names[0])}"  # noqa: S608  # a quoted name
     if len(names) > PARTITIONS_SHOWN:

@@ -60,7 +60,7 @@ class BucketExchange:
         digest = digest_in(sidecar)
         if digest is None:
             raise FileError(
-                f"{self.where(name)} cannot be written: the records of the version name no content"
+                f"{self.where(name)} cannot be written: the records of the version have no content hash"
             )
         with self._translated(f"{self.where(name)} cannot be written"):
             files, root = self._opened()
@@ -90,7 +90,7 @@ class BucketExchange:
             digest = digest_in(beside)
             if digest is None:
                 raise FileError(
-                    f"the sidecar of {where} cannot be read: ask its writer to make the asset again"
+                    f"the sidecar of {where} cannot be read: ask its writer to materialize the asset again"
                 )
             with self._translated(f"{where} cannot be read"), contextlib.suppress(FileNotFoundError):
                 files, root = self._opened()

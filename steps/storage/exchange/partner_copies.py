@@ -132,7 +132,7 @@ class PartnerCopies:
         try:
             exchange.write(self.name, content, sidecar)
         except FileError as exc:
-            raise CopyFailedError(f"{exc}; the next run that makes or reads it tries again") from exc
+            raise CopyFailedError(f"{exc}; the next run that writes or reads it tries again") from exc
 
     def are_due(self, sidecar: bytes, *, recovered: bool) -> bool:
         """Whether partners have another version than the own one, or were to get their first copy.
@@ -231,7 +231,7 @@ def tell_not_copied(
     if not causes:
         return "", []
     reasons = "; ".join(cause.message or cause.code for cause in causes)
-    message = f"{form.assets[0]} is made, and partners get no copy of it: {reasons}"
+    message = f"{form.assets[0]} is materialized, and partners get no copy of it: {reasons}"
     with contextlib.suppress(NodeError):
         client.refused(replace(form, message=message, codes=sorted({cause.code for cause in causes})))
     return message, causes

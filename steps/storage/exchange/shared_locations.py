@@ -65,14 +65,14 @@ def location(setting: str, value: object) -> str:
     protocol, place, rest = address[1].lower(), address[2], address[3].rstrip("/")
     if protocol in _NO_STORES or protocol not in _protocols():
         raise ConfigError(
-            f"{setting} begins with {address[1]}:// and is no store that partners can share: give an address such as"
-            " s3://BUCKET/FOLDER, or the path of a folder"
+            f"{setting} begins with {address[1]}:// and is not a store that partners can share: give an address such"
+            " as s3://BUCKET/FOLDER, or the path of a folder"
         )
     if not place or "?" in rest or "::" in rest or ":" in place.rpartition("@")[0]:
         # The rest of an address may hold a password.
         raise ConfigError(
-            f"{setting} is no plain address: write {protocol}://BUCKET/FOLDER. Keys belong into `exchange_options`, or"
-            " into the environment"
+            f"{setting} is not a plain address: write {protocol}://BUCKET/FOLDER. Keys belong into `exchange_options`,"
+            " or into the environment"
         )
     return f"{protocol}://{place}{rest}"
 
@@ -121,7 +121,7 @@ def shared_locations(
     for member, named in of_each.items():
         if member != EVERYBODY and (not isinstance(member, str) or "." not in member or "/" in member):
             raise ConfigError(
-                f"{setting}: {member!r} is no member: write {{'clinic-south.example': 's3://...'}}"
+                f"{setting}: {member!r} is not a member: write {{'clinic-south.example': 's3://...'}}"
             )
         where = location(setting, named)
         if "://" in where:

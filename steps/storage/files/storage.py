@@ -101,7 +101,7 @@ class StagedFile:
             FileError: the file cannot be read.
         """
         if not (holds(self.beside, self.prepared.data) if self.large is None else self.large.stands):
-            raise unwritable("staged_bytes_changed", "what was staged is not what was written")
+            raise unwritable("staged_bytes_changed", "the staged data differ from the written data")
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,7 +301,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
         file = self._read(path)
         if file is None:
             raise FileMissingError(
-                f"there is no file of {words} yet, at {path}: make it, or wait until its step has"
+                f"there is no file of {words} yet, at {path}: materialize it, or wait until its step has"
             )
         found = FormattedFile(file, self.form).found(str(path), read_sidecar(path) or b"")
         return replace(found, recovered=recovered)

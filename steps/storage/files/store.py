@@ -58,7 +58,7 @@ class PartnerInput:
         if found:
             raise FileError(f"{len(found)} files for {asset} at {where}")
         raise FileMissingError(
-            f"there is no file of {asset} yet, at {where}: make it, or wait until its writer has published it"
+            f"there is no file of {asset} yet, at {where}: materialize it, or wait until its writer has published it"
         )
 
 

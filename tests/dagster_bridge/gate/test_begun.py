@@ -187,7 +187,7 @@ def test_what_could_not_be_written_is_not_begun(node: FakeNode, work: Work) -> N
     """A name that makes no file, and an obligation that this version does not know."""
     node.decisions = {"released": restricted(["time"], TermForm("watermark"))}
     node.otherwise = execute
-    for key, words in ((("..", "released"), "is not made"), (("released",), "watermark")):
+    for key, words in ((("..", "released"), "is not materialized"), (("released",), "watermark")):
         result = materialize(node, work.asset(*key), resources=work.resources)
         (step,) = {event.step_key for event in result.all_events if event.is_step_failure}
         assert words in failure(result, step or "")[0]

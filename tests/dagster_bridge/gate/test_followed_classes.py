@@ -91,7 +91,7 @@ async def test_a_class_follows_through_assets_that_nobody_has_classed(place: Pat
         resources = {"io_manager": GovernedFilesIOManager(base=str(place / "own"), home=str(home))}
         result = await run_beside(parts, resources=resources)
         assert got == {"declared": ["days"], "undeclared": ["days", "email", "weeks"]}
-        assert "a str is no table" in failure(result, "out__letter")[0]
+        assert "a str is not a table" in failure(result, "out__letter")[0]
         assert FROM_PATIENTS in await typed(home, "why out/declared.who")
         intent = materialized(result)["renamed"]["comity/intent"]
         assert "column town, classed personal column who, made from NAME" in await typed(

@@ -256,11 +256,11 @@ def test_a_value_that_is_no_table_is_refused_before_the_work_if_something_is_wit
 
     resources = {"io_manager": dg.mem_io_manager}
     text, metadata = failure(materialize(study.node, released, resources=resources), "released")
-    assert "may be written only in part, and a dict is no table" in text
+    assert "may be written only in part, and a dict is not a table" in text
     assert metadata["comity/causes"][0]["code"] == "restriction_not_enforceable"
     assert study.ran == []
     text, _ = failure(materialize(study.node, untyped, resources=resources), "released")
-    assert "a dict is no table" in text
+    assert "a dict is not a table" in text
     assert study.node.actuations == []
 
 
@@ -284,7 +284,7 @@ def test_a_function_that_returns_nothing_is_recorded_without_content(study: Stud
     # The coalition's rules are those of a release whose records cannot say it.
     study.node.otherwise = lambda form: replace(execute(form), records_unbound=False)
     text, _ = failure(materialize(study.node, writes_itself(), **options), "released")
-    assert "its function, which returns no value, does not say where the data lie" in text
+    assert "its function, which returns no value, does not say where the data are stored" in text
     assert study.ran == []
     result = materialize(study.node, writes_itself(), unbound_writes="allow", **options)
     assert materialized(result)["released"]["comity/content"] == "not bound"

@@ -65,7 +65,7 @@ def test_a_deferral_names_the_intent_and_what_it_needs(node: FakeNode) -> None:
     text, metadata = failure(result, "released")
     assert "needs: an approval by health/dpo (intent 72656c65617365" in text
     assert "re-execute the run from the failed step in Dagster" in text
-    assert "If a run makes the inputs anew, it needs new approvals" in text
+    assert "If a run materializes the inputs again, it needs new approvals" in text
     assert metadata["comity/outcome"] == "defer"
     assert metadata["comity/needs"][0]["parameters"] == {"class": "health/dpo"}
     assert not any(event.is_step_up_for_retry for event in result.all_events)
@@ -114,7 +114,7 @@ def test_no_quorum_in_reach_is_waited_out_in_growing_pauses(node: FakeNode) -> N
     node.otherwise = held
     text, metadata = failure(dg.materialize([made], raise_on_error=False), "released")
     assert metadata["comity/outcome"] == "held"
-    assert "it needs: votes: no quorum in reach" in text
+    assert "it needs: votes: no quorum is reachable" in text
     assert clock.pauses == sorted(clock.pauses[:-1]) + clock.pauses[-1:]
     assert sum(clock.pauses) == pytest.approx(10.0)
     assert len(clock.pauses) < 10

@@ -253,6 +253,6 @@ def test_a_preview_with_the_store_of_production_writes_nothing(
         node.otherwise = lambda form: dataclasses.replace(execute(form), apart="preview/pr-12")
         assert run("lake_of_previews").success
         text, metadata = failure(run("lake"), "days")
-        assert "keeps it where production's version lies: configure another folder or database" in text
+        assert "keeps it where production's version is stored: configure another folder or database" in text
         assert (metadata["comity/causes"][0]["code"], RAN) == ("preview_not_apart", [])
         assert run("lake_of_previews").success

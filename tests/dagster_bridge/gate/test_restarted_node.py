@@ -77,7 +77,7 @@ def test_what_was_made_waits_for_a_node_that_is_started_again(stopped: Stopped, 
 
 def test_a_node_that_stays_away_is_named_as_the_reason(stopped: Stopped, tmp_path: Path) -> None:
     text, metadata = failure(stopped.make(tmp_path, stopped.stop), "released")
-    assert "released is not recorded, so what was there before stays: no Comity node listens on" in text
+    assert "released is not recorded, so the previous version stays: no Comity node listens on" in text
     assert f"none did within {WAIT_S:g} s" in text
     assert metadata["comity/causes"] == [{"code": "node_not_running"}]
     assert stopped.now_s == pytest.approx(WAIT_S)
@@ -110,7 +110,7 @@ def test_what_a_command_made_waits_for_the_node_too(stopped: Stopped, tmp_path: 
     working.open("w").close()
     assert process.stderr is not None
     said = process.stderr.readline()
-    assert "what was made waits 60 s at most" in said
+    assert "the result waits 60 s at most" in said
     stopped.start()
     output, errors = process.communicate(timeout=30)
     done = Done(process.wait(), output, errors)

@@ -219,7 +219,7 @@ def test_a_store_that_loads_no_table_gets_no_record(node: FakeNode, tmp_path: Pa
     assets = [dg.asset(name=name)(lambda: old) for name in loads]
     result = materialize(node, *assets, resources={"io_manager": Loading(UPath(tmp_path))})
     assert [(each.rows, each.columns) for each in node.actuations] == [(1, ["days"])]
-    assert "loads a str, which is no table" in failure(result, "text")[0]
+    assert "loads a str, which is not a table" in failure(result, "text")[0]
     for name in ("query", "dataset", "rows"):
         assert "still has values in the column 'name'" in failure(result, name)[0]
 

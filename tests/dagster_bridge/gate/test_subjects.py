@@ -191,9 +191,9 @@ async def test_a_version_that_cannot_be_indexed_is_not_promoted(place: Path) -> 
     said = {
         "released": "the table lacks it, or the permit withholds it",
         "plain__lacking": "the table lacks it",
-        "plain__fraction": "not a text, a whole number or a UUID",
+        "plain__fraction": "not a string, an integer or a UUID",
         "plain__empty": "empty in every row",
-        "plain__dict": "a dict is no table",
+        "plain__dict": "a dict is not a table",
         "plain__none": "does not see its rows",
         "plain__itself": "does not see its rows",
     }

@@ -463,7 +463,7 @@ def test_the_runs_log_says_what_is_waited_for(node: FakeNode, capfd: pytest.Capt
     said = capfd.readouterr().err
     # Of the 30 s some may have gone until the first answer.
     assert re.search(
-        r"Comity: step released waits (30|2\d) s at most for votes: no quorum in reach; silent: south\.example",
+        r"Comity: step released waits (30|2\d) s at most for votes: no quorum is reachable; silent: south\.example",
         said,
     )
 

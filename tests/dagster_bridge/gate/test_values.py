@@ -138,7 +138,7 @@ async def test_a_step_without_its_list_or_with_an_unfit_column_writes_nothing(pl
         assert "before the work" in said
         assert "has no index of subjects" in said
         withdraw(home, place)
-        for column, values, why in (("zip", [1067] * 6, "leading zeros"), ("id", [0.5] * 6, "not a text")):
+        for column, values, why in (("zip", [1067] * 6, "leading zeros"), ("id", [0.5] * 6, "not a string")):
             said = make(home, store, "released/a", before().to_pandas().assign(**{column: values}))
             assert f"'{column}'" in said
             assert why in said

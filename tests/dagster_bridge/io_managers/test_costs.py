@@ -138,7 +138,7 @@ def test_partitions_before_one_that_is_refused_are_made_and_no_others(
 
     monkeypatch.setattr(node, "_actuate", refused)
     result = materialize(node, all_days(), tags=RANGE, resources=own.resources())
-    assert "is not recorded, so what was there before stays" in failure(result, "released")[0]
+    assert "is not recorded, so the previous version stays" in failure(result, "released")[0]
     assert own.ask("SELECT DISTINCT comity_partition FROM released ORDER BY ALL") == [
         (key,) for key in DAYS[:2]
     ]

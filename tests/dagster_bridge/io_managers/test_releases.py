@@ -154,5 +154,7 @@ async def test_a_refused_copy_is_not_made_and_the_own_version_is(place: Path) ->
             # A location that refuses the copy does not undo the own version, and the message says so.
             (place / "file").touch()
             clinic.shares(str(place / "file"))
-            with pytest.raises(WriteRefused, match="plain/table is made, but partners do not get it yet: "):
+            with pytest.raises(
+                WriteRefused, match="plain/table is materialized, but partners do not get it yet: "
+            ):
                 await clinic.run(table)

@@ -87,7 +87,7 @@ def test_a_misspelled_name_in_publish_is_told(tmp_path: Path, caplog: pytest.Log
     resources = {"io_manager": GovernedFilesIOManager(base=str(tmp_path), publish=publish), "other": object()}
     warn_of_misspelled(dg.Definitions(assets=[kept, swapped, pickled, both], resources=resources))
     assert [each.message for each in caplog.records] == [
-        "`publish` names kpet, which is no asset here: did you mean kept?"
+        "`publish` names kpet, which is not an asset here: did you mean kept?"
     ]
 
 

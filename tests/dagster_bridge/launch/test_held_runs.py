@@ -60,7 +60,7 @@ def test_a_tick_that_would_wait_for_the_same_is_cancelled_and_names_the_run(
         tags = made.tags(later[0])
         assert (tags["reason"], tags["equal_run"]) == ("equal_run", first)
         ((message, metadata),) = made.told(later[0])
-        assert message.startswith(f"Comity: run {first} is held for the same")
+        assert message.startswith(f"Comity: run {first} is already held for the same")
         assert metadata["comity/run"] == first
         assert metadata["comity/votes"]
 
@@ -193,7 +193,7 @@ def test_a_held_run_says_who_declined_why_and_what_to_do(tmp_path: Path, node: F
         node.decisions["a"] = declined
         made.turn()
         tags = made.tags(run)
-        assert tags["needs"].startswith(f"{said} (change what is asked for, or take it back: ")
+        assert tags["needs"].startswith(f"{said} (change the request, or withdraw it: ")
         assert f"comity intent withdraw {tags['intent']})" in tags["needs"]
         assert "an approval by health/dpo" in tags["needs"]
         # Taken back, it is said no more.

@@ -68,10 +68,10 @@ class Watch:
 def test_a_run_is_asked_for_when_all_is_there_and_for_each_new_version(node: FakeNode) -> None:
     watch = Watch(node)
     assert watch.look() == []
-    assert watch.skipped == f"nothing is there yet of {NORTH}, {SOUTH}"
+    assert watch.skipped == f"there is no version yet of {NORTH}, {SOUTH}"
     node.published = [version(NORTH, 1)]
     assert watch.look() == []
-    assert watch.skipped == f"nothing is there yet of {SOUTH}"
+    assert watch.skipped == f"there is no version yet of {SOUTH}"
     node.published = [version(NORTH, 1), version(SOUTH, 2), version("clinic-east.example/released", 7)]
     (first,) = watch.look()
     assert first.partition_key is None
@@ -200,7 +200,7 @@ def test_with_an_exchange_only_what_lies_there_counts(node: FakeNode, tmp_path: 
     watch = Watch(node, exchange=tmp_path)
     publish(NORTH)
     assert watch.look() == []
-    assert watch.skipped == f"nothing is there yet of {SOUTH}"
+    assert watch.skipped == f"there is no version yet of {SOUTH}"
     publish(SOUTH)
     assert len(watch.look()) == 1
 

@@ -212,7 +212,7 @@ async def test_a_worker_of_a_preview_works_in_no_other_realm(place: Path) -> Non
     async with serving(place) as served:
         access = await served.issue("trial", "**", realm="preview/trial")
         with pytest.raises(
-            NotPermittedError, match="realm production, and the worker trial is for preview/trial"
+            NotPermittedError, match="environment production, and the worker trial is for preview/trial"
         ):
             await ask(access, lambda its: its.submit_step(step("plain/a")))
         trial = await equip(served.house, realms=("preview/trial",))

@@ -129,12 +129,15 @@ async def test_an_explanation_supposes_a_store_that_keeps_versions(place: Path) 
         assert "in the way dry_run: it is the only way that serves the purpose" in text
         assert "assuming a store that keeps versions, and results apart (--irreversible, --not-apart)" in text
         refused = await run(house, *words, "--not-apart", status=1)
-        assert "this step cannot work in any of these ways" in refused.errors
+        assert "this step cannot work in any of these execution modes" in refused.errors
         file = place / "step.json"
         output = OutputForm("plain/a", isolates=False)
         file.write_bytes(msgspec.json.encode(step("plain/a", purpose="care", outputs=[output])))
         from_file = ("intent", "explain", "--step", file, *under)
-        assert "this step cannot work in any of these ways" in (await run(house, *from_file, status=1)).errors
+        assert (
+            "this step cannot work in any of these execution modes"
+            in (await run(house, *from_file, status=1)).errors
+        )
         assert (await told(house, *from_file, "--apart"))["way"] == "dry_run"
 
 
@@ -556,7 +559,7 @@ async def test_a_lost_token_is_said_and_made_anew(place: Path) -> None:
         assert part in said.errors
         assert "comity node start" in said.errors
     absent = comity("node", "status", "--home", place / "nowhere", status=2)
-    assert f"no node's home at {place / 'nowhere'}" in absent.errors
+    assert f"no node directory at {place / 'nowhere'}" in absent.errors
 
 
 def test_a_record_of_a_file_needs_no_node(place: Path) -> None:

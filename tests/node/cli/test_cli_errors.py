@@ -56,8 +56,8 @@ def test_a_node_that_does_not_run_is_status_3(place: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "wanted"),
     [
-        (("coalition", "propose", "x", "--days", "2027-01-31"), "write a whole number from 1 to 30"),
-        (("coalition", "roots", "--epoch", "x"), "write a whole number from 0 on"),
+        (("coalition", "propose", "x", "--days", "2027-01-31"), "write an integer from 1 to 30"),
+        (("coalition", "roots", "--epoch", "x"), "write an integer from 0 on"),
         (("node", "status", "--within", "soon"), "write a number from 0"),
         (("node", "status", "--until", "x"), "'--until': 'x' is not one of 'quorum', 'all'"),
         (("key", "stolen", "node", "--since", "31.1.2026"), "write 2026-01-31, or 2026-01-31T18:00:00"),

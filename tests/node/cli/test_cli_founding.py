@@ -408,7 +408,7 @@ def test_a_new_certificate_in_a_signed_file_is_said(place: Path, homes: dict[str
     words = ("coalition", "sign", place / "co.toml", "--home", homes[SOUTH].path)
     assert "new certificate" not in comity(*words, "--days", 20).output
     said = comity(*words).output
-    assert "The file has a new certificate for this home's node" in said
+    assert "The file has a new certificate for this node" in said
     assert "Nothing changed" in comity(*words).output
 
 
@@ -418,14 +418,12 @@ def test_what_was_joined_signed_or_merged_before_changes_nothing(place: Path, ho
     before = {path: path.stat().st_mtime_ns for path in home.path.rglob("*") if path.is_file()}
     said = comity("coalition", "join", file, "--home", home.path).output
     assert f"Nothing changed: {home.path} belongs to epoch 0 already." in said
-    assert f"{file} has no later epoch." in said
+    assert f"{file} has no later configuration version." in said
     assert "Wrote" not in said
     assert {path: path.stat().st_mtime_ns for path in home.path.rglob("*") if path.is_file()} == before
     assert comity("coalition", "join", file, "--home", home.path, "--json").json["changed"] is False
     said = comity("coalition", "sign", file, "--home", home.path).output
-    assert (
-        "Nothing changed: epoch 0 is signed by all, and the certificate of this home's node is in it." in said
-    )
+    assert "Nothing changed: epoch 0 is signed by all, and the certificate of this node is in it." in said
     newer = next_epoch(place, homes)
     said = comity("coalition", "sign", newer, "--home", home.path).output
     assert f"Nothing changed: {NORTH} has signed epoch 1 already." in said

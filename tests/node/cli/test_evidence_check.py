@@ -135,7 +135,7 @@ def test_the_files_of_tpm2_quote_are_joined(saved):
 def test_wrong_input_is_explained(saved, tmp_path):
     quoted, empty, certificate, large = saved(encode(QUOTED), b"", ROOT.certificate, bytes(4 * 2**20 + 1))
     for words, said in (
-        ((empty,), "is no evidence"),
+        ((empty,), "is not evidence"),
         ((certificate, quoted), "Name the evidence first"),
         ((large,), "more than"),
         ((tmp_path / "absent",), "No such file"),

@@ -117,7 +117,7 @@ def dismiss(members: dict[str, Organization], hospital: Organization, tmp_path: 
     proposed = north.comity("coalition", "propose", tmp_path / "next.toml", "--reason", "partner_silent")
     assert (proposed["state"], proposed["signed"], proposed["needed"]) == ("signing", [NORTH], 4)
     late = comity("node", "status", "--until", "all", "--within", "1", "--home", north.home, status=1).output
-    assert "Not reached in time: 4 members in reach, 5 are needed." in late
+    assert "Not reached in time: 4 members reachable, 5 are needed." in late
     assert f"Ask {BOARD} whether their nodes run" in late
     for each in (south, institute, hospital):
         until(lambda each=each: bool(proposals(each)))
@@ -138,8 +138,8 @@ def dismiss(members: dict[str, Organization], hospital: Organization, tmp_path: 
     until(in_epoch(members, 3, BOARD))
     assert BOARD not in {each["member"] for each in board.comity("node", "status")["members"]}
     said = comity("node", "status", "--until", "all", "--home", board.home, status=1).output
-    assert f"{BOARD} is no member of study in epoch 3" in said
-    assert "a decision can come about" not in said
+    assert f"{BOARD} is not a member of study in epoch 3" in said
+    assert "quorum available" not in said
     with pytest.raises(NodeError) as refused:
         board.step("plain/late")
     assert refused.value.code == "member_left"

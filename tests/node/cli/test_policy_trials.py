@@ -89,7 +89,7 @@ async def test_past_decisions_are_judged_again_under_a_draft(place: Path) -> Non
     policy = draft(place)
     async with solo(place) as house:
         nothing = await said(house, "policy", "test", policy)
-        assert "0 past decisions judged again: 0 would have been others." in nothing.output
+        assert "0 past decisions judged again: 0 would have been different." in nothing.output
         await released(house)
         for run in ("run-2", "run-3"):
             await make(house, await submit(house, step("plain/a", run=run)), run.encode())
@@ -104,7 +104,7 @@ async def test_past_decisions_are_judged_again_under_a_draft(place: Path) -> Non
         assert "no-health" in [cause["rule"] for cause in difference["causes"]]
         assert "quasi-identifiers" in [cause["rule"] for cause in difference["causes_gone"]]
         shown = (await said(house, "policy", "test", policy, status=1)).output
-        assert "4 past decisions judged again: 1 would have been another." in shown
+        assert "4 past decisions judged again: 1 would have been different." in shown
         assert "health_data" in shown
         # The draft has other columns.
         assert "without time, status, sex" in shown

@@ -33,7 +33,7 @@ async def test_a_preview_passes_if_all_of_it_was_made_and_found_right(place: Pat
         form: Any = functools.partial(step, credential="preview/pr-1")
         answer = await submit(house, form("plain/a"))
         assert (answer.outcome, answer.apart) == ("execute", "preview/pr-1")
-        assert "plain/a was not made" in (await typed(house, "accept", "pr-1", status=2)).errors
+        assert "plain/a was not materialized" in (await typed(house, "accept", "pr-1", status=2)).errors
         await make(house, answer, b"a")
         # This step has not measured its code.
         assert "have not measured their code" in (await typed(house, "accept", "pr-1", status=2)).errors

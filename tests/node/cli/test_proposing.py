@@ -53,7 +53,7 @@ async def test_a_draft_that_is_proposed_again_gets_more_time_or_keeps_its_own(pl
         assert f"was open until {when(first['until'])}" in longer
         assert "(study_ended)" in longer
         foreign = await run(south, "propose", file, "--days", 3)
-        assert f"{NORTH} has drafted this epoch, so --days and --reason have no effect here" in foreign.errors
+        assert f"{NORTH} wrote this draft, so --days and --reason have no effect here" in foreign.errors
         assert "unless a member that declined" not in foreign.output
         declined = (await run(south, "withdraw", first["draft"])).output
         assert "It cannot get them, unless a member that declined signs after all." in declined
@@ -70,9 +70,9 @@ async def test_a_say_over_data_is_named_to_the_member_that_leaves_and_to_those_t
                 continue
         file = place / "leave.toml"
         left = (await run(north, "leave", "--out", file)).output
-        assert f"You have a say over 1 asset of other members: {SOUTH}/plain/b." in left
+        assert f"You have a consent right over 1 asset of other members: {SOUTH}/plain/b." in left
         signed = (await run(south, "sign", file, "--yes")).output
-        assert f"It has a say over 1 asset of yours: {SOUTH}/plain/b." in signed
+        assert f"It has a consent right over 1 asset of yours: {SOUTH}/plain/b." in signed
 
 
 async def test_a_withdrawn_draft_is_not_proposed_again_and_signed_with_a_warning(place: Path) -> None:
@@ -126,7 +126,7 @@ class Departing:
 
 def test_open_intents_are_named_with_the_member_whose_consent_they_lose() -> None:
     said = _of_departure(cast(Any, Departing()), SOUTH)
-    assert said[-1].startswith(f"{SOUTH} has a say over inputs of 1 open intent of yours.")
+    assert said[-1].startswith(f"{SOUTH} has a consent right over inputs of 1 open intent of yours.")
 
 
 def test_the_signature_of_a_newcomer_is_told_from_those_that_count() -> None:

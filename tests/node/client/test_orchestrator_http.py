@@ -175,7 +175,7 @@ def test_what_is_made_by_partition_is_launched_for_one_that_there_is() -> None:
     with webserver(assets(months, a=False, b=True)) as (web, _):
         last = "the last of 12: 2026-08, 2026-09, 2026-10, 2026-11, 2026-12$"
         for named in ([], ["x/b"]):
-            with pytest.raises(ConfigError, match=f"x/b is made by partition: .*--partition; {last}"):
+            with pytest.raises(ConfigError, match=f"x/b is partitioned: .*--partition; {last}"):
                 web.require_partition(PLACE, "", named)
             with pytest.raises(ConfigError, match=f"x/b has no partition '2027-01'; {last}"):
                 web.require_partition(PLACE, "2027-01", named)

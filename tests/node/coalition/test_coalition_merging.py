@@ -153,7 +153,7 @@ def test_a_copy_that_does_not_verify_is_named(homes: dict[str, Home]) -> None:
 
 def test_a_file_without_an_epoch_is_named(homes: dict[str, Home]) -> None:
     empty = CoalitionFile(name="study", made=NOW)
-    with pytest.raises(ConfigError, match=r"copy-1.toml: there is no epoch in this file"):
+    with pytest.raises(ConfigError, match=r"copy-1.toml: there is no configuration version in this file"):
         merge_copies(copies(signed_apart(homes)[0], empty))
     with pytest.raises(ConfigError, match="no coalition file"):
         merge_copies([])

@@ -168,7 +168,7 @@ def test_tokens_that_others_can_read_are_refused(place: Path) -> None:
 @pytest.mark.parametrize(
     ("members", "said"),
     [
-        (1, "partners can join later"),
+        (1, "found a second coalition"),
         (2, "tolerates no fault"),
         (3, "tolerates no fault"),
         (4, "3 votes and tolerates 1 member that lies or is down"),
@@ -373,7 +373,7 @@ def test_the_next_epoch_is_signed_by_old_and_new(homes: dict[str, Home], place: 
     assert grown.coalition == file.coalition
     join(grown, newcomer)
     require_successor(file, grown)
-    with pytest.raises(ConfigError, match="this home knows epoch 1"):
+    with pytest.raises(ConfigError, match="this node knows epoch 1"):
         require_successor(grown, file)
 
 

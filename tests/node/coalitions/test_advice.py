@@ -100,13 +100,15 @@ def test_a_signature_that_never_left_can_be_taken_back(here: Studies) -> None:
     for drafter, file in ((north, first), (institute, second)):
         drafter.comity("policy", "publish", here.site("x", AT_HOME) / "policy.toml", "--out", file)
     south.comity("coalition", "sign", first)
-    words = shlex.split(south.says("coalition", "sign", second, status=2).rpartition("back: comity ")[2])
+    words = shlex.split(
+        south.says("coalition", "sign", second, status=2).rpartition("withdraw it: comity ")[2]
+    )
     assert "only if no copy" in comity(*words, status=2).errors
     comity(*words, "--yes")
     assert not first.exists()
     south.comity("coalition", "sign", second)
     south.comity("coalition", "propose", second)
-    assert "cannot be taken back" in south.says("coalition", "sign", second, "--undo", "--yes", status=2)
+    assert "cannot be withdrawn" in south.says("coalition", "sign", second, "--undo", "--yes", status=2)
     assert second.exists()
 
 
@@ -142,4 +144,4 @@ def test_commands_that_read_find_the_local_node_of_this_project_only(monkeypatch
         monkeypatch.chdir(project)
         assert "local.test" in comity("coalition", "show").output
         assert as_typed("comity approve ID") == f"comity approve --home {node.home} ID"
-        assert "is not the home of a node" in comity("coalition", "leave", status=2).errors
+        assert "is not a node directory" in comity("coalition", "leave", status=2).errors

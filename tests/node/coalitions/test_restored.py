@@ -140,7 +140,7 @@ def test_a_table_from_after_the_backup_is_to_be_made_again(here: Studies) -> Non
     restore(here, north, file)
     intent = north.step("letters", "secret_patients").intent
     form = ReadForm(intent, "secret_patients", sha256(b"later").hex(), len(b"later"), sidecar=later.sidecar)
-    assert "make the asset again" in north.bridge.read(form).causes[0].message
+    assert "materialize the asset again" in north.bridge.read(form).causes[0].message
     north.make("secret_patients")
     assert north.read("secret_patients").admitted
     report = here.place / "report"

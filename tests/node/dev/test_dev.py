@@ -341,7 +341,7 @@ def test_a_path_that_is_none(place: Path) -> None:
     assert "no such file or folder" in wrong("--dagster", place / "nowhere")
     assert "no such file or folder" in wrong("--dagster", place / "nowhere.py")
     (place / "notes.txt").write_text("")
-    assert "no Python file" in wrong("--dagster", place / "notes.txt")
+    assert "not a Python file" in wrong("--dagster", place / "notes.txt")
     assert "no definitions.py" in wrong("--dagster", place)
     (place / "pyproject.toml").write_text("[tool.dagster]\nmodule_name = 'no module'\n")
     said = "pyproject.toml:2: tool.dagster.module_name: 'no module' is not the name of a module"
@@ -363,7 +363,7 @@ def test_options_that_do_not_go_together(words: tuple[str, ...], said: str) -> N
 def test_a_folder_that_cannot_be_used(place: Path) -> None:
     (place / "letter.txt").write_text("dear")
     assert "not empty" in wrong("--keep", place)
-    assert "is no folder" in wrong("--keep", place / "letter.txt")
+    assert "is not a folder" in wrong("--keep", place / "letter.txt")
     assert [each.name for each in place.iterdir()] == ["letter.txt"]
     assert "too long" in wrong("--keep", place / ("x" * SOCKET_BYTES_MAX))
 

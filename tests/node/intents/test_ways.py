@@ -176,7 +176,7 @@ async def test_a_dry_run_promotes_nothing_and_is_on_the_record(autojump: object)
         (output,) = answer.outputs
         started = starts.start(north.core, StartForm(answer.intent, output.asset))
         digest = sha256(b"x").hex()
-        with pytest.raises(Refused, match="promotes nothing"):
+        with pytest.raises(Refused, match="commits nothing"):
             actuations.actuate(
                 north.core, ActuationForm(answer.intent, started.start, output.asset, digest, 1, "text/csv")
             )

@@ -183,7 +183,7 @@ def _remove(name: str) -> Callable[[Path], None]:
             lambda home: shutil.copy(home / "roots.toml", home / "coalition.toml"),
             "this is a roots file, not a",
         ),
-        (shutil.rmtree, "is not the home of a node: `comity node init` makes one"),
+        (shutil.rmtree, "is not a node directory: `comity node init` makes one"),
     ],
 )
 def test_a_file_that_is_missing_or_another(place: Path, change: Callable[[Path], None], problem: str) -> None:

@@ -80,7 +80,7 @@ def test_a_certificate_of_the_organization_is_checked(home: Home) -> None:
     assert "does not hold for node.example" in check_home(home).warnings[0]
     assert looked(home)["certificate"].verdict == "wrong"
     settle(home, workers_key_file=str(home.config))
-    with pytest.raises(ConfigError, match="no certificate with its private key"):
+    with pytest.raises(ConfigError, match="not a certificate with its private key"):
         check_home(home)
 
 

@@ -257,7 +257,7 @@ async def test_an_approval_is_withdrawn_before_it_was_needed(place: Path, at: Br
             await screen.do(lambda page: look_at(page, asked.intent))
             await screen.do(approve)
             await screen.do(lambda page: page.locator("text=Withdraw it").click())
-            await screen.do(lambda page: page.locator("#outcome", has_text="taken back").wait_for())
+            await screen.do(lambda page: page.locator("#outcome", has_text="was withdrawn").wait_for())
             assert await screen.do(text_of("#given + ul .badge")) == "withdrawn"
             (approved,) = (await south.ask(lambda client: client.intent(asked.intent), "reader"))["approvals"]
             (taken,) = await south.ask(lambda client: client.revocations(), "reader")
@@ -320,7 +320,7 @@ async def test_a_permit_is_not_started_on_an_approval_that_was_withdrawn(place: 
             assert answer.outcome == "execute"
             await screen.do(lambda page: go(page, "Your key"))
             await screen.do(lambda page: page.locator("text=Withdraw it").click())
-            await screen.do(lambda page: page.locator("#outcome", has_text="taken back").wait_for())
+            await screen.do(lambda page: page.locator("#outcome", has_text="was withdrawn").wait_for())
             rows = await south.ask(lambda client: client.revocations(), "reader")
             await north.ask(lambda client: client.record(rows[0]["record"]), "reader")
             with pytest.raises(NotPermittedError) as refused:

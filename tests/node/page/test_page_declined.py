@@ -107,7 +107,7 @@ async def test_who_declined_takes_it_back_or_approves(place: Path, at: Browsers)
                 look_at(page, asked.intent)
                 decline(page, "too early")
                 page.locator("#declined button", has_text="Withdraw it").click()
-                page.locator("#outcome", has_text="taken back").wait_for()
+                page.locator("#outcome", has_text="was withdrawn").wait_for()
                 page.locator("#declined").wait_for(state="detached")
 
             await screen.do(taken_back)

@@ -115,9 +115,9 @@ def _of(form: Any) -> dict[str, Any]:
 
 async def test_who_approves_reads_what_it_does_and_who_asks(place: Path, at: Browsers) -> None:
     sentences = {
-        (True, False): "The requester says that the result can be taken back.",
-        (False, False): "The requester does not say that the result can be taken back.",
-        (True, True): "It also has an effect elsewhere, which nobody can take back.",
+        (True, False): "The requester says that the result can be rolled back.",
+        (False, False): "The requester does not say that the result can be rolled back.",
+        (True, True): "It also has an effect elsewhere, which nobody can undo.",
     }
     with at.screen() as screen:
         async with pair(place) as houses:

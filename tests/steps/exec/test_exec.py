@@ -254,7 +254,7 @@ def test_a_command_that_fails_makes_nothing_and_its_status_is_carried_through(
         work.write("raise SystemExit(7)\n")
     done = bench.run()
     assert done.status == 7
-    assert "nothing is promoted" in done.errors
+    assert "nothing is committed" in done.errors
     assert (node.actuations, node.discards, bench.released.exists(), bench.left_over()) == ([], [], False, [])
 
 
@@ -417,12 +417,12 @@ def test_no_dagster_is_imported() -> None:
     [
         ("step =", "stepp =", "stepp"),
         ('asset = "released"', "asset = 7", "outputs.released.asset"),
-        ('asset = "released"', 'asset = "released/"', "outputs.released.asset: 'released/' is no name"),
-        ('asset = "released"', 'asset = "/released"', "outputs.released.asset: '/released' is no name"),
-        ('asset = "released"', f'asset = "spiffe://{MEMBER}/released"', "is no name of an asset"),
-        ('asset = "released"', f'asset = "{MEMBER.title()}/released"', "is no name of an asset"),
+        ('asset = "released"', 'asset = "released/"', "outputs.released.asset: 'released/' is not the name"),
+        ('asset = "released"', 'asset = "/released"', "outputs.released.asset: '/released' is not the name"),
+        ('asset = "released"', f'asset = "spiffe://{MEMBER}/released"', "is not the name of an asset"),
+        ('asset = "released"', f'asset = "{MEMBER.title()}/released"', "is not the name of an asset"),
         ('asset = "released"', 'asset = "Released"', "'Released' is another asset"),
-        ('asset = "patients"', 'asset = "patients/"', "inputs.patients.asset: 'patients/' is no name"),
+        ('asset = "patients"', 'asset = "patients/"', "inputs.patients.asset: 'patients/' is not the name"),
         ('asset = "patients"', 'asset = "PATIENTS"', "'PATIENTS' is another asset"),
         ("[outputs.released]", "[outputs.Released]", "environment variable"),
         ("[outputs.released]", '[outputs."a=b"]', "environment variable"),

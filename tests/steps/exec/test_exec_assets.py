@@ -82,5 +82,5 @@ def test_records_that_cannot_be_read_do_not_make_an_input_ungoverned(tmp_path: P
 def test_a_changed_input_names_its_cure_wherever_it_is_read() -> None:
     answer = ReadAnswer(admitted=False, causes=[TermForm("content_changed", message="the bytes differ")])
     (own,), (partners,) = why_refused(answer, partners=False), why_refused(answer, partners=True)
-    assert own.message == "the bytes differ; make the asset again, or restore the recorded data"
+    assert own.message == "the bytes differ; materialize the asset again, or restore the recorded data"
     assert partners.message == "the bytes differ"

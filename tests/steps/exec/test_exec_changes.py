@@ -61,4 +61,4 @@ def test_a_recording_whose_answer_is_lost_is_asked_for_again(
     monkeypatch.setattr(FakeNode, "_actuate", ends)
     done = bench.run("--wait", 40)
     assert (done.status, bench.released.exists()) == (0, True), done.errors
-    assert "what was made waits 60 s at most" in done.errors
+    assert "the result waits 60 s at most" in done.errors

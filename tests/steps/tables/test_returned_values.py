@@ -224,7 +224,7 @@ def test_a_name_can_have_line_breaks() -> None:
         (["n", "\n" * 600], "column 2 has a name of 4200 characters"),
         (["x" * 4097], "4097 characters"),
         (["n", "n"], "columns 1 and 2 are both called 'n'"),
-        (["n", 2024], r"column 2 is called 2024, which is no text \(int\): set df.columns"),
+        (["n", 2024], r"column 2 is called 2024, which is not a string \(int\): set df.columns"),
         (["\ud83d"], "UTF-8"),
         ([f"n{each}" for each in range(10_001)], "10001 columns"),
     ],

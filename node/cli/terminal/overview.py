@@ -1,0 +1,101 @@
+"""The list of commands in `comity --help`, and the hints for words that are not commands."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+GROUPS: Final = {
+    "Daily work": {
+        "init": "Set up your organization's node and its first rules.",
+        "node": "Start, check, back up and restore a node.",
+        "policy": "Write, test and publish rules, such as masking rules.",
+        "why": "Explain what happened to a run, an asset or a column.",
+        "cause": "Explain a cause code, and say how to fix it.",
+        "waiting": "List the steps that wait, and what they need.",
+        "approve": "Approve or decline a step that waits.",
+        "withheld": "Show the rows that policy left out of your tables.",
+        "decision": "List past decisions, and show their votes.",
+        "lineage": "Show where data came from, and export the proof.",
+        "exec": "Run any command as a governed step.",
+        "dev": "Try Comity with three throw-away members.",
+    },
+    "Run pipelines": {
+        "adopt": "Bring existing data into lineage.",
+        "launch": "Launch a Dagster run under your own key.",
+        "preview": "Try a pull request beside production.",
+        "intent": "List and withdraw requests, or predict a decision.",
+    },
+    "Write rules": {
+        "observe": "Audit mode: see what policy would change, without enforcing.",
+        "taxonomy": "Check the classes of authority.",
+        "reference": "Publish the code and machines that you trust.",
+        "evidence": "Check the evidence of a TPM or a confidential machine.",
+    },
+    "Work with partners": {
+        "coalition": "Found, join, change and leave a coalition.",
+        "release": "Agree to share an asset with a partner.",
+        "owner-policy": "Say how you consent to the use of your data.",
+        "transition": "Waive a consent right, or allow a lower trust tier.",
+    },
+    "Give access": {
+        "key": "Create keys, and replace lost or stolen keys.",
+        "credential": "Issue, list and revoke credentials.",
+        "ticket": "Sign a launch ticket for one run.",
+        "agent": "Watch, suspend, resume and narrow agents.",
+        "mcp": "Let an agent query data under policy, over MCP.",
+    },
+    "Audit": {
+        "audit": "Write a report from the audit log, with its proofs.",
+        "verify": "Verify a bundle or a report offline.",
+        "uses": "Show who used a table, and for which purpose.",
+        "usage": "Count governed work, and compare statements of usage.",
+        "verification": "Invalidate a version, or withdraw such a report.",
+        "record": "Show and submit signed records.",
+    },
+    "Operate": {
+        "config": "Check the settings of a node.",
+        "worker": "Give other hosts and users access to the node.",
+        "page": "Print a link to the node's web page.",
+    },
+}
+"""Each command with its line, which has to fit a terminal of 80 columns. Help and the manual keep this order."""
+
+_MEANT: Final = {
+    "anonymize filter generalize mask masking pseudonymize redact rule rules": (
+        "policy template",
+        "policy publish",
+    ),
+    "health": ("node status", "node doctor"),
+    "help": ("--help",),
+    "history log logs": ("decision list", "audit"),
+    "grant permission role user": ("credential issue",),
+    "invalidate rollback": ("verification",),
+    "materialize run": ("exec", "launch"),
+    "member partner": ("coalition",),
+    "pending queue": ("waiting",),
+    "serve server up": ("node start",),
+    "setup": ("init",),
+    "share": ("release approve",),
+    "ui web": ("page",),
+    "version": ("--version",),
+    "explain": ("why",),
+}
+"""Words that people know from other tools, and the commands for them."""
+
+
+def meant_by(word: str, commands: Collection[str]) -> list[str]:
+    """Return the commands that somebody may mean by a word that is not a command.
+
+    Args:
+        commands: all commands and groups, without `comity`: `node`, `node status`.
+    """
+    from difflib import get_close_matches
+
+    known: dict[str, list[str]] = {}
+    for words, meant in _MEANT.items():
+        known |= {each: list(meant) for each in words.split()}
+    for each in commands:
+        known.setdefault(each.rpartition(" ")[2], []).append(each)
+    near = get_close_matches(word.lower(), known, n=1, cutoff=0.7)
+    return [f"comity {each}" for each in known[near[0]]] if near else []
