@@ -141,7 +141,7 @@ def _to_try(stage: Stage, within: Path) -> list[tuple[str, str]]:
         ),
         ("make enrolment again: it is made", make),
         (
-            "let a fourth organization join, once every node is back. This page has each step",
+            f"let a fourth organization join '{STUDY}', once every node is back. This page has each step",
             f"less {JOIN}",
         ),
         (

@@ -1,31 +1,72 @@
-"""A fourth organization joins the running demo by doing what docs/join.md says, and nothing else."""
+"""A fourth organization joins the running demo by doing what docs/join.md says."""
 
 from __future__ import annotations
 
-import re
-import socket
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from admission import PAGE, REGISTRY, Admission
 from comity.node.client import NodeClient
 from demo_main.nodes import until
 from houses import short_folder
 from quick_terminal import QuickTerminal
 from served_demo import ServedDemo
 from terminal import Terminal
-from transcripts import Typed, steps_of, words_of
+from transcripts import Typed, steps_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("demo")]
 
-PAGE = Path(__file__).parents[2] / "docs/join.md"
 DRAFTER, MEMBERS = "institute", ("north", "south")
-EAST, ENROLMENT = "clinic-east.example", "clinic-east.example/enrolment"
-FINGERPRINT = re.compile(r"Fingerprint: ([0-9a-f]{64})")
-WORD = re.compile(r"(?<![$_])\b[A-Z]{3,}\b(?![_=])")
-"""A word in capitals that is no name of a variable."""
+ENROLMENT = f"{REGISTRY}/enrolment"
+DEFINITIONS = """\
+import os
+
+import dagster as dg
+import pandas as pd
+
+from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets
+
+CLINICS = {
+    "north": dg.AssetIn(dg.AssetKey(["clinic-north.example", "released"])),
+    "south": dg.AssetIn(dg.AssetKey(["clinic-south.example", "released"])),
+}
+
+
+@dg.asset(ins=CLINICS)
+def enrolment(north: pd.DataFrame, south: pd.DataFrame) -> pd.DataFrame:
+    return pd.DataFrame({"clinic": ["north", "south"], "patients": [len(north), len(south)]})
+
+
+defs = govern(
+    dg.Definitions(
+        assets=[enrolment, *partner_assets()],
+        executor=dg.in_process_executor,
+        resources={
+            "io_manager": GovernedFilesIOManager(base="assets", exchange=os.environ["COMITY_EXCHANGE"])
+        },
+    ),
+    purpose="survival_study",
+)
+"""
+FIRST_STEP = """\
+```console
+you$ comity intent explain --asset enrolment --purpose survival_study \
+    --input clinic-north.example/released --input clinic-south.example/released
+execute
+you$ comity lineage show clinic-north.example/released
+from internal data, by the word of clinic-north.example
+you$ mkdir dagster
+you$ dagster asset materialize --select enrolment -f definitions.py
+you$ comity decision list
+enrolment  execute
+you$ comity lineage show enrolment
+owners clinic-north.example, clinic-south.example, registry.example
+```
+"""
+"""In the place of the page's first step: a step that reads the data of two partners."""
 
 
 @pytest.fixture
@@ -39,42 +80,19 @@ def place() -> Iterator[Path]:
         yield folder
 
 
-def free_address() -> str:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{taken.getsockname()[1]}"
-
-
 def test_a_fourth_organization_joins_as_the_page_says(served: ServedDemo, place: Path) -> None:
     assert served.running, "the demo has ended: the test that looks at its end comes after this one"
     assert str(PAGE) in "".join(served.told)
-    page = PAGE.read_text()
-    words = {"ADDRESS": free_address(), "MAIL": str(place / "mail"), "DEMO": str(served.place)}
-    newcomer = QuickTerminal(place / "east")
-    members = {name: Terminal(place, str(served.place / f"as-{name}")) for name in (DRAFTER, *MEMBERS)}
-    who = {"newcomer": {EAST: newcomer}, "drafter": {DRAFTER: members[DRAFTER]}}
-    who["member"] = {name: members[name] for name in MEMBERS}
-
-    def filled(text: str, **more: str) -> str:
-        known = words | more
-        assert set(WORD.findall(text)) <= known.keys() & words_of(page), f"what stands for what in {text}?"
-        return WORD.sub(lambda word: known[word[0]], text)
-
-    try:
-        for step in steps_of(page):
-            if not isinstance(step, Typed):
-                (newcomer.folder / step.name).write_text(step.text)
-                continue
-            commands = {name: filled(step.command, MEMBER=name) for name in who[step.who]}
-            with ThreadPoolExecutor(len(commands)) as pool:
-                said = list(pool.map(Terminal.type, who[step.who].values(), commands.values()))
-            for each in said:
-                step.require_shown(each)
-            if "coalition roots" in step.command:
-                (words["FINGERPRINT"],) = FINGERPRINT.findall(*said)
-        decided_by_four(newcomer, served.place)
-    finally:
-        newcomer.close()
+    contact, *members = (Terminal(place, str(served.place / f"as-{name}")) for name in (DRAFTER, *MEMBERS))
+    with closing(QuickTerminal(place / "east")) as you:
+        names = {"study": "'survival study'"}
+        Admission(you, you.folder / "node", contact, members, place / "mail", names).follow(first_step=False)
+        (you.folder / "definitions.py").write_text(DEFINITIONS)
+        you.type(f"export DAGSTER_HOME=$PWD/dagster COMITY_EXCHANGE={served.place}/exchange")
+        for step in steps_of(FIRST_STEP):
+            assert isinstance(step, Typed)
+            step.require_shown(you.type(step.command))
+        decided_by_four(you, served.place)
 
 
 def decided_by_four(newcomer: Terminal, demo: Path) -> None:
@@ -88,12 +106,12 @@ def decided_by_four(newcomer: Terminal, demo: Path) -> None:
         until(lambda each=each: each.status()["reachable"] == 4, 60, "all four to be connected")
         said = each.status()
         assert (said["epoch"], said["quorum"]) == (4, 3)
-    (decision,) = [row for row in east.decisions() if row["member"] == EAST]
+    (decision,) = [row for row in east.decisions() if row["member"] == REGISTRY]
     shown = east.decision(decision["decision"])
     assert (shown["outcome"], shown["assets"]) == ("execute", [ENROLMENT])
     assert len({vote["member"] for vote in shown["votes"]}) >= 3
     for each in members:
-        (intent,) = [row for row in each.intents() if row["member"] == EAST]
+        (intent,) = [row for row in each.intents() if row["member"] == REGISTRY]
         assert (intent["intent"], intent["own_vote"]) == (shown["intent"], "execute")
     lineage = east.lineage(ENROLMENT)
     assert {each["asset"] for each in lineage["actuations"]} == {

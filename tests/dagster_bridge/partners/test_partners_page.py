@@ -1,4 +1,4 @@
-"""`docs/partners.md`: its code runs as it stands, beside the nodes of two members and a store on the loopback."""
+"""`docs/share-data.md`: its code runs as it stands, beside the nodes of two members and a store on the loopback."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from world import COLUMNS, INSTITUTE, NORTH
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[3] / "docs" / "partners.md"
+PAGE = Path(__file__).parents[3] / "docs" / "share-data.md"
 ENDPOINT = "https://s3.clinic.example"
 
 
@@ -37,7 +37,8 @@ def code_of_the_page(endpoint: str) -> str:
     ]
     assert endpoint.startswith("http://127.0.0.1:")
     assert code.count("://") == 1 + code.count('"s3://')
-    return str(code.replace(ENDPOINT, endpoint))
+    # The policy of these houses covers other names than that of the example project.
+    return str(code.replace(ENDPOINT, endpoint).replace("partner_export", "plain/released"))
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")

@@ -115,7 +115,6 @@ async def test_a_newcomer_is_admitted_while_all_run(place: Path) -> None:
 
 
 async def test_a_coalition_of_one_takes_partners_in_who_admit_what_it_made(place: Path) -> None:
-    """`comity coalition new` and docs/coalition.md say so."""
     from comity.node.coalition.coalition_file import read_coalition
     from comity.node.coalition.successors import draft_successor
     from comity.node.coalition.tolerance import tolerance

@@ -1,4 +1,4 @@
-"""What docs/join.md says can go wrong does, and is said in the words that the page quotes."""
+"""Each mistake of somebody who joins a coalition is named, some in words that docs/join.md quotes."""
 
 from __future__ import annotations
 
@@ -18,8 +18,20 @@ from houses import short_folder
 
 PAGE = Path(__file__).parents[3] / "docs/join.md"
 NEWCOMER = Path(__file__).with_name("newcomer.md")
-ROW = re.compile(r"^\| `([^`]+)` \| [^|]+ \| [^|]+ \|$", re.MULTILINE)
+ROW = re.compile(r"^\| `([^`]+)` \| [^|]+ \|$", re.MULTILINE)
 TEMPLATE = ("--taxonomy", "site/taxonomy.toml", "--policy", "site/policy.toml")
+EXPLAIN_THEMSELVES = {
+    "there is a node in this home already",
+    "is not the home of a node",
+    "is the address of",
+    "is a member already",
+    "there is nothing to merge",
+    "is not a fingerprint",
+    "the key that signs is no key of",
+    "belongs to no coalition yet",
+    "cannot listen on",
+    "no Comity node listens on",
+}
 OF_A_RUNNING_NODE = {"this node has no automation credential", "this node has no record of how"}
 """Said by a node that runs, as `newcomer.md` shows."""
 
@@ -33,7 +45,7 @@ def place(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 def quoted() -> set[str]:
     """What the page quotes: the first column of the table of what can go wrong."""
-    return set(ROW.findall(PAGE.read_text().split("## What can go wrong")[1]))
+    return set(ROW.findall(PAGE.read_text().split("## If something goes wrong")[1]))
 
 
 def test_every_mistake_of_the_page_is_said_so(place: Path) -> None:
@@ -42,8 +54,9 @@ def test_every_mistake_of_the_page_is_said_so(place: Path) -> None:
         taken.listen()
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         said = list(mistakes(address))
-    missing = {words for words in quoted() if not any(words in each for each in said)}
-    assert missing == OF_A_RUNNING_NODE
+    missing = {words for words in quoted() | EXPLAIN_THEMSELVES if not any(words in each for each in said)}
+    assert quoted()
+    assert missing == set()
     assert all(words in NEWCOMER.read_text() for words in OF_A_RUNNING_NODE)
 
 

@@ -1,63 +1,125 @@
-"""Three organizations do what docs/coalitions.md says: real nodes, libp2p and Dagster."""
+"""Three organizations do what docs/coalitions.md and docs/join.md say: real nodes, libp2p and Dagster."""
 
 from __future__ import annotations
 
 import json
-import socket
+import re
 from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pandas as pd
 import pytest
 
+from admission import FINGERPRINT, REGISTRY, Admission
 from comity.node.client import NodeClient
+from example_project import definitions
 from houses import short_folder
+from ports import free_ports
 from quick_terminal import QuickTerminal
 from studies import eventually
-from transcripts import Typed, steps_of, words_of
+from transcripts import Typed, steps_of
 
 pytestmark = pytest.mark.slow
 
 PAGE = Path(__file__).parents[3] / "docs/coalitions.md"
-WRITERS = {"definitions.py": "clinic", "study.toml": "institute", "study.cedar": "institute"}
+SENT = re.compile(r"\b(clinic|institute|registry|coalition|second)\.toml|\bexport\.bundle")
+"""The files that the organizations send each other."""
+BEFORE = """\
+```console
+each$ comity init MEMBER --listen ADDRESS
+clinic$ comity node start
+clinic$ cp node/card.toml clinic.toml
+institute$ cp node/card.toml institute.toml
+```
+"""
+AFTERWARDS = """\
+```console
+institute$ comity intent list --coalition study
+clinic.example/partner_export
+clinic$ comity lineage export partner_export --coalition study --out export.bundle
+institute$ comity coalition roots --coalition study --out study-roots.toml
+institute$ comity verify export.bundle --roots study-roots.toml
+Level: re-judged
+clinic.example/partner_export is also made from data outside of this coalition.
+clinic$ comity lineage show partner_export --coalition study
+clinic.example/partner_export
+clinic.example/patients
+clinic$ comity verification publish patients --failed --check row_count_wrong
+registry$ comity init registry.example
+registry$ cp node/card.toml registry.toml
+institute$ cp ../clinic/study.toml ../clinic/study.cedar .
+institute$ comity coalition new --name registry --card node/card.toml --card registry.toml \
+    --taxonomy comity/taxonomy.toml --policy study.toml --out second.toml
+registry$ comity coalition sign second.toml
+registry$ comity coalition join second.toml
+registry$ comity node start
+institute$ comity coalition join second.toml
+institute$ comity node status --coalition registry --until all
+institute$ comity coalition list
+institute.example
+registry
+study
+clinic$ comity transition publish --coalition study --type cross --to SECOND --asset institute.example/partner_export
+institute$ comity coalition leave --coalition registry --at-once
+has left registry.
+```
+"""
+"""The proof for outsiders, an internal version that is invalidated, and a second study."""
 
 
-def free_address() -> str:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{taken.getsockname()[1]}"
+def type_all(text: str, who: dict[str, QuickTerminal], mail: Path) -> None:
+    fingerprint = ""
+    for step in steps_of(text):
+        if not isinstance(step, Typed):
+            (who["clinic"].folder / step.name).write_text(step.text)
+            continue
+        for name in ("clinic", "institute") if step.who == "each" else (step.who,):
+            if step.command == "comity node start" and who[name].nodes:
+                continue
+            command = SENT.sub(rf"{mail}/\g<0>", step.command).replace("FINGERPRINT", fingerprint)
+            command = command.replace("MEMBER", f"{name}.example")
+            command = command.replace("ADDRESS", f"127.0.0.1:{free_ports(1)[0]}")
+            if "SECOND" in command:
+                rows = json.loads(who["registry"].type("comity coalition list --json"))
+                (second,) = [row["coalition"] for row in rows if row["name"] == "registry"]
+                command = command.replace("SECOND", second)
+            said = who[name].type(command)
+            step.require_shown(said)
+            if "coalition sign" in command:
+                (fingerprint,) = FINGERPRINT.findall(said)
 
 
-def test_three_organizations_do_what_the_page_says() -> None:
-    page = PAGE.read_text()
-    assert words_of(page) == {"ADDRESS", "MAIL", "REGISTRY"}
+def test_three_organizations_do_what_the_pages_say() -> None:
     with short_folder() as place, ExitStack() as stack:
         for name in ("clinic", "institute", "registry", "mail", "dagster"):
             (place / name).mkdir()
         who = {
-            name: stack.enter_context(closing(QuickTerminal(place / name)))
+            name: stack.enter_context(
+                closing(QuickTerminal(place / name, exported=[f"export COMITY_HOME={place}/{name}/node"]))
+            )
             for name in ("clinic", "institute", "registry")
         }
         who["clinic"].type(f"export DAGSTER_HOME={place}/dagster")
-        for step in steps_of(page):
-            if not isinstance(step, Typed):
-                (place / WRITERS[step.name] / step.name).write_text(step.text)
-                continue
-            command = step.command.replace("MAIL", str(place / "mail")).replace("ADDRESS", free_address())
-            if "REGISTRY" in command:
-                (row,) = json.loads(who["registry"].type("comity coalition list --json"))
-                command = command.replace("REGISTRY", row["coalition"])
-            step.require_shown(who[step.who].type(command))
+        (place / "clinic/definitions.py").write_text(definitions())
+        type_all(BEFORE + PAGE.read_text() + AFTERWARDS, who, place / "mail")
 
-        assert list(pd.read_pickle(place / "dagster/storage/released")) == ["days"]  # noqa: S301
+        assert list(pd.read_pickle(place / "dagster/storage/partner_export")) == ["days"]  # noqa: S301
         reader = NodeClient.of_home(place / "clinic/node", "reader").within("study")
-        eventually(lambda: reader.lineage("released")["actuations"][0]["marks"])
+        eventually(lambda: reader.lineage("partner_export")["actuations"][0]["marks"])
         assert "--coalition NAME" in who["institute"].type("comity decision list --json", status=2)
 
         def stored(name: str) -> bytes:
             return b"".join(each.read_bytes() for each in (place / name / "node").glob("store*"))
 
-        assert b"released" in stored("institute")
+        assert b"partner_export" in stored("institute")
         assert b"patients" not in stored("institute")
         assert b"clinic.example" not in stored("registry")
         assert b"registry.example" not in stored("clinic")
+
+        # The registry joins the first study, too, with the node that it has from `comity init`.
+        you = who["registry"]
+        you.type("comity coalition leave --coalition registry --at-once")
+        you.close()
+        (place / "mail/later").mkdir()
+        Admission(you, you.folder / "node", who["clinic"], [who["institute"]], place / "mail/later").follow()
+        eventually(lambda: REGISTRY in {row["member"] for row in reader.intents()})

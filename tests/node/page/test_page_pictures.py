@@ -1,4 +1,4 @@
-"""The pictures of docs/approve.md, taken of a node that runs: by this test, and for the page by `scripts/pictures`."""
+"""The pictures of docs/approvals.md, taken of a running node: by this test, and for the page by `scripts/pictures`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from page_visits import approve, ask_for_pooled, enter, four, go, look_at, offic
 from world import NORTH, SOUTH
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
-PAGE = Path(__file__).resolve().parents[3] / "docs/approve.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/approvals.md"
 COLOURS = 96
 """Of a picture of text on a few grounds: with all of them it is three times as large and looks the same."""
 BYTES_MAX = 100_000

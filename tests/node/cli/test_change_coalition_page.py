@@ -1,4 +1,4 @@
-"""`docs/govern.md`: typed as it stands, in a coalition of four processes over libp2p and a newcomer."""
+"""`docs/change-coalition.md` and `docs/join.md`: typed in a coalition of four processes over libp2p and a newcomer."""
 
 from __future__ import annotations
 
@@ -10,18 +10,71 @@ from pathlib import Path
 
 import pytest
 
-from command_line import comity
+from admission import REGISTRY, Admission
 from organizations import Organization, founded_organizations
 from ports import free_ports
 from quick_terminal import QuickTerminal
-from transcripts import Typed, steps_of, words_of
+from transcripts import Typed, steps_of
 from world import BOARD, INSTITUTE, NORTH, SOUTH
 
-PAGE = (Path(__file__).parents[3] / "docs/govern.md").read_text()
-EAST = "clinic-east.example"
+PAGE = (Path(__file__).parents[3] / "docs/change-coalition.md").read_text()
 WITHIN_S = 60.0
 LOOKS = ("comity coalition proposals", "comity coalition show", "comity waiting")
 """The answers of these commands depend on the other nodes, so they may take a moment."""
+NEW_POLICY = """\
+you$ comity policy publish site/policy.toml --out next.toml
+Changes against epoch 0: + added, - removed, ~ changed
+"""
+POLICY_BY_BALLOT = """\
+you$ comity coalition show
+A change takes the signatures of a quorum of the members
+you$ comity policy publish site/policy.toml --out policy.toml
+you$ comity coalition propose policy.toml --reason policy_changed
+member$ comity waiting
+Epoch 3, proposed by clinic-north.example (policy_changed), is being signed.
+member$ comity coalition sign PROPOSAL
+"""
+NEW_NODE_KEY = """\
+newcomer$ comity coalition rekey --out node.toml
+newcomer$ comity coalition propose node.toml --reason key_stolen
+member$ comity coalition sign PROPOSAL
+"""
+WITHDRAWN = """\
+newcomer$ comity coalition leave --out leave.toml
+newcomer$ comity coalition propose leave.toml --days 7 --reason study_ended
+member$ comity coalition withdraw PROPOSAL --reason data_needed
+declined: data_needed
+newcomer$ comity coalition withdraw DRAFT --reason not_needed
+Epoch 7, proposed by registry.example (not_needed), was withdrawn.
+"""
+CONSEQUENCES = """\
+After epoch 7, a coalition of 4 decides with 3 votes and tolerates 1 member that lies or is down.
+registry.example makes 1 asset that this node knows. Its versions stay valid, and bundles that hold them verify.
+Its 1 credential in force ends, and nobody votes on its intents.
+"""
+SUCCESSOR = """\
+you$ comity node init --member MEMBER --listen ADDRESS --organization-key HOME/keys/organization.pem NEW
+member$ comity node init --member MEMBER --listen ADDRESS --organization-key HOME/keys/organization.pem NEW
+you$ comity coalition succeed HOME/coalition.toml --card NEW/card.toml --card CARD --home NEW \
+    --organization-key HOME/keys/organization.pem --out successor.toml
+member$ comity coalition sign successor.toml --home NEW --organization-key HOME/keys/organization.pem
+you$ comity coalition join successor.toml --home NEW
+member$ comity coalition join successor.toml --home NEW
+you$ comity node start --home NEW
+you$ comity lineage carry HOME --home NEW --organization-key HOME/keys/organization.pem
+"""
+
+
+def block(*lines: str) -> str:
+    return f"```console\n{''.join(lines)}```\n"
+
+
+def signed(file: str) -> str:
+    return f"you$ comity coalition propose {file}\nmember$ comity coalition sign PROPOSAL\n"
+
+
+def in_force(epoch: int) -> str:
+    return f"you$ comity coalition show\nCoalition study: epoch {epoch}, founded.\n"
 
 
 class Desk:
@@ -47,10 +100,9 @@ class Desk:
 class Story:
     """The person who types each command on the page."""
 
-    def __init__(self, members: dict[str, Organization], east: Organization) -> None:
+    def __init__(self, members: dict[str, Organization], newcomer: Organization) -> None:
         self.you, *self.others = (Desk(members[name]) for name in (NORTH, SOUTH, INSTITUTE, BOARD))
-        self.newcomer = Desk(east)
-        self.fingerprint = ""
+        self.newcomer = Desk(newcomer)
 
     def close(self) -> None:
         for desk in (self.you, *self.others, self.newcomer):
@@ -59,9 +111,24 @@ class Story:
     def type(self, step: Typed) -> None:
         for desk in self._desks(step):
             self._prepare(step, desk)
-            said = self._typed(step, desk)
-            found = re.search("^# Fingerprint: ([0-9a-f]{64})$", said, re.MULTILINE)
-            self.fingerprint = found[1] if found else self.fingerprint
+            self._typed(step, desk)
+
+    def tell(self, text: str) -> None:
+        steps = list(steps_of(text))
+        assert steps
+        for step in steps:
+            assert isinstance(step, Typed)
+            self.type(step)
+
+    def admit(self) -> None:
+        """Follow docs/join.md. With ballots, three of the four members are enough."""
+        mail = self.you.home.parent / "mail"
+        mail.mkdir()
+        signers = [desk.terminal for desk in self.others[:2]]
+        names = {"partner_export": "released", "research": "study"}
+        Admission(
+            self.newcomer.terminal, self.newcomer.home, self.you.terminal, signers, mail, names
+        ).follow()
 
     def _desks(self, step: Typed) -> list[Desk]:
         if step.who != "member":
@@ -113,12 +180,9 @@ class Story:
             return said
 
     def _words(self, desk: Desk) -> dict[str, str]:
-        home = self.you.home if desk is self.newcomer else desk.home
-        successor = Path(desk.home.parent, self.others[0].new, "card.toml")
         return {
-            "HOME": str(home),
-            "CARD": str(successor if successor.exists() else self.newcomer.home / "card.toml"),
-            "FINGERPRINT": self.fingerprint,
+            "HOME": str(desk.home),
+            "CARD": str(Path(desk.home.parent, self.others[0].new, "card.toml")),
             "NEW": desk.new,
             "MEMBER": desk.organization.member,
             "ADDRESS": f"127.0.0.1:{free_ports(1)[0]}",
@@ -132,16 +196,19 @@ def story() -> Iterator[Story]:
         place = members[NORTH].home.parent
         policy = place / "site/policy.toml"
         policy.write_text(policy.read_text().replace("*/plain/**", "*/counts/**"))
-        east = Organization(EAST, place / "clinic-east")
-        comity("node", "init", "--member", EAST, "--listen", f"127.0.0.1:{free_ports(1)[0]}", east.home)
-        story = Story(members, east)
+        story = Story(members, Organization(REGISTRY, place / "registry"))
         stack.callback(story.close)
         yield story
 
 
 @pytest.mark.slow
 def test_a_coalition_changes_as_the_page_says(story: Story) -> None:
-    steps = [step for step in steps_of(PAGE) if isinstance(step, Typed)]
-    assert set(re.findall(r"\b[A-Z]{3,}\b", " ".join(step.command for step in steps))) == words_of(PAGE)
-    for step in steps:
-        story.type(step)
+    policy, ballots, spare_key, dismissal = re.findall(r"(?ms)^```console\n(.*?)^```$", PAGE)
+    story.tell(block(NEW_POLICY, policy, in_force(1), ballots, signed("ballots.toml"), in_force(2)))
+    file = story.you.home.parent / "site/policy.toml"
+    file.write_text(file.read_text().replace("*/counts/**", "*/totals/**"))
+    story.tell(block(POLICY_BY_BALLOT, in_force(3)))
+    story.admit()
+    story.tell(block(in_force(4), spare_key, signed("spare.toml"), in_force(5)))
+    story.tell(block(NEW_NODE_KEY, in_force(6), WITHDRAWN))
+    story.tell(block(dismissal + CONSEQUENCES, signed("dismiss.toml"), in_force(7), SUCCESSOR))

@@ -1,8 +1,7 @@
-"""`docs/coalition.md` on authority: typed as it stands, at a home that was just made."""
+"""`docs/access.md` and the command of `docs/approvals.md`: typed as they stand, at a home that was just made."""
 
 from __future__ import annotations
 
-import re
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,8 +12,7 @@ from houses import short_folder
 from quick_terminal import QuickTerminal
 from transcripts import Typed, steps_of
 
-PAGE = Path(__file__).parents[3] / "docs" / "coalition.md"
-SECTION = re.compile(r"^### An agent under a person\n(.*?)^### ", re.MULTILINE | re.DOTALL)
+DOCS = Path(__file__).parents[3] / "docs"
 RULES = "--taxonomy rules/taxonomy.toml --policy rules/policy.toml"
 
 
@@ -42,20 +40,22 @@ def terminal() -> Iterator[QuickTerminal]:
 
 
 @pytest.mark.slow
-def test_an_agent_works_under_a_person_as_the_page_says(terminal: QuickTerminal) -> None:
-    section = SECTION.search(PAGE.read_text())
-    assert section is not None
-    steps = [step for step in steps_of(section[1]) if isinstance(step, Typed)]
-    assert len(steps) == 4
+def test_credentials_are_issued_delegated_and_revoked_as_the_pages_say(terminal: QuickTerminal) -> None:
+    terminal.type("comity key new officer.pem")
+    pages = (DOCS / "access.md").read_text() + (DOCS / "approvals.md").read_text()
+    steps = [step for step in steps_of(pages) if isinstance(step, Typed)]
     for step in steps:
         step.require_shown(terminal.type(step.command))
-    assert "spiffe://clinic.example/agent/a1" in terminal.type("comity credential list")
+    listed = terminal.type("comity credential list")
+    assert "spiffe://clinic.example/agent/a1" in listed
+    assert "spiffe://clinic.example/officer/7f3a" in listed
+    (delegation,) = [step.command for step in steps if "--under" in step.command]
     # Whoever leaves out what the page says is told it, all at once.
     plain = (
         "comity credential issue --subject operator/2 --kind person --public op.pub.json --class data-steward"
     )
     terminal.type(f"{plain} --out two.credential")
-    said = terminal.type(steps[-1].command.replace("me.credential", "two.credential"), status=2)
+    said = terminal.type(delegation.replace("op.credential", "two.credential"), status=2)
     assert "operator/2 anew, with --class data-steward --class agent --delegations 1" in " ".join(
         said.split()
     )
