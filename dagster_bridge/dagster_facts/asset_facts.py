@@ -32,13 +32,13 @@ if TYPE_CHECKING:
     from comity.steps.tables.columns import Window
 
 ASSET_KEY: Final = "comity/asset"
-"""Metadata of an external asset that is a partner's: its whole id, `<member>/<path>`."""
+"""You set it as metadata of an external asset that is a partner's: its whole id, `<member>/<path>`."""
 SET_APART: Final = "comity/set_apart"
-"""Metadata of an asset that a trial only reads. Its `ASSET_KEY` is a name that no policy covers, and no partner's."""
+"""For Comity's own use: marks an asset that a trial only reads, under a `comity/asset` that no policy covers."""
 EXTERNAL_EFFECT: Final = "comity/external_effect"
-"""Metadata of an asset: True if making it has an outside effect that cannot be undone, such as sending a message."""
+"""You set it as metadata of an asset: `True` if its function has an effect that cannot be undone."""
 SUBJECT: Final = "comity/subject"
-"""Metadata of an asset whose rows are decisions about single people: the column that names the person."""
+"""You set it as metadata of an asset: the column that names the person whom a row is about."""
 PARTITION_EXPR: Final = "partition_expr"
 """Dagster's own metadata: the column that says to which partition a row belongs, or one column for each dimension."""
 UNTYPED: Final = "string"

@@ -17,7 +17,7 @@ from comity.node.client.problems import first_of
 from comity.protocol.errors import ConfigError
 
 PURPOSE_KEY: Final = "comity/purpose"
-"""Metadata or a tag of an asset, a tag of the op that makes it, and a tag of a job, a schedule or a run."""
+"""You set it as metadata or a tag of an asset, or as a tag of an op, job, schedule or run: the purpose of the work."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,7 +28,7 @@ from comity.node.client.ticket_tags import ticket_in
 from comity.protocol.identifiers import sha256
 
 CONTINUES_TAG: Final = "comity/continues"
-"""Tag of a run that replaces another run and makes a part of it: the id of that other run."""
+"""Tag of a run that replaces a partly refused run: the id of that run."""
 
 RESUMED_MAX: Final = 100
 """Most earlier executions that are looked at: as many as an intent has attempts."""

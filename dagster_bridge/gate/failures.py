@@ -23,22 +23,28 @@ from comity.protocol.errors import ComityError
 from comity.steps.course import errors
 
 OUTCOME: Final = "comity/outcome"
+"""On a materialization or failure: `execute`, `restrict`, `refuse`, `defer`, `held` or `unavailable`. As the launch
+gate's tag of a run: the lowest outcome of its steps, or `failed` if a permitted step failed in its own code."""
 INTENT: Final = "comity/intent"
+"""On a materialization, a failure or a held run: the id of the intent, for `comity why`."""
 CAUSES: Final = "comity/causes"
+"""On a failure: the reasons, as a list of `{code, parameters, rule, message}`."""
 NEEDS: Final = "comity/needs"
+"""On a failure: the missing things, in the form of `comity/causes`. As the tag of a held run: the same in words."""
 VOTES: Final = "comity/votes"
+"""On a failure: each member's vote, or `silent`."""
 
 Metadata: TypeAlias = dict[str, dg.MetadataValue[Any]]
 
 
 class GovernanceFailure(dg.Failure):
-    """Root of the failures that governance causes.
+    """The base class of the failures with which Comity stops a step.
 
-    A step's retry policy does not repeat it, because asking again at once changes nothing. A later run of
+    A step's retry policy does not repeat a decision, because asking again at once changes nothing. A later run of
     the same step of the same job goes on with the same intent, if its inputs are the same.
 
     Attributes:
-        local: whether the bridge has refused the step by itself. Then the node does not know it yet.
+        local: whether the step's own process has refused it. The node does not know of the refusal yet.
     """
 
     local = False
@@ -74,11 +80,14 @@ class StepRefused(GovernanceFailure):
 
 
 class StepDeferred(GovernanceFailure):
-    """Something is missing, or too few members were in reach. The needs say what would help."""
+    """Something is missing, or too few members were reachable. The needs say what would help."""
 
 
 class ReadRefused(GovernanceFailure):
-    """No record vouches for the bytes of an input. They were not parsed."""
+    """An input does not match its record, or has none. The step's function did not get it.
+
+    The metadata `comity/input`, `comity/partition` and `comity/digest` name the input and the SHA-256 that was found.
+    """
 
 
 class InputMissing(GovernanceFailure):
@@ -86,7 +95,7 @@ class InputMissing(GovernanceFailure):
 
 
 class WriteRefused(GovernanceFailure):
-    """An output may not be written, or not as it was made. The previous version stays."""
+    """An output cannot be held to its permit, or its store refuses it. Comity's stores keep the previous version."""
 
 
 class NodeUnavailable(GovernanceFailure):

@@ -69,24 +69,25 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
 ) -> dg.Definitions:
     """Put a gate before every step of these definitions, however a run is started, and return them.
 
-    It changes the ops in place. Steps that no policy covers run as before. Call it last, on all definitions.
-
     Args:
-        definitions: every asset, check, job, schedule and sensor of the code location.
-        home: the home of this organization's node; otherwise COMITY_HOME, the variables of a worker, or a local node.
-        socket: the node's socket, if its home cannot be read; then `token` is its bridge token.
-        purpose: what runs are for that name no purpose, nor do their assets (`comity/purpose`); otherwise the node's.
-        credential: id of the code location's automation credential, or a preview: `preview/pr-12`; else the node's.
-        requester: who asks, if not the node's automation credential: signs a launch ticket per run.
-        ticket: a file with a launch ticket signed before, instead of a requester; otherwise COMITY_TICKET.
-        location: name of the code location, if not Dagster's own; `revision` names its commit.
-        code_root: folder whose Python files are measured; otherwise the topmost package around the calling file.
-        wait_max_s: how long a step waits for a decision before it fails as deferred, at most an hour.
-        data: where functions store data that they do not return, by asset pattern. docs/dagster-reference.md has more.
-        unbound_reads: `declared`: a governed step may depend on assets that it does not load, `refuse`: only if their
-            data can be verified, `allow`: nothing is verified that other IO managers than Comity's load.
-        unbound_writes: whether a governed step may make data that nobody can hash. `recorded`: if the record says so.
-        preview_writes: `allow`: previews have stores of their own, so they may write with any IO manager.
+        definitions: all definitions of the code location. Their ops are changed in place, so call this function last.
+        home: the node directory; otherwise `COMITY_HOME`, the variables of a worker, or a local node.
+        socket: the node's socket, if you cannot read the node directory. Give `token` with it.
+        token: the content of `tokens/bridge` in the node directory.
+        purpose: the purpose of steps whose assets and run name none (`comity/purpose`); otherwise the node's.
+        credential: the id of an automation credential that the node's key holds, or a preview; otherwise the node's.
+        requester: signs a launch ticket for each run, so that runs act for a person or an agent.
+        ticket: a file with a signed launch ticket, instead of a requester; otherwise `COMITY_TICKET`.
+        location: the name of the code location in the records; otherwise Dagster's own.
+        revision: the commit of the code, for the records.
+        code_root: the folder whose Python files are measured; otherwise the topmost package around the calling file.
+        wait_max_s: how long a step waits for its decision, and its results for a node that is down; at most an hour.
+        data: locations as in the metadata `comity/data`, by asset pattern: `{"raw/*": "lake/{partition}.parquet"}`.
+        unbound_reads: whether a step may use data that nobody can verify. `"declared"`: only if it does not load them.
+            `"refuse"`: never. `"allow"`: always, and data that your own IO managers load are not verified either.
+        unbound_writes: whether a step may write data without a content hash. `"recorded"`: if a record can say so.
+            `"refuse"`: never. `"allow"`: even without a record.
+        preview_writes: `"allow"` lets previews write with your own IO managers. Use it only with separate stores.
 
     Raises:
         ConfigError: an option is wrong, code or environment cannot be measured, or an op cannot be governed.
@@ -98,25 +99,23 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
     place = _node(home, socket, code)
     definitions = _kept_apart(definitions, place)
     credential, requester = who_asks(credential, requester, ticket, place)
-    gate = Gate(
-        GateOptions(
-            code=code,
-            home=place,
-            socket=Path(socket) if socket is not None else None,
-            token=token,
-            purpose=purposes_of(definitions, purpose),
-            credential=credential,
-            requester=requester,
-            location=location,
-            revision=revision,
-            wait_max_s=wait_max_s,
-            unbound=Unbound(unbound_reads, unbound_writes, preview_writes),
-            data=dict(data or {}),
-            stores=stores_of(definitions),
-            unseen=frozenset(unseen_assets(definitions, data or {})),
-        )
+    options = GateOptions(
+        code=code,
+        home=place,
+        socket=Path(socket) if socket is not None else None,
+        token=token,
+        purpose=purposes_of(definitions, purpose),
+        credential=credential,
+        requester=requester,
+        location=location,
+        revision=revision,
+        wait_max_s=wait_max_s,
+        unbound=Unbound(unbound_reads, unbound_writes, preview_writes),
+        data=dict(data or {}),
+        stores=stores_of(definitions),
+        unseen=frozenset(unseen_assets(definitions, data or {})),
     )
-    _place(definitions, gate)
+    _place(definitions, Gate(options))
     return definitions
 
 

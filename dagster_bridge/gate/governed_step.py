@@ -33,24 +33,31 @@ from comity.steps.project_stores.kept_content import DATA, DataPlace, KeptInput,
 from comity.steps.storage.port import Slot
 
 CONTENT: Final = "comity/content"
+"""On a materialization: `bound` if the record has a content hash, and otherwise `not bound`."""
 BOUND: Final = "bound"
 NOT_BOUND: Final = "not bound"
 """The record of this output names no content, because its IO manager does not bind content to lineage."""
 
 PERMIT: Final = "comity/permit"
+"""On a materialization: the id of the permit."""
 INPUTS: Final = "comity/inputs"
+"""On a materialization: the record of each verified input."""
 REALM: Final = "comity/realm"
-"""The preview that made the version. Versions of production do not have this key."""
+"""On a materialization: the preview that wrote the version. Versions of production do not have this key."""
 WAY: Final = "comity/way"
-"""The way in which the step worked, if it is not `staged`."""
+"""On a materialization: the execution mode, if it is not `staged`."""
 WAYS: Final = "comity/ways"
-"""The ways that the node considered, the least harmful first, each with its expected outcome."""
+"""On a materialization: the execution modes that the node considered, least harmful first, with their outcomes."""
 WAY_REASON: Final = "comity/way_reason"
-"""Why this way was chosen, in a sentence."""
+"""On a materialization: the reason for the execution mode, in a sentence."""
 PLACE: Final = "comity/place"
-"""A digest of the place of the version, if one of Dagster's own IO managers keeps it."""
+"""On a materialization: a digest of the version's location, if one of Dagster's own IO managers keeps it."""
 INPUTS_NOT_BOUND: Final = "comity/inputs_not_bound"
+"""On a materialization: the inputs that nobody verified."""
 METADATA_WITHHELD: Final = "comity/metadata_withheld"
+"""On a materialization: the number of your function's metadata entries that were withheld."""
+OBLIGATIONS: Final = "comity/obligations"
+"""On a materialization: the obligations of the permit, such as pseudonyms and row filters."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -242,7 +249,7 @@ class GovernedStep(Course):
                 ]
             )
         if output.obligations:
-            metadata["comity/obligations"] = dg.MetadataValue.json(term_values(output.obligations))
+            metadata[OBLIGATIONS] = dg.MetadataValue.json(term_values(output.obligations))
         if self.metadata_withheld:
             metadata[METADATA_WITHHELD] = dg.MetadataValue.int(self.metadata_withheld)
         read = self._made_from.get(output.asset.partition("/")[2])

@@ -16,12 +16,17 @@ from comity.steps.course.left_out import left_out
 from comity.steps.course.versions import NewVersion
 
 RECORD: Final = "comity/record"
+"""On a materialization: the id of its signed record. If the step wrote several partitions, the ids by partition."""
 COLUMNS_WITHHELD: Final = "comity/columns_withheld"
+"""On a materialization: the columns that were dropped."""
 ROWS_WITHHELD: Final = "comity/rows_withheld"
+"""On a materialization: the number of rows that were filtered out. `comity withheld` lists them."""
 WILDCARD: Final = "comity/published_by_wildcard"
+"""On a materialization: the wildcard in `publish` by which the asset was copied for partners."""
 DATA_CLASSES: Final = "comity/published_data_classes"
+"""On a materialization: the data classes of an asset that a wildcard has published."""
 NOT_COPIED: Final = "comity/not_copied"
-"""Metadata of a materialization: why partners get no copy of it."""
+"""On a materialization: the reasons for which some or all partners get no copy."""
 
 
 def say_left_out(log: dg.DagsterLogManager, name: str, written: Sequence[NewVersion]) -> None:

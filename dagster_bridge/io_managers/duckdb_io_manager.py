@@ -18,14 +18,26 @@ from comity.steps.storage.duckdb.store import DuckDB
 class GovernedDuckDBIOManager(GovernedIOManager):
     """Keeps tables in one DuckDB database file. Each asset is a view under its own name that shows the current version.
 
-    Partners exchange files. So `GovernedFilesIOManager` reads partners' assets and publishes own ones. An asset that no
-    policy covers is kept in the same way, but has no records.
+    The asset `reports/daily` is the view `daily` in the schema `reports`. The view joins up to 1,000 partitions of
+    equal types, with their keys in `comity_partition`. Nobody verifies what you read from it. Do not change
+    `comity.versions` or the tables in `comity_versions`, which hold the records and the rows.
+
+    - DuckDB lets one process write at a time, and no other read meanwhile. Raise `busy_max_s` for large tables.
+    - DuckDB 1 cannot open a file that DuckDB 2 has created. An existing file keeps its version.
+    - Names of assets or columns that differ only in letter case are errors.
+    - The file cannot have the name of a schema: `study.duckdb` cannot keep `study/daily`, and `comity.duckdb` is never
+      allowed.
+    - The partitions of a run are written in groups of at most 100, or about 64 MB. If one is refused, earlier groups
+      stay written.
+
+    Partners exchange files, so use `GovernedFilesIOManager` for their assets and for those that you publish. An asset
+    that no policy covers is kept in the same way, but has no records. `partition_expr` works as with files.
     """
 
-    database: str = Field(description="The database file, in a folder of the organization's own.")
+    database: str = Field(description="The database file, on this machine or mounted there.")
     busy_max_s: float = Field(
         default=BUSY_MAX_S,
-        description="Seconds for which the database is waited for while another process has it open.",
+        description="The seconds to wait for the database while another process has it open.",
         gt=0,
         le=BUSY_MOST_S,
     )

@@ -24,35 +24,49 @@ log = logging.getLogger("comity.dagster_bridge")
 
 
 class GovernedFilesIOManager(GovernedIOManager):
-    """Keeps tables as Parquet or CSV files in the organization's own directory, and exchanges them in a shared one.
+    """Keeps tables as Parquet or CSV files in your own folder, and exchanges copies with partners.
 
-    A partner's asset is an external asset whose metadata names it, as `partner_assets()` makes them. It is read from
-    the exchange. An asset that no policy covers is kept as a plain file.
+        BASE/ASSET[/partition=KEY].parquet              your own tables
+        EXCHANGE/MEMBER/ASSET[/partition=KEY].parquet   copies for and from partners, in a folder
+        FILE.comity                                     the records that vouch for a file
+        .next/, .versions/, .apart/                     staged, earlier and separate versions
+        .intermediate/                                  whole values between the ops of a graph
+
+    A partner's asset is an external asset whose metadata name it, as `partner_assets()` returns them. It is read from
+    the exchange. An asset that no policy covers is kept as a plain file. Copies in an exchange folder are readable by
+    every user of the machine. If you change a file's permissions, later versions keep them.
+
+    The metadata `partition_expr` of an asset is a column, or a dict with a column for each dimension. If DuckDB is
+    installed, it can also be an SQL expression, which splits tables and is not checked later. A time without a zone is
+    a local time of the partitions.
     """
 
-    base: str = Field(description="The organization's own directory for files of assets.")
+    base: str = Field(
+        description="Your own folder for the files, on this machine or mounted there. It cannot be a bucket."
+    )
     exchange: Any = Field(
         default="",
-        description="The location that is shared with partners: a directory, or an address such as s3://bucket/study."
-        " Or a dict with the location of each partner, by member.",
+        description="The location that is shared with partners: a folder, an address such as `s3://bucket/study`,"
+        " or a dict with the location of each member.",
     )
     read_from: Any = Field(
-        default="",
-        description="The location from which partners' copies are read, if it is not `exchange`. It has the same form.",
+        default="", description="The location from which partners' copies are read, if it is not `exchange`."
     )
     exchange_options: Any = Field(
         default=None,
         repr=False,
-        description="Options of fsspec for addresses. Under an address, options for that one alone.",
+        description="Options of fsspec for addresses. Options under an address apply to that address alone:"
+        ' `{"s3://of-south/study": {"profile": "south"}}`.',
     )
     publish: list[str] = Field(
         default=[],
-        description="Assets that are copied to the exchange, by path; * is one part, a last ** the rest.",
+        description="The assets that are copied to the exchange, by path. `*` is one part, and a last `**` the rest."
+        " A wildcard also copies assets that you add later, so the run and `comity node doctor` warn of it.",
     )
-    format: str = Field(default="parquet", description="How own assets are written: parquet or csv.")
+    format: str = Field(default="parquet", description="The format of your own tables: `parquet` or `csv`.")
     partner_bytes_max: int = Field(
         default=PARTNER_BYTES_MAX,
-        description="Bytes that one partition of a partner's table may take in memory.",
+        description="The bytes that one partition of a partner's table may take in memory, or as a fetched file.",
         gt=0,
     )
 

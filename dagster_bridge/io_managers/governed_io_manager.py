@@ -119,16 +119,20 @@ class GovernedIOManager(dg.ConfigurableIOManager):
     """Keeps tables in a store of versions. A subclass says which store."""
 
     home: str = Field(
-        default="", description=f"The node directory, if not {HOME_VARIABLE}; for reads outside of runs."
+        default="",
+        description=f"The node directory for reads outside of runs, if it is not `{HOME_VARIABLE}`.",
     )
     versions: int = Field(
         default=VERSIONS_KEPT,
-        description="Versions before the newest that are kept of each governed asset, for a rollback.",
+        description="The number of earlier versions that are kept of each governed asset, for rollbacks.",
         ge=0,
         le=VERSIONS_MAX,
     )
     group_readable: bool = Field(
-        default=False, description="Whether the group of the folder can read the tables. Others never can."
+        default=False,
+        description="Whether the folder's group can read the tables (modes 0640 and 0750, instead of 0600 and 0700)."
+        " Set the group with `chgrp` and `chmod g+s`. Existing files and folders keep their mode. Previews and the"
+        " values between ops stay private.",
     )
 
     _written_kind: ClassVar[type]

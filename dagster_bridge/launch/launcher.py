@@ -120,15 +120,23 @@ class GovernedRunLauncher(RunLauncher[Any], ConfigurableClass):
 
     In `dagster.yaml`:
 
-        run_launcher: {module: comity.dagster_bridge, class: GovernedRunLauncher}
         run_coordinator: {module: comity.dagster_bridge, class: GovernedRunCoordinator}
+        run_launcher:
+          module: comity.dagster_bridge
+          class: GovernedRunLauncher
+          config:
+            inner: {module: dagster_k8s, class: K8sRunLauncher, config: {...}}
+
+    Executors such as `k8s_job_executor` find the settings of the inner launcher. Without `GovernedRunCoordinator`, a
+    run that would be held fails instead, and says what it needs. If a process ends during a launch, the run returns to
+    the queue after a minute.
 
     Args:
-        inner: the launcher for permitted runs.
-        home: the home of this organization's node; otherwise the node that the environment names.
-        hold_max_s: how long a run may be held before it is ended.
-        start_max_s: how long a run may take to begin after it was handed to the inner launcher. After that time it is
-            ended as failed. This applies if the inner launcher cannot report the run's state or does not find the run.
+        inner: the launcher for permitted runs; otherwise Dagster's `DefaultRunLauncher`.
+        home: the node directory; otherwise the node that the environment names.
+        hold_max_s: the seconds for which a run may be held before it is ended; otherwise a week.
+        start_max_s: the seconds in which a run must begin after the inner launcher got it; otherwise ten minutes. The
+            run then fails, if the inner launcher cannot report its state or does not find it.
     """
 
     def __init__(

@@ -19,22 +19,26 @@ from comity.node.client import ExplainAnswer, StepAnswer
 from comity.steps.course.asking import UNDECIDED
 
 HOLD_TAG: Final = "comity/hold"
+"""Tag of a run: `held` while it waits for a decision, and `released` afterwards."""
 HELD: Final = "held"
 RELEASED: Final = "released"
 """Dagster can overwrite a tag, but cannot remove it. So a run that no longer waits is tagged as released."""
 HELD_SINCE_TAG: Final = "comity/held_since"
+"""Tag of a held run: the time of its first hold, in UTC."""
 ASKED_AT_TAG: Final = "comity/asked_at"
+"""Tag of a run, for Comity's own use: the last time at which the node was asked for it."""
 PERMITTED: Final = "permitted"
 NO_NEEDS: Final = "nothing any more"
 NOT_HELD: Final = "not held any more"
 REASON_TAG: Final = "comity/reason"
+"""Tag of a run: the codes of the causes for which it is held, restricted or refused."""
 LAUNCH_TAG: Final = "comity/launch"
-"""How far the launch of a run is. If the launching process ends in the middle, this tag says how to go on."""
+"""Tag of a run, for Comity's own use: the progress of its launch, so that an interrupted launch can go on."""
 NARROWED_TAG: Final = "comity/narrowed_to"
-"""The runs that replace this run."""
+"""Tag of a partly refused run: the first 24 runs that replace it."""
 
 EQUAL_RUN_TAG: Final = "comity/equal_run"
-"""The run that asks for the same and goes first."""
+"""Tag of a run: the other run that asks for the same and goes first."""
 
 _Row: TypeAlias = tuple[str, ...]
 CLOCKS_DIFFER_S: Final = 60

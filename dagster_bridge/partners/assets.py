@@ -69,13 +69,18 @@ def partner_assets(
 
     A developer's local node has no partners. The list is empty then, and `govern` adds stand-ins that read samples.
 
+    While the node is down, the function returns the assets of its last answer. Data are verified when they are read.
+    The node lists at most 2,000 versions of each partner, also for `partner_sensor`. The `comity/` metadata of each
+    asset describe its newest version. To declare one asset without this function, write
+    `dg.AssetSpec("clinic_export", metadata={"comity/asset": "clinic.example/partner_export"})`.
+
     Args:
-        home: the home of this organization's node; otherwise the node that the environment names.
+        home: the node directory; otherwise the node that the environment names.
         exchange: the location that is shared with partners, or a dict of locations by member, as the IO manager has
             it. Without it, all assets are listed whose lineage the node holds, published or not, and their columns are
             not shown.
         exchange_options: options of fsspec, as the IO manager has them.
-        client: a client of the node, instead of its home.
+        client: a client of the node, instead of `home`.
         io_manager_key: the IO manager that reads them; it must verify (GovernedFilesIOManager).
         group_name: the asset group that they appear in.
 

@@ -27,7 +27,7 @@ keeps the requests with the cursor in a column that has 65,535 bytes in MySQL.""
 PARTITIONS_MAX: Final = 10_000
 """Most partitions that are watched: as many as an intent can make. If there are more, the first by name are watched."""
 VERSIONS_TAG: Final = "comity/partner_versions"
-"""The versions that caused the run. The tag proves nothing: a run verifies its inputs when it reads them."""
+"""Tag of a run of `partner_sensor`: the versions that caused it. It proves nothing: the run verifies its inputs."""
 _NAMED_MAX: Final = 8
 _MET_DIGITS: Final = 8
 """Digits of a digest in the cursor, which has one for each partition."""
@@ -52,22 +52,21 @@ def partner_sensor(  # noqa: PLR0913  # the options of Dagster's own sensors, an
 ) -> dg.SensorDefinition:
     """A sensor that requests a run when every watched asset exists, and again when one has a new version.
 
-    The sensor looks at the records that the organization's own node has verified, not at files. If a version was taken
+    The sensor looks at the records that the organization's own node has verified, not at files. If a version was rolled
     back, the version before it counts. If the assets have partitions, each partition gets its own run under its own
     key. A watched asset without partitions counts for all partitions. No run is requested twice, because the run key is
     made from the new versions and the versions before.
 
     Args:
         name: the sensor's name in Dagster.
-        watch: asset ids of partners, e.g. `clinic-north.example/released`; at least one.
-        target: what it makes, as for `dagster.SensorDefinition`: a job, assets, or a selection.
+        watch: asset ids of partners, such as `clinic.example/partner_export`; at least one.
+        target: the work of its runs, as for `dagster.SensorDefinition`: a job, assets, or a selection.
         job: the job that it runs, in place of `target`.
-        home: the home of this organization's node; otherwise the node that the environment names when the sensor
-            looks.
+        home: the node directory; otherwise the node that the environment names when the sensor looks.
         exchange: the location shared with partners, or a dict of locations by member. If it is given, only assets that
             are published there count.
         exchange_options: options of fsspec, as the IO manager has them.
-        client: a client of the node, instead of its home.
+        client: a client of the node, instead of `home`.
 
     Raises:
         ConfigError: `watch` is empty or names something that is not a partner's asset, or `exchange` is no location.

@@ -153,7 +153,7 @@ _T = TypeVar("_T")
 class Webserver:
     """Dagster's webserver by its address, such as `http://127.0.0.1:3000`. `headers` are part of every request.
 
-    It is reached through the proxy that the environment names, as `outgoing_http` says.
+    It is reached through the proxy that the environment names, such as by `HTTPS_PROXY`.
 
     Raises:
         ConfigError: this is not the address of a webserver, or a header is invalid.

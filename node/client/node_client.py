@@ -170,7 +170,7 @@ class NodeClient:
 
     @classmethod
     def of_home(cls, home: Path | str, role: Role = "bridge", timeout_s: float = TIMEOUT_S) -> NodeClient:
-        """A client of the node with this home directory.
+        """A client of the node whose directory is `home`.
 
         Raises:
             ConfigError: the home has no readable token for the role.
@@ -327,9 +327,11 @@ class NodeClient:
     # Reader
 
     def status(self) -> NodeStatus:
+        """The state of the node, as `comity node status` shows it."""
         return self._json("/v1/status")
 
     def coalition(self) -> Coalition:
+        """The coalition, as `comity coalition show` shows it."""
         return self._json("/v1/coalition")
 
     def listed(self, name: ListName, chosen: Selection) -> Listed:
@@ -340,6 +342,7 @@ class NodeClient:
         return Listed(_decoded_json(answer), headers.get(NEXT, ""), int(headers.get(LEFT_OUT, "0")))
 
     def credentials(self) -> list[CredentialEntry]:
+        """The first page of the credentials."""
         return self._json("/v1/credentials")
 
     def revocations(self) -> list[RevocationEntry]:
@@ -347,15 +350,19 @@ class NodeClient:
         return self._json("/v1/revocations")
 
     def intents(self) -> list[IntentSummary]:
+        """The first page of the intents."""
         return self._json("/v1/intents")
 
     def intent(self, intent: str) -> IntentDetails:
+        """One intent, by its id."""
         return self._json(f"/v1/intents/{_quoted(intent)}")
 
     def decisions(self) -> list[DecisionSummary]:
+        """The first page of the decisions."""
         return self._json("/v1/decisions")
 
     def decision(self, decision: str) -> DecisionDetails:
+        """One decision, by its id."""
         return self._json(f"/v1/decisions/{_quoted(decision)}")
 
     def workings(self, named: str) -> DecisionWorkings:
@@ -363,6 +370,7 @@ class NodeClient:
         return self._json(f"/v1/workings/{_quoted(named)}")
 
     def waiting(self) -> list[WaitingIntent]:
+        """The first page of the intents that wait for something."""
         return self._json("/v1/waiting")
 
     def lineage(
@@ -413,9 +421,11 @@ class NodeClient:
         return self._post("/v1/policy-trials/decisions", form, DecisionTrialAnswer)
 
     def owner_policies(self) -> list[OwnerPolicyEntry]:
+        """The owner policies that the node holds."""
         return self._json("/v1/owner-policies")
 
     def transitions(self) -> list[TransitionEntry]:
+        """The first page of the transitions."""
         return self._json("/v1/transitions")
 
     def releases(self) -> list[ReleaseEntry]:
@@ -431,6 +441,7 @@ class NodeClient:
         return self._json(f"/v1/ids/{_quoted(beginning)}")
 
     def record(self, record: str) -> RecordDetails:
+        """One record, by its id."""
         return self._json(f"/v1/records/{_quoted(record)}")
 
     def page_link(self) -> PageLink:

@@ -11,7 +11,8 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 TICKET_TAG: Final = "comity/ticket"
-"""The tag in which the bridge looks for a ticket. The tag itself proves nothing; the signed ticket does."""
+"""Tag of a run: a signed launch ticket, in base64 on one line. Cut a longer one into pieces of 2,000 characters, for
+`comity/ticket`, `comity/ticket_2` and so on. Only the signature proves anything."""
 PART_CHARACTERS: Final = 2_000
 """Length of each tag but the last. It leaves room for the key, and for other databases."""
 

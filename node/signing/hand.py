@@ -67,7 +67,7 @@ def passphrase_from(file: Path | None) -> Passphrase:
 
 @dataclass(frozen=True, slots=True)
 class Hand:
-    """The home that a command works with.
+    """The node directory with which a command or a program signs.
 
     Attributes:
         asks: the id of the coalition that requests to the node name, in hex. If it is empty, the node chooses.
@@ -82,7 +82,11 @@ class Hand:
 
     @classmethod
     def of(cls, home: Path | None, passphrase_file: Path | None = None, coalition: str = "") -> Hand:
-        """Raises: Refused: the home has no such coalition."""
+        """Open a node directory. With None, it is the directory that the commands would use, as by `COMITY_HOME`.
+
+        Raises:
+            Refused: the node directory has no such coalition.
+        """
         is_named = home is not None or HOME_VARIABLE in os.environ
         place, asks = find_home(home, os.environ), ""
         if coalition or place.has_several:

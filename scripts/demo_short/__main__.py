@@ -38,7 +38,7 @@ NEXT: Final = """\
 scripts/demo --keep DIR     leaves both projects, their nodes' homes and the proof in DIR
 scripts/demo-audit DIR      verifies that proof and the report again, without a node
 scripts/demo --all          tells the whole story: four organizations, faults, an agent, a new rule
-docs/dagster.md             governs a Dagster project of your own, in ten minutes"""
+docs/quickstart.md          governs a Dagster project of your own, in ten minutes"""
 
 
 class DemoError(ComityError):

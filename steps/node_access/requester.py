@@ -28,7 +28,7 @@ TICKET_BYTES_MAX: Final = BODY_BYTES_MAX
 
 @dataclass(frozen=True, slots=True)
 class TicketFacts:
-    """The content of a launch ticket for a run. `assets` are ids, own ones without the member."""
+    """The content of a launch ticket for a run. `assets` are ids; your own assets lack the member's domain."""
 
     run: str
     job: str
@@ -39,7 +39,7 @@ class TicketFacts:
 
 @dataclass(frozen=True, slots=True)
 class Requester:
-    """A person or agent that asks under an own credential.
+    """A person or agent that asks under their own credential.
 
     `credential` is the credential's id. `sign_ticket` returns the bytes of a signed `launch_ticket` record. It is
     called once for each purpose of a run, in each process.

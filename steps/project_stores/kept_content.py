@@ -24,7 +24,9 @@ if TYPE_CHECKING:
     from comity.steps.permits.restriction import Restricted
 
 DATA: Final = "comity/data"
-"""Metadata of an asset whose function stores the data itself: a path, or a function that returns data or a digest."""
+"""You set it as metadata of an asset whose function stores its own data: a file, a folder or a function. A path may
+contain `{partition}`, and starts in the run's working directory if it is relative. A function gets the partition, if
+there is one, and returns a `Path`, the data, or a value that changes with them, such as an ETag."""
 FILE: Final = "application/octet-stream"
 PICKLE: Final = "application/vnd.python.pickle"
 FOLDER: Final = "application/vnd.comity.folder.v1"

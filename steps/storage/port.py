@@ -143,7 +143,8 @@ class WrittenFile(CsvSettings):
 
     The file is copied into staging and checked against the permit. A table with more than the permit allows is
     discarded, unless the permit replaces values or has a condition: then Comity restricts it. If the permit withholds
-    something, a Parquet file is written anew, because its metadata may hold withheld values.
+    something, a Parquet file is written anew, because its metadata may hold withheld values. If the permit
+    withholds the column that tells groups apart, nobody can check their sizes: return the table instead.
     """
 
     path: Path | str

@@ -15,6 +15,7 @@ from surface import (
     api_document,
     breaks,
     command_surface,
+    documented,
     json_surface,
     python_surface,
     read,
@@ -37,6 +38,16 @@ async def test_what_programs_call_is_still_there_and_asks_for_nothing_new() -> N
         assert "comity.dagster_bridge.govern" in names
         problems = breaks(old, now | python_surface(names))
         assert not problems, "\n".join([f"programs written against {release.parent.name}:", *problems])
+
+
+def test_the_manual_shows_the_python_names_that_the_next_release_has_to_keep() -> None:
+    pages = [page for page in (ROOT / "docs").rglob("*.md") if "adr" not in page.parts]
+    shown = documented("\n".join(page.read_text(encoding="utf-8") for page in pages))
+    assert {"comity.step", "comity.Asset", "comity.Step().write", "comity.Version().record"} < shown
+    assert documented("the table `comity.versions`") == set()
+    released = read((ROOT / "tests/released/19b90f8f/surface.txt").read_text(encoding="utf-8"))
+    # Members are left out: any attribute in the code of any page counts as one.
+    assert {name for name in released if name.startswith("comity.") and "()" not in name} - shown == set()
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda each: each.parent.name)

@@ -257,7 +257,8 @@ def documented(pages: str) -> set[str]:
     """The Python names of pages, and what is asked of them: `comity.node.client.NodeClient().status`.
 
     A module of which pages import something offers its `__all__`, too. Of a class that is only named, and of the
-    answers of its methods, everything may be asked; otherwise what the code on the pages asks.
+    answers of its methods, everything may be asked; otherwise what the code on the pages asks. Names such as
+    `comity.step` need no import.
     """
     code = "\n".join(re.findall(r"```python\n(.*?)```", pages, re.DOTALL))
     imported = {
@@ -267,7 +268,7 @@ def documented(pages: str) -> set[str]:
     }
     named = set(re.findall(r"`(comity(?:\.[a-z_]+)+\.[A-Z]\w+)`", pages))
     used = set(re.findall(r"\.([a-z]\w*)", code))
-    paths = set[str]()
+    paths = _of_package(pages, used)
     for name in imported | _offered(imported):
         paths |= {name, *(f"{name}().{each}" for each in _members(_given(_found(name))) & used)}
     for name in named | _offered(named):
@@ -277,6 +278,17 @@ def documented(pages: str) -> set[str]:
         paths |= {f"{name}().{each}" for each in _members(value)} if answer or name in named else set()
         paths |= set() if answer else {name}
     return paths
+
+
+def _of_package(pages: str, used: set[str]) -> set[str]:
+    """The names of `comity.__all__` if pages show one of them, with the members that pages use or name."""
+    offered = _offered({"comity.step"})
+    if offered.isdisjoint(re.findall(r"\bcomity\.\w+", pages)):
+        return set()
+    shown = used | set(re.findall(r"`(?:\w+\.)?(\w+)`", pages))
+    members = {f"{name}().{each}" for name in offered for each in _members(_found(name)) & shown}
+    # Programs get these two, and never call them.
+    return offered - {"comity.Step", "comity.Version"} | members
 
 
 def _offered(names: set[str]) -> set[str]:

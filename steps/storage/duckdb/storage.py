@@ -70,7 +70,7 @@ class WrittenTable:
 
     The table is copied into staging and checked against the permit. Nothing is removed from it: a table with more than
     the permit allows is discarded. The function has to close its database before it returns, because the database is
-    opened for reading.
+    opened for reading. Cast columns of the types UHUGEINT, TIMETZ and BIT first.
     """
 
     path: Path | str

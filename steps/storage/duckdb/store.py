@@ -23,7 +23,7 @@ class DuckDB(Store):
 
     Attributes:
         database: the database file, in a folder of the organization's own.
-        versions: how many versions before the newest are kept of each governed asset, to be put back.
+        versions: the number of earlier versions that are kept of each governed asset, for rollbacks.
         group_readable: whether the group of the folder can read the tables. Others never can.
         busy_max_s: how long to wait for the database while another process has it open.
 

@@ -69,7 +69,7 @@ class Files(Store):
     Attributes:
         base: the organization's own folder for the files.
         format: how own assets are written: `parquet` or `csv`.
-        versions: how many versions before the newest are kept of each governed asset, to be put back.
+        versions: the number of earlier versions that are kept of each governed asset, for rollbacks.
         group_readable: whether the group of the folder can read the tables. Others never can.
         exchange: the location that is shared with partners: a folder, an address such as `s3://bucket/study`, or a
             dict with the location of each partner.

@@ -24,6 +24,7 @@ from comity.steps.storage.port import FileError, Slot
 from comity.steps.tables.digest import TABLE_MEDIA_TYPE, table_digest
 from dagster_runs import failure, materialize, materialized
 from duckdb_tables import EVERY_TYPE, RELEASED, Own, consumed, frame, returning, writing
+from example_project import definitions
 from fake_node import FakeNode, execute, fake_home, restricted, ungoverned
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
@@ -289,19 +290,17 @@ def test_nothing_of_a_value_is_in_an_error_of_the_database(own: Own, tmp_path: P
 
 
 def test_what_the_page_shows_runs(node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    page = (Path(__file__).parents[3] / "docs/tables.md").read_text(encoding="utf-8")
-    section = page.partition("\n## DuckDB\n")[2]
-    code = section.partition("```python\n")[2].partition("```")[0]
+    page = (Path(__file__).parents[3] / "docs/stores.md").read_text(encoding="utf-8")
+    section = page.partition("\n## Comity's IO managers\n")[2]
+    code = definitions(governed=False) + section.partition("```python\n")[2].partition("```")[0]
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COMITY_HOME", str(node.home))
     (tmp_path / "definitions.py").write_text(code, encoding="utf-8")
     namespace = runpy.run_path(str(tmp_path / "definitions.py"))
-    assets = [namespace["patients"], namespace["by_institution"]]
+    assets = [namespace["patients"], namespace["partner_export"]]
     assert dg.materialize(assets, resources=namespace["resources"]).success
-    with duckdb.connect("study.duckdb", read_only=True) as connection:
-        assert connection.execute("SELECT inst, size FROM by_institution ORDER BY ALL").fetchall() == [
-            (1, 2),
-            (2, 1),
-        ]
+    with duckdb.connect("clinic.duckdb", read_only=True) as connection:
+        rows = connection.execute("SELECT ward, days FROM partner_export ORDER BY ALL").fetchall()
+        assert rows == [("north", 306), ("north", 455), ("south", 12)]
         names = connection.execute("SELECT DISTINCT asset FROM comity.versions ORDER BY ALL").fetchall()
-    assert names == [("by_institution",), ("patients",)]
+    assert names == [("partner_export",), ("patients",)]

@@ -223,12 +223,11 @@ def test_the_program_on_the_page_launches_with_a_ticket_of_its_own(
         "runOrError": {"status": "QUEUED", "tags": []},
     }
     with short_folder() as place, webserver(data(said)) as (web, asked):
-        create_key(place / "agent.pem")
-        wish = Wish(
-            "agent/a1", "agent", ("agent",), assets=("released",), public=companion(place / "agent.pem")
-        )
+        key = place / "op.pem"
+        create_key(key)
+        wish = Wish("agent/a1", "agent", ("agent",), assets=("partner_export",), public=companion(key))
         signed = issued(hand_of(found(place, (NORTH,))[NORTH]), wish)[0].encoded()
-        (place / "agent.credential").write_bytes(signed)
+        (place / "me.credential").write_bytes(signed)
         monkeypatch.chdir(place)
         exec(program.replace("http://127.0.0.1:3000", web.url), {})  # noqa: S102  the page's own
     assert capsys.readouterr().out == "r-1 QUEUED\n"

@@ -1,0 +1,34 @@
+"""`docs/dagster.md` and `docs/stores.md`: their code loads, after that of the example project."""
+
+from __future__ import annotations
+
+import re
+import runpy
+from pathlib import Path
+
+import dagster as dg
+import pytest
+
+from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
+from example_project import definitions
+
+DOCS = Path(__file__).parents[2] / "docs"
+
+
+def test_the_assets_of_the_pages_run_in_the_example_project(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pages = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("dagster.md", "stores.md"))
+    blocks = re.findall(r"```python\n(.*?)```", pages, re.DOTALL)
+    all_assets = "defs = govern(dg.Definitions(assets=[patients, long_stays, letters, days], jobs=[billing]))"
+    # The DuckDB IO manager has its test beside the others of that store.
+    code = [definitions(governed=False), *(each for each in blocks if "DuckDB" not in each), all_assets]
+    (tmp_path / "definitions.py").write_text("\n".join(code).replace("defs = govern(defs)", ""))
+    (tmp_path / "lake").mkdir()
+    monkeypatch.chdir(tmp_path)
+    with ungoverned_tests():
+        names = runpy.run_path(str(tmp_path / "definitions.py"))
+        dg.Definitions.validate_loadable(names["defs"])
+        assert dg.materialize(names["defs"].assets).success
+    assert names["pytest_plugins"] == [ungoverned_tests.__module__]
+    assert (tmp_path / "lake/days.parquet").exists()

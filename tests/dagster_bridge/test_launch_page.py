@@ -1,0 +1,52 @@
+"""`docs/launch.md`: the launch gate of the example project, typed as it stands, by real programs."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from example_project import definitions
+from ports import free_ports
+from quick_terminal import QuickTerminal
+from transcripts import Written, steps_of
+
+PAGE = (Path(__file__).parents[2] / "docs" / "launch.md").read_text(encoding="utf-8")
+BEFORE = (
+    "export DAGSTER_HOME=$PWD/dagster COMITY_HOME=$PWD/node",
+    "mkdir dagster",
+    "comity init clinic.example --listen 127.0.0.1:0",
+    "comity node start",
+)
+
+
+@pytest.mark.slow
+def test_a_person_launches_a_run_through_the_gate(place: Path) -> None:
+    (port,) = free_ports(1)
+    (place / "definitions.py").write_text(definitions())
+    terminal = QuickTerminal(place)
+    typed = 0
+    try:
+        for command in BEFORE:
+            terminal.type(command)
+        # The program has its test in `test_orchestrator_http.py`.
+        for step in steps_of(PAGE.partition("## Launch from a program")[0]):
+            if isinstance(step, Written):
+                (place / step.name).write_text(step.text)
+                continue
+            step.require_shown(terminal.type(re.sub(r"\b3000\b", str(port), step.command)))
+            typed += 1
+        with (place / "comity/policy.cedar").open("a") as rules:
+            rules.write(PAGE.partition("```cedar\n")[2].partition("```")[0])
+        assert "0 errors" in terminal.type("comity policy lint comity/policy.toml")
+    finally:
+        for process in terminal.nodes:
+            if isinstance(process, subprocess.Popen):
+                # Dagster takes 20 seconds to end by itself.
+                os.killpg(process.pid, signal.SIGKILL)
+        terminal.close()
+    assert typed >= 5
