@@ -23,7 +23,7 @@ LOOKS = ("comity coalition proposals", "comity coalition show", "comity waiting"
 """The answers of these commands depend on the other nodes, so they may take a moment."""
 NEW_POLICY = """\
 you$ comity policy publish site/policy.toml --out next.toml
-Changes against epoch 0: + added, - removed, ~ changed
+Changes from epoch 0: + added, - removed, ~ changed
 """
 POLICY_BY_BALLOT = """\
 you$ comity coalition show
@@ -49,7 +49,7 @@ Epoch 7, proposed by registry.example (not_needed), was withdrawn.
 """
 CONSEQUENCES = """\
 After epoch 7, a coalition of 4 decides with 3 votes and tolerates 1 member that lies or is down.
-registry.example makes 1 asset that this node knows. Its versions stay valid, and bundles that hold them verify.
+registry.example writes 1 asset that this node knows. Its versions stay valid, and bundles that hold them verify.
 Its 1 credential in force ends, and nobody votes on its intents.
 """
 SUCCESSOR = """\

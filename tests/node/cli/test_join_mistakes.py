@@ -22,7 +22,7 @@ ROW = re.compile(r"^\| `([^`]+)` \| [^|]+ \|$", re.MULTILINE)
 TEMPLATE = ("--taxonomy", "site/taxonomy.toml", "--policy", "site/policy.toml")
 EXPLAIN_THEMSELVES = {
     "there is a node in this home already",
-    "is not the home of a node",
+    "is not a node directory",
     "is the address of",
     "is a member already",
     "there is nothing to merge",
