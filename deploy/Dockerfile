@@ -1,13 +1,13 @@
-# A node of Comity. Built from the root of the repository:
+# A Comity node. Build it from the root of the repository:
 #
 #     docker build -f deploy/Dockerfile -t comity-node .
 #
-# All that it writes is /var/lib/comity: everything else may be read-only. docs/operate.md says how it is run.
+# The node writes only to /var/lib/comity, so everything else may be read-only. docs/operate.md says how to run it.
 
 FROM python:3.13-slim-bookworm AS build
 COPY --from=ghcr.io/astral-sh/uv:0.9 /uv /usr/local/bin/uv
 WORKDIR /build
-# uv reads its override from pyproject.toml of the folder that it runs in: no compiler is needed.
+# uv reads its override from pyproject.toml in the current folder, so the build needs no compiler.
 COPY pyproject.toml README.md LICENSE ./
 COPY src src
 COPY protocol protocol
@@ -21,7 +21,7 @@ RUN uv venv --python /usr/local/bin/python3 /opt/comity \
 
 FROM python:3.13-slim-bookworm
 COPY --from=build /opt/comity /opt/comity
-# By number, so that an orchestrator sees that it is not root.
+# The user is a number, so that an orchestrator can see that it is not root.
 RUN mkdir -m 0700 /var/lib/comity && chown 10001:10001 /var/lib/comity
 ENV PATH=/opt/comity/bin:/usr/local/bin:/usr/bin:/bin \
     COMITY_HOME=/var/lib/comity/home \
@@ -32,7 +32,8 @@ USER 10001:10001
 WORKDIR /var/lib/comity
 VOLUME /var/lib/comity
 EXPOSE 4001/tcp
-# Docker knows 0 and 1 alone. It reads the reader's token from the home and asks over the socket there. Without a quorum a node is no less healthy.
+# Docker accepts only the statuses 0 and 1. The command asks the node over its socket, with the reader's token.
+# A node without a quorum is healthy, because a restart would not help.
 HEALTHCHECK --interval=30s --timeout=10s --start-period=90s --retries=3 \
     CMD comity node status --json >/dev/null || exit 1
 STOPSIGNAL SIGTERM

@@ -1,5 +1,6 @@
-# What wakes somebody: rules for Prometheus over the series of docs/metrics.md. The nodes are scraped as the job `comity`.
-# Each rule names the page that says what to do. severity: `page` wakes somebody, `ticket` waits for the morning.
+# Alert rules for Prometheus, on the metrics in docs/reference/metrics.md. Scrape the nodes as the job `comity`.
+# Each rule names the section of the manual that says what to do.
+# The severity `page` needs somebody at once. `ticket` can wait for the next working day.
 groups:
   - name: comity
     rules:
@@ -10,7 +11,7 @@ groups:
           severity: page
         annotations:
           summary: "The node at {{ $labels.instance }} does not answer."
-          runbook: docs/runbooks/node-down.md
+          runbook: docs/troubleshooting.md#node-is-down
 
       - alert: ComityNoQuorum
         expr: comity_quorum_reachable == 0
@@ -18,18 +19,18 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "The node at {{ $labels.instance }} reaches no quorum: nothing of it is decided."
-          runbook: docs/runbooks/no-quorum.md
+          summary: "The node at {{ $labels.instance }} cannot reach a quorum, so its steps are not decided."
+          runbook: docs/troubleshooting.md#no-quorum
 
-      # A day: an approval by people takes hours, and an intent expires after a week.
+      # The threshold is a day, because people take hours to approve, and an intent expires after a week.
       - alert: ComityIntentDeferredLong
         expr: comity_intent_oldest_waiting_seconds > 86400
         for: 5m
         labels:
           severity: ticket
         annotations:
-          summary: "An intent of {{ $labels.instance }} waits for {{ $value | humanizeDuration }}."
-          runbook: docs/runbooks/intent-deferred.md
+          summary: "An intent of {{ $labels.instance }} has waited for {{ $value | humanizeDuration }}."
+          runbook: docs/troubleshooting.md#step-is-deferred
 
       - alert: ComityMemberUnreachable
         expr: comity_member_reachable == 0
@@ -38,9 +39,9 @@ groups:
           severity: ticket
         annotations:
           summary: "{{ $labels.instance }} reaches no node of {{ $labels.member }}."
-          runbook: docs/runbooks/member-unreachable.md
+          runbook: docs/troubleshooting.md#member-is-unreachable
 
-      # A node goes through what each peer holds every few seconds. 0 is: not once since the start.
+      # A node reads each peer's records every few seconds. The value is 0 if it has not done so since its start.
       - alert: ComityMemberBehind
         expr: |
           (time() - comity_member_read_timestamp_seconds > 300)
@@ -49,10 +50,10 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "{{ $labels.instance }} is connected to {{ $labels.member }}, and could not go through its records for minutes."
-          runbook: docs/runbooks/member-behind.md
+          summary: "{{ $labels.instance }} is connected to {{ $labels.member }}, but has not finished reading its records for minutes."
+          runbook: docs/troubleshooting.md#member-is-behind
 
-      # A vote is given on an ask from 30 s before to 5 s after the voter's clock. A reading is up to one second old.
+      # A node votes on requests from 30 s before to 5 s after its own clock. A reading is up to one second old.
       - alert: ComityClockApart
         expr: |
           abs(comity_clock_timestamp_seconds - timestamp(comity_clock_timestamp_seconds)) > 3
@@ -61,28 +62,28 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: "The clock of {{ $labels.instance }} and that of others differ: asks are declined."
-          runbook: docs/runbooks/clock.md
+          summary: "The clock of {{ $labels.instance }} differs from other clocks, so requests for votes are declined."
+          runbook: docs/troubleshooting.md#clock-is-wrong
 
-      # It ends when a newer version is made.
+      # The alert ends when the asset is materialized again.
       - alert: ComityVersionWrong
         expr: comity_versions_wrong > 0
         for: 5m
         labels:
           severity: ticket
         annotations:
-          summary: "Newest versions of assets of {{ $labels.instance }} were found wrong; {{ $labels.state }}: {{ $value }}."
-          runbook: docs/runbooks/version-wrong.md
+          summary: "The newest versions of assets of {{ $labels.instance }} are invalidated or tainted; {{ $labels.state }}: {{ $value }}."
+          runbook: docs/troubleshooting.md#version-is-invalidated
 
-      # 0 is: none is held.
+      # The value is 0 if the node has no certificate.
       - alert: ComityCertificateEnds
         expr: (comity_certificate_expires_timestamp_seconds - time() < 14 * 86400) and (comity_certificate_expires_timestamp_seconds > 0)
         for: 5m
         labels:
           severity: ticket
         annotations:
-          summary: "The certificate of the node at {{ $labels.instance }} ends in {{ $value | humanizeDuration }}."
-          runbook: docs/runbooks/certificate-ends.md
+          summary: "The certificate of the node at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
+          runbook: docs/troubleshooting.md#certificate-expires
 
       - alert: ComityCredentialEnds
         expr: (comity_credential_expires_timestamp_seconds - time() < 14 * 86400) and (comity_credential_expires_timestamp_seconds > 0)
@@ -90,10 +91,10 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: "A credential of the kind {{ $labels.kind }} of the organization at {{ $labels.instance }} ends in {{ $value | humanizeDuration }}."
-          runbook: docs/runbooks/credential-ends.md
+          summary: "A credential of the kind {{ $labels.kind }} of the organization at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
+          runbook: docs/troubleshooting.md#credential-expires
 
-      # 0 of 0 is: the disk cannot be looked at.
+      # Both values are 0 if the node cannot measure the disk.
       - alert: ComityDiskFilling
         expr: |
           (comity_disk_free_bytes < 0.1 * comity_disk_bytes or comity_disk_free_bytes < 1e9)
@@ -103,4 +104,4 @@ groups:
           severity: page
         annotations:
           summary: "The disk of the store at {{ $labels.instance }} has {{ $value | humanize1024 }}B left."
-          runbook: docs/runbooks/disk-filling.md
+          runbook: docs/troubleshooting.md#disk-is-filling

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from http import HTTPStatus
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import msgspec
 import structlog
@@ -31,7 +31,7 @@ from comity.node.api import (
 )
 from comity.node.api.access import ApiAccess
 from comity.node.api.context import RequestContext, json_answer
-from comity.node.api.openapi import document
+from comity.node.api.openapi import CONVENTIONS, document
 from comity.node.api.operations import Operation
 from comity.node.api.worker_port import WorkersAccess
 from comity.node.client.problems import Problem, Refused
@@ -58,13 +58,17 @@ _OPERATIONS: Final = (
 log = structlog.get_logger("comity.node.api")
 
 
+def api_document() -> dict[str, Any]:
+    """The OpenAPI document of the local API."""
+    return document({"title": "Comity node", "version": __version__, "description": CONVENTIONS}, _OPERATIONS)
+
+
 def create_app(desk: RequestContext) -> ApiAccess:
     """The application of the local API, behind its access control."""
 
     async def described(request: Request) -> Response:
         del request
-        info = {"title": "Comity node", "version": __version__, "description": __doc__ or ""}
-        return json_answer(document(info, _OPERATIONS))
+        return json_answer(api_document())
 
     app = application([*_OPERATIONS, Operation("GET", "/openapi.json", described)])
     app.state.desk = desk

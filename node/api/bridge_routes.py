@@ -88,7 +88,7 @@ async def step(
 
 @routes.post("/reads", answer_named("ReadAnswer"))
 async def read(at: At, form: ReadForm) -> Response:
-    """Whether an input's bytes may be used."""
+    """Check whether an input's bytes may be used."""
     await at.admit(form)
     return json_answer(await api_steps.read(at.service, form))
 
@@ -128,7 +128,7 @@ async def failure(at: At, form: FailureForm) -> Response:
 
 @routes.post("/discards", answer_named("DiscardAnswer"))
 async def discard(at: At, form: DiscardForm) -> Response:
-    """Record a staged result that is not promoted."""
+    """Record a staged result that is not committed."""
     await at.admit(form)
     return await at.answer(actuations.discard, at.core, form, repeats=at.repeats_s is not None)
 
@@ -149,7 +149,7 @@ async def publication(at: At, form: PublishedForm) -> Response:
 
 @routes.post("/releases", answer_named("ReleaseAnswer"))
 async def release(at: At, form: ReleaseForm) -> Response:
-    """Whether a member may get a copy of a version."""
+    """Check whether a member may get a copy of a version."""
     await at.admit(form)
     return await at.answer(copies.releasable_to, at.core, id_of(form.actuation), form)
 

@@ -47,11 +47,11 @@ async def decisions(at: In, form: DecisionTrialForm) -> Response:
 
 @proposals.post("/proposals", answer_named("EpochProposal"))
 async def propose(at: In, form: ProposalForm) -> Response:
-    """Propose the next epoch, or hand in more signatures for it."""
+    """Propose the next configuration version (epoch), or submit more signatures for it."""
     return await at.answer(proposing.propose, at.core, form)
 
 
 @proposals.post("/proposals/withdrawals", answer_named("EpochProposal"))
 async def withdraw(at: In, form: DeclineForm) -> Response:
-    """Withdraw a proposal of the next epoch, or decline one of another member."""
+    """Withdraw a proposed configuration version, or decline another member's proposal."""
     return await at.answer(proposing.withdraw, at.core, id_of(form.draft), form.reason)

@@ -18,13 +18,29 @@ from typing import Any, Final
 
 import msgspec
 
+from comity.node.api.access import BODY_BYTES_MAX
 from comity.node.api.operations import Operation, Parameters
+from comity.node.client.coalition_choice import COALITION
+from comity.node.client.selections import LEFT_OUT, NEXT
 
+CONVENTIONS: Final = f"""\
+- Send the token of a role as `Authorization: Bearer TOKEN`. No role can change a decision.
+- A token authorizes a call. A record counts only by its own signature. If `/v1/records` accepts a record, it is
+  well-formed and signed. For an approval, `/v1/why/INTENT` says whether it counts.
+- Ids and digests are in lower-case hexadecimal, and records are in base64.
+- A request body has at most {BODY_BYTES_MAX:,} bytes.
+- An error has a stable `code`, and a `message` for people.
+- If the node has several coalitions, name one in the header `{COALITION}`, by its id or its percent-encoded name.
+  Steps need no such header. An ambiguous request gets `coalition_missing`.
+- If a list has more entries, the header `{NEXT}` has the value of `before` for the next page. `{LEFT_OUT}`
+  has the number of further entries if the node has counted them; 10001 means more than 10,000.
+"""
+"""The description of the whole API, in Markdown."""
 ROLES_SAID: Final[Mapping[str, str]] = {
     "agent": "For `comity mcp`, with the token of `comity worker issue --agent`, or that in `tokens/bridge`.",
-    "bridge": "For a code location, with the token in `tokens/bridge` of the node directory.",
-    "reader": "For programs that only read, with the token in `tokens/reader` or `tokens/operator`. Nothing changes.",
-    "operator": "For people who submit signed records, or let the node sign, with the token in `tokens/operator`.",
+    "bridge": "For programs that run steps, with the token in `tokens/bridge` or a worker's token.",
+    "reader": "For programs that only read, with the token in `tokens/reader` or `tokens/operator`.",
+    "operator": "For programs that submit signed records or let the node sign, with the token in `tokens/operator`.",
 }
 """By the tag of an operation."""
 _SCHEME: Final = "token"

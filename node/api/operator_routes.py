@@ -37,7 +37,7 @@ class RecordForm:
 
 @routes.post("/records", answer_named("TakenRecord"))
 async def submit(at: At, form: RecordForm) -> Response:
-    """Hand in a signed record, such as an approval, a credential or a revocation."""
+    """Submit a signed record, such as an approval, a credential or a revocation."""
     try:
         data = base64.b64decode(form.record, validate=True)
     except (binascii.Error, ValueError) as exc:

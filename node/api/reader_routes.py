@@ -168,7 +168,7 @@ async def decision(at: In, decision: RecordId) -> Response:
 
 @routes.get("/workings/{named}", answer_named("DecisionWorkings"))
 async def workings_of(at: In, named: RecordId) -> Response:
-    """How the votes of a decision or an intent, or one vote, came about."""
+    """The evaluation trace of one vote, or of all votes on a decision or an intent."""
     return json_answer(await _workings(at, id_of(named)))
 
 
@@ -186,7 +186,7 @@ async def record(at: In, record: RecordId) -> Response:
 
 @routes.get("/proposals", list_named("EpochProposal"))
 async def proposals(at: In) -> Response:
-    """The proposals of the next epoch, with who has signed them."""
+    """The proposed configuration versions, with their signers."""
     return await at.answer(proposing.proposals, at.core)
 
 
@@ -198,7 +198,7 @@ async def departures(at: In, member: str) -> Response:
 
 @routes.get("/transitions", _page_named("TransitionEntry"))
 async def transitions(at: In, chosen: Chosen) -> Response:
-    """Statements by which owners release data or allow a lower trust tier."""
+    """Statements by which owners waive their consent right or allow a lower trust tier."""
     return await _listed(at, lists.transitions, chosen)
 
 
@@ -262,20 +262,20 @@ async def uses(at: In, name: str, since: Time = 0, before: Time = INT_MAX) -> Re
 
 @routes.get("/made-from/{name:path}", answer_named("AssetsMade"))
 async def made_from(at: In, name: str, since: Time = 0, before: Time = INT_MAX) -> Response:
-    """The assets that were made from an asset, directly or through several steps."""
+    """The assets that derive from an asset, directly or through several steps."""
     period = asset_uses.Period(since, before)
     return json_answer(await in_turns(at.service, asset_uses.made_from(at.core, name, period)))
 
 
 @routes.get("/observations", answer_named("ObservationReport"))
 async def observations(at: In, pattern: str = "", since: Annotated[int, msgspec.Meta(ge=0)] = 0) -> Response:
-    """How steps under observation would have been decided."""
+    """The decisions that steps in audit mode would have received."""
     return await at.answer(observation_report, at.core, pattern, since)
 
 
 @routes.get("/owner-policies", list_named("OwnerPolicyEntry"))
 async def consents(at: In) -> Response:
-    """How owners consent to the use of their data."""
+    """The owners' policies on consent to the use of their data."""
     return await at.answer(owner_words.owner_policies, at.core)
 
 

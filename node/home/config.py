@@ -6,8 +6,8 @@ allowed values. To add a setting, add a field to `Config`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, fields, replace
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import MISSING, dataclass, field, fields, replace
 from functools import lru_cache
 from ipaddress import ip_address
 from pathlib import Path
@@ -80,7 +80,7 @@ def _code(text: str) -> str:
 
 
 def _listed(read: Callable[[str], object], what: str) -> Callable[[Any], tuple[str, ...]]:
-    """Read a list of at most `NAMES_MAX` texts."""
+    """Read a list of at most `NAMES_MAX` strings."""
 
     def read_all(value: Any) -> tuple[str, ...]:
         listed = msgspec.convert(value, tuple[str, ...])
@@ -118,7 +118,7 @@ _PathText: TypeAlias = Annotated[str, Written(f"the path of a file, {_PATH_FORM}
 _PemPath: TypeAlias = Annotated[str, Written(f"the path of a file in PEM, {_PATH_FORM}", _or_empty(_path))]
 _Loopback: TypeAlias = Annotated[str, Written(LOOPBACK_FORM, _or_empty(loopback_address))]
 _WaitSeconds: TypeAlias = Annotated[
-    int, msgspec.Meta(ge=0, le=WAIT_S_MAX), Written(f"whole seconds from 0 to {WAIT_S_MAX}")
+    int, msgspec.Meta(ge=0, le=WAIT_S_MAX), Written(f"an integer from 0 to {WAIT_S_MAX}")
 ]
 _Peer: TypeAlias = Annotated[
     SpiffeId, Written("the SPIFFE id of a node, e.g. `spiffe://clinic-south.example/node/n1`")
@@ -133,7 +133,7 @@ class Config:
     """The settings of one node, in the order of the file. The text in each annotation is the comment in the file.
 
     The file has the settings whose names begin with `wait_`, `page_`, `notify_`, `openlineage_`, `workers_` or
-    `agents_` in tables of these names. An empty text turns something off.
+    `agents_` in tables of these names. An empty string turns something off.
 
     Raises:
         ConfigError: a value is not what it has to be.
@@ -147,27 +147,27 @@ class Config:
     node: Annotated[
         SpiffeId,
         Written("a SPIFFE id under the organization, e.g. `spiffe://clinic-north.example/node/n1`"),
-        "The name of this node. Its certificate carries the same one.",
+        "The name of this node, as in its certificate.",
     ]
     listen: Annotated[
         str,
         Written(FORM, _listen),
-        "The address at which other nodes reach this one: `host:port`. Only this machine reaches 127.0.0.1.",
+        "The address on which the node listens for other nodes. Only this machine can reach 127.0.0.1.",
     ] = "/ip4/127.0.0.1/tcp/4001"
     security: Annotated[
         Security,
         Written('"noise" or "tls"'),
-        'How connections are encrypted: "noise", or "tls" if all nodes use it.',
+        'The encryption of connections between nodes: "noise", or "tls" if all nodes use it.',
     ] = "noise"
     gossip: Annotated[
         bool,
         Written("true or false"),
-        "Whether news also spreads by gossip. Without gossip, news arrives some seconds later.",
+        "Announce new records by gossip. Without gossip, they reach other nodes some seconds later.",
     ] = True
     store: Annotated[
         Path,
         Written(f"the path of a file, {_PATH_FORM}", _path),
-        "The file that holds all records, relative to this folder. One process uses it at a time.",
+        "The file that holds all records, relative to the node directory. One process uses it at a time.",
     ] = Path("store.sqlite3")
     log_level: Annotated[
         LogLevel,
@@ -201,15 +201,17 @@ class Config:
     withheld_days: Annotated[
         int,
         msgspec.Meta(ge=1, le=WITHHELD_DAYS_MAX),
-        Written(f"whole days from 1 to {WITHHELD_DAYS_MAX}"),
-        "How many days `comity withheld` lists the values that policy left out. Then only the number of rows is kept.",
+        Written(f"an integer from 1 to {WITHHELD_DAYS_MAX}"),
+        "The days for which `comity withheld` lists the values of filtered rows. Then only their number is kept.",
         _Example(30),
     ] = 30
     wait_default_s: Annotated[
         _WaitSeconds,
-        "How many seconds a step waits for a decision before it fails; the intent stays open.",
+        "This key has no effect: each step sets its own timeout. It must not exceed `max_s`.",
     ] = 60
-    wait_max_s: Annotated[_WaitSeconds, "The longest that any call may wait."] = WAIT_S_MAX
+    wait_max_s: Annotated[
+        _WaitSeconds, "The seconds that one call of the local API may wait for a decision."
+    ] = WAIT_S_MAX
     page_listen: Annotated[
         _Loopback,
         "The address of the web page, on this machine only. `comity page` prints a link to it. Off if it is not set.",
@@ -218,25 +220,25 @@ class Config:
     page_address: Annotated[
         str,
         Written(PAGE_FORM, _or_empty(page_origin)),
-        "The address at which a proxy with TLS offers the page to other machines. Only this machine if it is not set.",
+        "The address at which your TLS proxy serves the web page. Without it, only this machine can open the page.",
         _Example("https://comity.clinic-north.example"),
     ] = ""
     page_session_hours: Annotated[
         int,
         msgspec.Meta(ge=1, le=SESSION_HOURS_MAX),
-        Written(f"whole hours from 1 to {SESSION_HOURS_MAX}"),
-        "How many hours a link of `comity page` keeps its browser logged in. Then the person needs a new link.",
+        Written(f"an integer from 1 to {SESSION_HOURS_MAX}"),
+        "The hours for which a link of `comity page` keeps a browser signed in. Then the person needs a new link.",
         _Example(8),
     ] = 8
     notify_webhook: Annotated[
         str,
         Written(WEBHOOK_FORM, _or_empty(webhook_url)),
-        "The URL that gets, as JSON, what waits for people, what was refused or held, and what was decided then.",
+        "The URL to which the node posts events about waiting steps, refusals and invalidated versions.",
         _Example("https://alerts.clinic-north.example/comity"),
     ] = ""
     notify_secret_file: Annotated[
         _PathText,
-        "The file of the secret that signs requests to the webhook, relative to this folder. 32 bytes or more.",
+        "The file of the secret that signs requests to the webhook, in the node directory. It has at least 32 bytes.",
         _Example("webhook.secret"),
     ] = ""
     openlineage_url: Annotated[
@@ -247,7 +249,7 @@ class Config:
     ] = ""
     openlineage_token_file: Annotated[
         _PathText,
-        "The file of the bearer token for that URL, relative to this folder.",
+        "The file of the bearer token for that URL, relative to the node directory.",
         _Example("openlineage.token"),
     ] = ""
     workers_listen: Annotated[
@@ -259,12 +261,12 @@ class Config:
     workers_names: Annotated[
         tuple[str, ...],
         Written(f"a list of at most {NAMES_MAX} host names and IP addresses", _listed(host_name, "names")),
-        "The names by which workers reach it. The first one is in the variables of new workers.",
+        "The names by which workers reach the node. New workers get the first name.",
         _Example(("node.clinic-north.example",)),
     ] = ()
     workers_certificate_file: Annotated[
         _PemPath,
-        "A certificate of the organization. Without it the node makes and renews its own.",
+        "Your own certificate, with `key_file` and `ca_file`. The node reads replaced files within an hour.",
         _Example("/etc/comity/certificate.pem"),
     ] = ""
     workers_key_file: Annotated[
@@ -272,42 +274,48 @@ class Config:
     ] = ""
     workers_ca_file: Annotated[
         _PemPath,
-        "The certificate that workers trust: of the authority that signed that one.",
+        "The certificate of the authority that signed your certificate. Workers trust it.",
         _Example("/etc/comity/ca.pem"),
     ] = ""
     agents_data: Annotated[
         tuple[str, ...],
         Written(f"a list of at most {NAMES_MAX} paths, each {_PATH_FORM}", _listed(_path, "paths")),
-        "The data that agents may ask for: folders, DuckDB files, and Python files with Dagster definitions.",
+        "The data that agents may ask for, relative to the node directory. The node only reads it.",
+        "A folder has files of `GovernedFilesIOManager`, `comity.step` or `comity exec`, or copies from partners.",
+        "A DuckDB file has tables of `GovernedDuckDBIOManager`, or unpartitioned tables named like their asset.",
+        "A Python file has Dagster definitions.",
         _Example(("/srv/data", "/srv/project/definitions.py")),
     ] = ()
     agents_results: Annotated[
-        _PathText, "The folder for the tables that agents make.", _Example("/srv/drafts")
+        str,
+        Written(f"the path of a folder, {_PATH_FORM}", _or_empty(_path)),
+        "The folder for the tables that agents write. Under systemd, add it to `ReadWritePaths`.",
+        _Example("/srv/drafts"),
     ] = ""
     agents_python: Annotated[
         _PathText,
-        "The Python that reads the data, if the packages of the project are not in that of the node.",
+        "The Python that reads the data. Set it if the node's environment lacks your project's packages.",
         _Example("/srv/project/.venv/bin/python"),
     ] = ""
     agents_seconds: Annotated[
         int,
         msgspec.Meta(ge=1, le=3_600),
-        Written("whole seconds from 1 to 3600"),
-        "How many seconds one query may take.",
+        Written("an integer from 1 to 3600"),
+        "The time limit of one query, in seconds.",
         _Example(30),
     ] = 30
     agents_memory_mb: Annotated[
         int,
         msgspec.Meta(ge=64, le=1_048_576),
-        Written("whole megabytes from 64 to 1048576"),
-        "How many megabytes of memory one query may take.",
+        Written("an integer from 64 to 1048576"),
+        "DuckDB's memory limit for one query, in megabytes. Its process may take twice as much, plus 512.",
         _Example(1_024),
     ] = 1_024
     agents_days: Annotated[
         int,
         msgspec.Meta(ge=8, le=WITHHELD_DAYS_MAX),
-        Written(f"whole days from 8 to {WITHHELD_DAYS_MAX}"),
-        "How many days the requests of agents are kept, with their SQL.",
+        Written(f"an integer from 8 to {WITHHELD_DAYS_MAX}"),
+        "The days for which the node keeps the requests of agents, with their SQL. Backups include them.",
         _Example(400),
     ] = 400
     peers: Mapping[_Peer, _PeerAddresses] = field(default_factory=lambda: MappingProxyType({}))
@@ -328,7 +336,7 @@ class Config:
         object.__setattr__(self, "peers", MappingProxyType(dict(self.peers)))
 
     def store_path(self, home: Path) -> Path:
-        """The store of the home's first coalition. `Home.store_at` finds that of each."""
+        """The store of the node's first coalition. `Home.store_at` finds that of each."""
         return home / self.store
 
 
@@ -338,10 +346,8 @@ _HEADING: Final = """\
 # Settings of a Comity node. The node ignores text after a #. Remove the # to set a key.
 # Check the file after a change with `comity config check`.
 """
-_PEERS: Final = """\
-# Addresses of other nodes. They replace those in coalition.toml.
-[peers]"""
-_PEERS_EXAMPLE: Final = '# "spiffe://clinic-south.example/node/n1" = ["node.clinic-south.example:4001"]'
+_PEERS: Final = "Addresses of other nodes. They replace those in coalition.toml."
+_PEERS_EXAMPLE: Final = '"spiffe://clinic-south.example/node/n1" = ["node.clinic-south.example:4001"]'
 
 
 def _key(name: str) -> tuple[str, ...]:
@@ -358,6 +364,47 @@ def _form() -> Mapping[str, Field]:
         inner = {_key(name)[1]: each for name, each in fields_of(Config).items() if _key(name)[0] == table}
         form[table] = Field(inner)
     return form
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """One key of `node.toml`, as the manual lists it.
+
+    Attributes:
+        table: empty for a key at the top of the file.
+        form: the allowed values, as errors name them.
+        default, example: in TOML; empty if there is none.
+    """
+
+    table: str
+    key: str
+    form: str
+    meaning: str
+    default: str = ""
+    example: str = ""
+    is_required: bool = False
+
+
+def settings() -> Iterator[Setting]:
+    """Yield every key, in the order of the file."""
+    for each in fields(Config):
+        if each.name == "peers":
+            yield Setting(
+                "peers", '"NODE"', Written.of(_PeerAddresses).wanted, _PEERS, example=_PEERS_EXAMPLE
+            )
+            continue
+        known, (*above, key) = fields_of(Config)[each.name], _key(each.name)
+        notes = get_args(known.form)
+        example = next((note.value for note in notes if isinstance(note, _Example)), each.default)
+        yield Setting(
+            table="".join(above),
+            key=key,
+            form=Written.of(known.form).wanted,
+            meaning=" ".join(note for note in notes if isinstance(note, str)),
+            default=literal(each.default) if each.default not in (MISSING, None, "", ()) else "",
+            example="" if example == each.default else literal(example),
+            is_required=known.required,
+        )
 
 
 def read_config(path: Path) -> Config:
@@ -412,8 +459,12 @@ def format_config(config: Config) -> str:
     for each in fields(config):
         value, notes = getattr(config, each.name), get_args(fields_of(Config)[each.name].form)
         if each.name == "peers":
-            lines += [_PEERS, *(f"{quote(peer)} = {literal(value[peer])}" for peer in sorted(value))]
-            lines += [] if value else [_PEERS_EXAMPLE]
+            lines += [
+                f"# {_PEERS}",
+                "[peers]",
+                *(f"{quote(peer)} = {literal(value[peer])}" for peer in sorted(value)),
+            ]
+            lines += [] if value else [f"# {_PEERS_EXAMPLE}"]
             continue
         *above, key = _key(each.name)
         if above and above != [table]:

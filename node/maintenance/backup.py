@@ -5,7 +5,7 @@ a backup while the node runs.
 
 Anyone who has a backup can read what the node kept, and can connect in the node's place. Nobody can sign with it: a
 home that is made from a backup gets a new key for its records, which its organization certifies (`renewal`). So records
-that the node signed and then forgot are never contradicted under the same key (docs/adr/0033).
+that the node signed and then forgot are never contradicted under the same key.
 """
 
 from __future__ import annotations
@@ -105,9 +105,7 @@ def write_backup(home: Home, target: Path, *, force: bool = False, told: Told = 
     """
     home, config = Home(home.path), read_config(home.config)
     if not home.coalition.exists():
-        raise ConfigError(
-            f"{home.path} belongs to no coalition yet, so there is nothing to back up: a new home has the same"
-        )
+        raise ConfigError(f"{home.path} belongs to no coalition yet, so there is nothing to back up")
     if target.exists() and not force:
         raise ConfigError(f"{target}: this file exists already; --force overwrites it")
     require_no_device(target)
@@ -298,15 +296,23 @@ def restoring(target: Home) -> Generator[Home, None, None]:
     """
     if target.path.exists() and (not target.path.is_dir() or not target.is_free()):
         raise ConfigError(
-            f"{target.path}: this folder exists already and is not empty; restore into a new one"
+            f"{target.path}: this folder exists already and is not empty; rename it, or restore into a new folder"
         )
     target.require_short()
-    with _folder_beside(target.path) as folder:
+    # The user of a service owns its empty directory, but cannot write beside it. It may also be a mount point.
+    is_own = target.path.exists() and target.path.stat().st_uid == os.geteuid()
+    with _folder_beside(target.path / "restoring" if is_own else target.path) as folder:
         home = Home(folder / "home")
         home.path.mkdir(mode=0o700)
         home.make_folders()
         yield home
         with _translated(target.path, "written"):
+            if is_own:
+                target.path.chmod(0o700)
+                # The settings come last: no node starts without them.
+                for each in sorted(home.path.iterdir(), key=lambda each: each == home.config):
+                    each.replace(target.path / each.name)
+                return
             if target.path.exists():
                 (target.path / ".gitignore").unlink(missing_ok=True)
                 target.path.rmdir()

@@ -82,7 +82,7 @@ def check_home(home: Home) -> Checked:
 def _require_there(home: Home) -> None:
     """Check that the files of a home exist. The error names the command that makes the missing file again."""
     remedies = {
-        home.config: "`comity node init` makes the home of a node",
+        home.config: "`comity node init` creates a node directory",
         **{
             home.key(name): "`comity key lost node` gives the node a new one"
             for name in (NODE_KEY, TRANSPORT_KEY)
@@ -129,7 +129,7 @@ def _compare_members(files: Sequence[CoalitionFile], config: Config, document: T
 
 
 def _worker_warnings(home: Home, config: Config, document: TomlDocument) -> tuple[str, ...]:
-    """Check the organization's own certificate for workers, and warn if it does not hold for the names in the settings.
+    """Check the organization's own certificate for workers, and warn if it is not valid for the names in the settings.
 
     Raises:
         ConfigError: a file is missing, or certificate and key do not belong together.
@@ -140,7 +140,7 @@ def _worker_warnings(home: Home, config: Config, document: TomlDocument) -> tupl
     load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), files)
     trusted_by_workers(home, config, 0)
     missing = sorted(set(config.workers_names) - hosts_in(server_certificate(home, config)))
-    said = f"the certificate {files[0]} does not hold for {', '.join(missing)}"
+    said = f"the certificate {files[0]} is not valid for {', '.join(missing)}"
     return (str(document.error(("workers", "names"), said)),) if missing else ()
 
 

@@ -65,7 +65,7 @@ def examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[Do
         found += [replace(each, about=f"in {names[place]}") for each in _why_out(place, problem, clock)]
     for place, each in every.items():
         if each.part == "left" and each not in parts and not place.left.exists():
-            said = "this organization is no member of its newest epoch. If that is right, confirm it"
+            said = "this organization is not a member in the coalition's newest epoch. If that is right, confirm it"
             leave = f"comity coalition leave --at-once --coalition {word(names[place])} --home {home.word}"
             found.append(warning("membership", said, leave, about=f"in {names[place]}"))
     return sorted(dict.fromkeys(found), key=lambda finding: CHECKS.index(finding.check))
@@ -77,7 +77,7 @@ def _why_out(home: Home, problem: str, clock: Clock) -> list[DoctorFinding]:
     checks = (doctor_home.settings, doctor_home.keys, *doctor_home.CHECKS_OF_COALITION, doctor_machine.store)
     found = [each for check in checks for each in check(examined)]
     reasons = [each for each in found if each.check in _OF_ONE_OUT and each.verdict == "wrong"]
-    said = f"it is out, and steps that it has a say on wait: {problem}. Repair that, and restart the node"
+    said = f"it is out, and the steps that it covers wait: {problem}. Fix that, and restart the node"
     return [wrong("coalition", said), *reasons]
 
 
@@ -87,7 +87,7 @@ def _examine(home: Home, clock: Clock, environment: Mapping[str, str]) -> list[D
     if not examined.entered:
         return [
             *found,
-            *(not_tried(name, "it needs a home that this user may look into") for name in CHECKS[1:]),
+            *(not_tried(name, "it needs a node directory that this user can read") for name in CHECKS[1:]),
         ]
     checks: tuple[Check, ...] = (
         # The other checks depend on whether the node runs.

@@ -25,7 +25,7 @@ from comity.node.home.copy_notes import Note
 from comity.node.home.home import NODE_KEY, ORGANIZATION_KEY, TRANSPORT_KEY
 from comity.node.home.keystore import is_encrypted, load_key
 from comity.node.home.owner_files import read_file
-from comity.node.home.tokens import read_tokens
+from comity.node.home.tokens import read_bearer_token, read_secret, read_tokens
 from comity.node.maintenance.doctor_findings import (
     Check,
     DoctorFinding,
@@ -52,12 +52,15 @@ def home(examined: Examination) -> Iterator[DoctorFinding]:
     """Check that the home exists, and that only this user may look into it."""
     place = examined.home
     if not place.path.is_dir() or (os.access(place.path, os.R_OK | os.X_OK) and place.is_free()):
-        said = f"there is no home at {place.path}"
+        said = (
+            f"there is no node directory at {place.path}. If your node is elsewhere, name its directory with --home."
+            " If the directory was lost, restore a backup. Only for a new node, run this"
+        )
         yield wrong("home", said, f"comity node init --member DOMAIN {place.word}")
         return
     if not os.access(place.path, os.R_OK | os.X_OK):
         owner = f"#{place.path.stat().st_uid}"
-        said = f"this user may not look into {place.path}: the node and its doctor run as its owner, user {owner}"
+        said = f"this user cannot read {place.path}: run the node and the doctor as its owner, user {owner}"
         yield wrong("home", said, f"sudo -u '{owner}' comity node doctor --home {place.path}")
         return
     examined.entered = True
@@ -70,7 +73,7 @@ def home(examined: Examination) -> Iterator[DoctorFinding]:
             mended = f"mkdir -m 700 {word(place.tokens)}"
         yield wrong("home", exc, mended)
         return
-    yield ok("home", f"{place.path}: nobody else may look into it")
+    yield ok("home", f"{place.path}: only its owner has access")
 
 
 def settings(examined: Examination) -> Iterator[DoctorFinding]:
@@ -109,7 +112,7 @@ def organization_key(examined: Examination) -> Iterator[DoctorFinding]:
     """Warn if the organization's key is in the home without encryption. A running node never needs it."""
     path = examined.home.key(ORGANIZATION_KEY)
     if not path.exists():
-        yield ok("organization_key", "it is not in the home: a running node never needs it")
+        yield ok("organization_key", "it is not in the node directory: a running node never needs it")
         return
     try:
         encrypted = is_encrypted(path)
@@ -117,22 +120,30 @@ def organization_key(examined: Examination) -> Iterator[DoctorFinding]:
         yield wrong("organization_key", exc, f"chmod 600 {word(path)}")
         return
     if encrypted:
-        yield ok("organization_key", "it is in the home, encrypted")
+        yield ok("organization_key", "it is in the node directory, encrypted")
         return
     said = (
-        "it lies in the home, not encrypted: whoever takes this home speaks for the organization. A running node never"
-        " needs it; --organization-key FILE names it where it is kept"
+        "it is in the node directory, not encrypted: anybody who copies it can sign for the organization. A running"
+        " node never needs it. Move it, and name it with --organization-key FILE when a command asks for it"
     )
     yield warning("organization_key", said, f"mv {word(path)} FOLDER")
 
 
 def tokens(examined: Examination) -> Iterator[DoctorFinding]:
-    """Check that the tokens of the local API exist and are private."""
+    """Check that the tokens of the local API, and the secrets that the settings name, exist and are private."""
     try:
         read_tokens(examined.home)
     except ConfigError as exc:
         mended = f"chmod -R go= {word(examined.home.tokens)}" if "chmod" in str(exc) else examined.start
         yield wrong("tokens", exc, mended)
+        return
+    config, folder = examined.config, examined.home.path
+    try:
+        if config is not None:
+            read_secret(folder, config.notify_secret_file)
+            read_bearer_token(folder, config.openlineage_token_file)
+    except ConfigError as exc:
+        yield wrong("tokens", f"{exc}. The node does not start without this secret, which node.toml names")
         return
     yield ok("tokens", "one for each role")
 
@@ -150,21 +161,19 @@ def card(examined: Examination) -> Iterator[DoctorFinding]:
     # An interrupted renewal goes on. No backup has the node's key.
     mended = examined.renew
     if NODE_KEY in examined.keys and said.node_key != examined.keys[NODE_KEY]:
-        differs.append("its node key is another than the home's")
+        differs.append("its node key differs from the one in keys/")
     if TRANSPORT_KEY in examined.keys and said.transport_key != examined.keys[TRANSPORT_KEY].value:
-        differs.append("its transport key is another than the home's")
+        differs.append("its transport key differs from the one in keys/")
         mended = f"rm {word(examined.home.key(TRANSPORT_KEY))} && {mended}"
     if config is not None and (said.member, said.node) != (config.member, config.node):
-        differs.append(f"it names {said.node}, the settings {config.node}")
+        differs.append(f"it names {said.node}, but node.toml names {config.node}")
         mended = restore
     if differs:
         yield wrong("card", "; ".join(differs), mended)
     elif not said.addresses:
-        yield ok(
-            "card", "it fits the keys, and holds no address: nobody dials this node, it dials the others"
-        )
+        yield ok("card", "it matches the keys, and has no address, so this node has to connect to the others")
     else:
-        yield ok("card", f"it fits the keys, and says {', '.join(said.addresses)}")
+        yield ok("card", f"it matches the keys, and lists {', '.join(said.addresses)}")
 
 
 # The coalition
@@ -174,7 +183,7 @@ def coalition(examined: Examination) -> Iterator[DoctorFinding]:
     """Check that the coalition file exists, that its coalition is founded, and that every record in it verifies."""
     path = examined.home.coalition
     if not path.exists():
-        said = f"{path} is missing" if examined.home.has_several else "the home belongs to no coalition yet"
+        said = f"{path} is missing" if examined.home.has_several else "the node belongs to no coalition yet"
         yield wrong("coalition", said, examined.join)
         return
     try:
@@ -184,9 +193,7 @@ def coalition(examined: Examination) -> Iterator[DoctorFinding]:
         yield wrong("coalition", exc, examined.join)
         return
     if not file.epochs:
-        said = (
-            f"{file.name}: the genesis is not signed by all yet; {', '.join(standing.unsigned)} has to sign"
-        )
+        said = f"{file.name}: not all members have signed the founding yet; {', '.join(standing.unsigned)} has to sign"
         yield wrong("coalition", said, f"comity coalition sign FILE --home {examined.home.word}")
         return
     examined.file, examined.epoch = file, standing.epoch
@@ -203,21 +210,21 @@ def membership(examined: Examination) -> Iterator[DoctorFinding]:
     """Check that the newest epoch lists the organization with the key on its card."""
     file, config = examined.file, examined.config
     if file is None or config is None:
-        yield not_tried("membership", "it needs sound settings and a founded coalition")
+        yield not_tried("membership", "it needs valid settings and a founded coalition")
         return
     body = epoch_of(file.epochs[-1])
     member = file.in_force.get(config.member)
     if member is None:
-        said = f"{config.member} is no member of epoch {len(file.epochs) - 1}; a member can admit it, with its card"
+        said = f"{config.member} is not a member in epoch {len(file.epochs) - 1}; a member can admit it, with its card"
         yield wrong("membership", said, "comity coalition admit CARD --out FILE")
         return
     try:
         own = read_card(examined.home.card).organization_key
     except ConfigError:
-        yield not_tried("membership", "it needs a sound card")
+        yield not_tried("membership", "it needs a valid card")
         return
     if own not in member.keys:
-        said = "the epoch gives the organization another key than the card"
+        said = "the coalition does not list the organization's key that is on the card"
         yield wrong("membership", said, examined.renew)
         return
     if _is_mute(examined, file, config):
@@ -251,7 +258,7 @@ def certificate(examined: Examination) -> Iterator[DoctorFinding]:
     """Check that the node's certificate is for its keys, is in force, and does not end soon."""
     file, config = examined.file, examined.config
     if file is None or config is None or not {NODE_KEY, TRANSPORT_KEY} <= examined.keys.keys():
-        yield not_tried("certificate", "it needs sound settings and keys, and a founded coalition")
+        yield not_tried("certificate", "it needs valid settings and keys, and a founded coalition")
         return
     key = "" if examined.home.key(ORGANIZATION_KEY).exists() else " --organization-key FILE"
     sign = f"comity coalition sign --home {examined.home.word}{key}"
@@ -262,7 +269,7 @@ def certificate(examined: Examination) -> Iterator[DoctorFinding]:
         yield wrong("certificate", exc, sign)
         return
     if record is None or body is None:
-        yield wrong("certificate", f"there is none for {config.node} and this home's key", sign)
+        yield wrong("certificate", f"there is none for {config.node} and this node's key", sign)
         return
     now = examined.clock.now()
     left = (body.not_after - now) // DAY_S
@@ -271,17 +278,15 @@ def certificate(examined: Examination) -> Iterator[DoctorFinding]:
         said = "the organization has dropped the key that signed it, so the votes of this node do not count"
         yield wrong("certificate", said, examined.renew)
     elif body.transport_key != examined.keys[TRANSPORT_KEY].value:
-        yield wrong("certificate", "it is for another transport key than the home's", sign)
+        yield wrong("certificate", "it is for another transport key than the one in keys/", sign)
     elif not body.not_before <= now < body.not_after:
-        said = (
-            f"it holds from {date_of(body.not_before)} to {date_of(body.not_after)}, and it is {date_of(now)}"
-        )
+        said = f"it is valid from {date_of(body.not_before)} to {date_of(body.not_after)}, but today is {date_of(now)}"
         yield wrong("certificate", said, sign)
     elif left < CERTIFICATE_DAYS_MIN:
-        said = f"it ends on {date_of(body.not_after)}; whole days left: {left}"
+        said = f"it expires on {date_of(body.not_after)}; days left: {left}"
         yield warning("certificate", said, sign)
     else:
-        yield ok("certificate", f"it fits the keys and holds until {date_of(body.not_after)}")
+        yield ok("certificate", f"it matches the keys, and is valid until {date_of(body.not_after)}")
 
 
 def engine(examined: Examination) -> Iterator[DoctorFinding]:
@@ -298,7 +303,7 @@ def engine(examined: Examination) -> Iterator[DoctorFinding]:
         return
     listed, known = (", ".join(each.hex()[:16] for each in engines) for engines in (accepted, ENGINES))
     said = f"this release judges by the engines {known}; accepted are {listed}: its votes do not count."
-    said += " Install a release with an accepted one, from where Comity was installed"
+    said += " Install a release with an accepted engine, from Comity's source folder"
     yield wrong("engine", said, "pip install '/path/to/comity[node]'")
 
 
@@ -319,7 +324,7 @@ def policies(examined: Examination) -> Iterator[DoctorFinding]:
         yield wrong("policies", exc, "comity coalition show --full")
         return
     doubts += [
-        f"{name} names the observer {each}, and no member is called so"
+        f"{name} names the observer {each}, but no member has that name"
         for name, policy in held.items()
         for each in policy.observers
         if each not in names
@@ -327,7 +332,7 @@ def policies(examined: Examination) -> Iterator[DoctorFinding]:
     if doubts:
         yield warning("policies", "; ".join(doubts), "comity policy publish POLICY --out FILE")
     else:
-        yield ok("policies", f"{len(held)} in force; whom they name is a member, and every entry can apply")
+        yield ok("policies", f"{len(held)} in force; they name only members, and every entry can apply")
 
 
 def observation(examined: Examination) -> Iterator[DoctorFinding]:
@@ -338,7 +343,7 @@ def observation(examined: Examination) -> Iterator[DoctorFinding]:
         yield wrong("observation", exc, f"rm {word(examined.home.observed)}")
         return
     if observed.patterns:
-        said = f"no policy is enforced for {observed.words()}: its steps run as before"
+        said = f"audit mode is on for {observed.words()}: no policy is enforced there"
         yield warning("observation", said, "comity observe report")
     else:
         yield ok("observation", "policy is enforced for all assets")
@@ -356,7 +361,7 @@ def published(examined: Examination) -> Iterator[DoctorFinding]:
             note = msgspec.json.decode(read_file(path, NOTE_BYTES_MAX)[0], type=Note)
         except (ConfigError, msgspec.DecodeError) as exc:
             found = True
-            yield warning("published", f"a note of what partners can read is damaged: {path}: {exc}")
+            yield warning("published", f"the note about a copy for partners is damaged: {path}: {exc}")
             continue
         if note.removed:
             continue

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.node.coalition.founding import epoch_of
-from comity.node.home.address import bind_problem
+from comity.node.home.address import bind_problem, host_and_port
 from comity.node.maintenance.doctor_findings import (
     Check,
     DoctorFinding,
@@ -40,7 +40,7 @@ YAMUX_MEASURED: Final = {"PY_YAMUX_RELEASE_ON_READ": "0"}
 """The values that the benchmarks set. Other values change how connections send, and their effect is unknown."""
 _PINNED: Final = re.compile(r"([A-Za-z0-9_.-]+)(?:\[[^\]]*\])?\s*([^;]*)(?:;\s*extra == .([a-z]+).)?")
 _DECLINED: Final = "clock"
-_MISSING: Final = "it is not installed. Install it from where Comity was installed"
+_MISSING: Final = "it is not installed. Install it from Comity's source folder"
 
 
 def clock(examined: Examination) -> Iterator[DoctorFinding]:
@@ -54,7 +54,7 @@ def clock(examined: Examination) -> Iterator[DoctorFinding]:
         return
     if not examined.runs:
         yield ok(
-            "clock", f"it is {date_of(now)}; whether the members' clocks agree is seen when the node runs"
+            "clock", f"it is {date_of(now)}; only a running node can tell whether the members' clocks agree"
         )
         return
     # The node looked at its clock at some moment while it was asked.
@@ -94,7 +94,7 @@ def packages(_: Examination) -> Iterator[DoctorFinding]:
         elif found is None:
             problems.append(wrong("packages", _MISSING, mended, about=name))
         elif pinned and found != pinned:
-            said = f"{found} is installed, and {pinned} is what was measured"
+            said = f"{found} is installed, but Comity needs {pinned}"
             problems.append(wrong("packages", said, mended, about=name))
     problem = engine_problem(_version("cedarpy") or "none")
     if problem is not None:
@@ -125,13 +125,12 @@ def environment(examined: Examination) -> Iterator[DoctorFinding]:
     given = {name: value for name, value in examined.environment.items() if name.startswith(YAMUX_PREFIX)}
     strange = sorted(name for name, value in given.items() if YAMUX_MEASURED.get(name) != value)
     if strange:
-        said = (
-            f"{', '.join(strange)} is set here: a node that is started so sends otherwise than was measured"
-        )
+        said = f"{', '.join(strange)} is set here: it changes how a node's connections send, with unknown effects"
         yield warning("environment", said, f"unset {' '.join(strange)}")
         return
     yield ok(
-        "environment", "nothing here changes how connections send" if not given else "as it was measured"
+        "environment",
+        "nothing here changes how connections send" if not given else "only known values are set",
     )
 
 
@@ -139,9 +138,9 @@ def environment(examined: Examination) -> Iterator[DoctorFinding]:
 
 
 def port(examined: Examination) -> Iterator[DoctorFinding]:
-    """Check that the node has its port, or could have it."""
+    """Check that the node has its ports, or could have them."""
     if examined.config is None:
-        yield not_tried("port", "it needs sound settings")
+        yield not_tried("port", "it needs valid settings")
         return
     listen = examined.config.listen
     if examined.is_up and not examined.runs:
@@ -151,16 +150,27 @@ def port(examined: Examination) -> Iterator[DoctorFinding]:
         yield ok("port", f"the node listens on {', '.join(examined.answers['status']['listens']) or listen}")
         return
     _, _, host, _, number = listen.split("/")
-    if number == "0":
-        yield ok("port", "it is chosen anew at every start: others are dialled from here")
-        return
-    problem = bind_problem(host, int(number))
-    if problem is None:
+    problems = [*port_problem("port", "`listen`", host, int(number))]
+    optional = {
+        "`metrics_listen`": examined.config.metrics_listen,
+        "`listen` under [page]": examined.config.page_listen,
+    }
+    for key, address in optional.items():
+        problems += port_problem("port", key, *host_and_port(address)) if address else ()
+    if problems:
+        yield from problems
+    elif number == "0":
+        yield ok("port", "it changes at every start, so this node has to connect to the others")
+    else:
         yield ok("port", f"{listen} is free")
-        return
-    yield wrong(
-        "port", f"{listen}: {problem}; `listen` in node.toml says another", f"ss -ltnp 'sport = :{number}'"
-    )
+
+
+def port_problem(check: str, key: str, host: str, number: int, about: str = "") -> Iterator[DoctorFinding]:
+    """Yield a finding if the node could not listen at the address of a setting."""
+    problem = bind_problem(host, number) if number else None
+    if problem is not None:
+        said = f"port {number} of {host}: {problem}. Free the port, or change {key} in node.toml"
+        yield wrong(check, said, f"ss -ltnp 'sport = :{number}'", about)
 
 
 # Disk and store
@@ -174,7 +184,7 @@ def disk(examined: Examination) -> Iterator[DoctorFinding]:
     except OSError as exc:
         yield wrong("disk", f"{place}: {exc.strerror or exc}", f"df {place}")
         return
-    said = f"{free // 1_048_576} MiB are free where the store is"
+    said = f"{free // 1_048_576} MiB are free on the store's disk"
     if free < FREE_BYTES_MIN:
         yield wrong("disk", f"{said}: a node that cannot write stops", f"df {place}")
     elif free < FREE_BYTES_WARN:
@@ -187,13 +197,13 @@ def store(examined: Examination) -> Iterator[DoctorFinding]:
     """Check that the store's file is private, is a store, and has a schema that this release reads."""
     path = examined.store
     if path is None:
-        yield not_tried("store", "it needs sound settings")
+        yield not_tried("store", "it needs valid settings")
         return
     if examined.runs or examined.is_up:
         yield ok("store", "the node has it open")
         return
     if not path.exists():
-        yield ok("store", "it is made when the node starts for the first time")
+        yield ok("store", "the node creates it at its first start")
         return
     if stat.S_IMODE(path.stat().st_mode) & (stat.S_IRWXG | stat.S_IRWXO):
         yield wrong("store", f"others can read {path}", f"chmod 600 {word(path)}")
@@ -210,21 +220,21 @@ def _schema_of(path: Path) -> DoctorFinding:
         found = _facts(path)
     except sqlite3.Error as exc:
         said = (
-            f"{path}: {exc}. `comity node restore` makes a home of a backup; without one the node begins anew, and"
-            " what only it held is lost"
+            f"{path}: {exc}. If you have a backup, use `comity node restore`. Otherwise move the store away: the node"
+            " then starts with an empty store, and records that no partner holds are lost"
         )
         return wrong("store", said, f"mv {word(path)} {word(f'{path}.damaged')}")
     if not found and unfinished:
         return not_tried("store", "it was not closed, and the next start finishes what was written")
     if not found:
-        return wrong("store", f"{path} is no store of Comity", f"mv {word(path)} {word(f'{path}.other')}")
+        return wrong("store", f"{path} is not a store of Comity", f"mv {word(path)} {word(f'{path}.other')}")
     schema = str(found.get("schema"))
     if schema not in map(str, range(1, SCHEMA + 1)):
         said = f"it has schema {schema}, and this release reads 1 to {SCHEMA}"
-        said += ". Install a newer one from where Comity was installed"
+        said += ". Install a newer one from Comity's source folder"
         return wrong("store", said, "pip install --upgrade '/path/to/comity[node]'")
     ended = "it was not closed, and the next start finishes that" if unfinished else "it was closed"
-    older = "" if schema == str(SCHEMA) else f"; the next start brings it to schema {SCHEMA}"
+    older = "" if schema == str(SCHEMA) else f"; the next start upgrades it to schema {SCHEMA}"
     return ok("store", f"schema {schema}, {path.stat().st_size // 1_024} KiB; {ended}{older}")
 
 

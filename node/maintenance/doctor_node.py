@@ -71,10 +71,8 @@ def answering(examined: Examination) -> Iterator[DoctorFinding]:
         yield warning("node", exc.message, "comity node status --until quorum")
         return
     except NodeNotRunningError:
-        left = examined.home.socket.exists()
-        said = "no node runs here" + (
-            "; the socket of one that was ended is removed at the next start" if left else ""
-        )
+        left = "; its next start removes the old socket" if examined.home.socket.exists() else ""
+        said = f"no node runs here{left}. If it is a service or a container, start that. Otherwise run this"
         yield warning("node", said, examined.start)
         return
     except NodeError as exc:
@@ -89,13 +87,13 @@ def answering(examined: Examination) -> Iterator[DoctorFinding]:
         what = f"it took {answered - began} s to answer, because it or this machine is busy"
         yield warning("node", what, "uptime")
     elif not said["governance_complete"]:
-        what = "it runs, and taxonomy or policies of the epoch have not arrived: nothing can be judged"
+        what = "it runs, but the coalition's taxonomy or policies have not arrived, so it cannot vote"
         yield warning("node", what, "comity node status --until quorum")
     elif not said["votes"]:
-        what = "it runs, and does not vote yet: it goes through the records of other members first"
+        what = "it runs, and does not vote yet: it reads the records of other members first"
         yield warning("node", what, "comity node status --until quorum")
     else:
-        yield ok("node", f"it runs since {date_of(said['started'])}, and votes")
+        yield ok("node", f"it has run since {date_of(said['started'])}, and votes")
 
 
 def epoch(examined: Examination) -> Iterator[DoctorFinding]:
@@ -110,7 +108,7 @@ def epoch(examined: Examination) -> Iterator[DoctorFinding]:
         said = examined.answers["status"]
         held, held_id = int(said["epoch"]), str(examined.answers["coalition"]["epoch_id"])
         if said["coalition"] != file.coalition.hex():
-            yield wrong("epoch", "the node runs in another coalition than the file", examined.join)
+            yield wrong("epoch", "the node and the file belong to different coalitions", examined.join)
             return
     elif examined.is_up:
         yield not_tried("epoch", _SILENT)
@@ -140,7 +138,7 @@ def epoch(examined: Examination) -> Iterator[DoctorFinding]:
 
 
 def peers(examined: Examination) -> Iterator[DoctorFinding]:
-    """Say for each other member whether it is in reach, since when, and at which addresses it is dialled."""
+    """Say for each other member whether it is reachable, since when, and at which addresses it is dialled."""
     if not examined.runs:
         yield not_tried("peer", _DOWN)
         return
@@ -157,28 +155,28 @@ def peers(examined: Examination) -> Iterator[DoctorFinding]:
             yield warning("peer", member["problem"], command, about=name)
             continue
         if member["connected"]:
-            yield ok("peer", f"in reach since {date_of(since)}", name)
+            yield ok("peer", f"reachable since {date_of(since)}", name)
             continue
-        when = f"not in reach since {date_of(since)}" if since else "not in reach since this node began"
+        when = f"unreachable since {date_of(since)}" if since else "unreachable since this node started"
         dialled = addresses.get(name, [])
-        where = f"; it is dialled at {', '.join(dialled)}" if dialled else "; no address of it is known here"
+        where = f"; its address is {', '.join(dialled)}" if dialled else "; no address of it is known here"
         yield warning("peer", when + where, "comity node status", about=name)
 
 
 def quorum(examined: Examination) -> Iterator[DoctorFinding]:
-    """Check that enough members are in reach to decide something."""
+    """Check that enough members are reachable to decide something."""
     if not examined.runs:
         yield not_tried("quorum", _DOWN)
         return
     said = examined.answers["status"]
-    counted = f"{said['reachable']} of {len(said['members'])} members are in reach; votes that decide: {said['quorum']}"
+    counted = f"{said['reachable']} of {len(said['members'])} members reachable; votes that decide: {said['quorum']}"
     if said["quorum_reachable"]:
         yield ok("quorum", counted)
     elif said.get("undecidable"):
         apart = f"{counted}: nothing can be decided. No decision is possible: {said['undecidable']}"
         yield wrong("quorum", apart, "comity node status --until quorum")
     elif not any(each["self"] for each in said["members"]):
-        yield not_tried("quorum", "this organization is no member, and takes part in no decision")
+        yield not_tried("quorum", "this organization is not a member, and takes part in no decision")
     else:
         yield wrong(
             "quorum",
@@ -212,16 +210,16 @@ def credentials(examined: Examination) -> Iterator[DoctorFinding]:
             where = f" in {realm}"
         yield warning(
             "credentials",
-            f"the credential for {row['subject_kind']}{where} ends on {date_of(row['not_after'])}",
+            f"the credential for {row['subject_kind']}{where} expires on {date_of(row['not_after'])}",
             _renewal(row),
             about=row["subject"],
         )
     if len(ending) > LISTED_MAX:
-        said = f"{len(ending) - LISTED_MAX} more end within {CREDENTIAL_DAYS_MIN} days"
+        said = f"{len(ending) - LISTED_MAX} more expire within {CREDENTIAL_DAYS_MIN} days"
         yield warning("credentials", said, "comity credential list")
     unknown = sorted({name for row in newest.values() for name in row["classes_unknown"]})
     if unknown:
-        said = f"the taxonomy in force does not have {', '.join(unknown)}: whatever rests on that is refused"
+        said = f"the taxonomy in force does not have {', '.join(unknown)}: requests that rely on that are refused"
         yield warning("credentials", said, "comity coalition show")
     # If an organization never had a credential for production, its automation works in previews
     # (node/facts/unnamed_runs.py).
@@ -235,13 +233,13 @@ def credentials(examined: Examination) -> Iterator[DoctorFinding]:
         )
         newest_row = max(for_production or automation, key=lambda row: row["not_after"], default=None)
         if newest_row is not None and newest_row["state"] == "expired":
-            said = f"the credential for automation{where} ended on {date_of(newest_row['not_after'])}"
+            said = f"the credential for automation{where} expired on {date_of(newest_row['not_after'])}"
             command = _renewal(newest_row)
         effect = "runs without a launch ticket cannot be decided"
         yield warning("credentials", f"{said}: {effect}", command)
     elif not ending and not unknown:
         yield ok(
-            "credentials", f"{len(lasting)} in force, none of which ends within {CREDENTIAL_DAYS_MIN} days"
+            "credentials", f"{len(lasting)} in force, none of which expires within {CREDENTIAL_DAYS_MIN} days"
         )
 
 
@@ -300,14 +298,18 @@ def owner_policy(examined: Examination) -> Iterator[DoctorFinding]:
     found = False
     if own["classes_unknown"]:
         found = True
-        said = f"it speaks of {', '.join(own['classes_unknown'])}, and no policy in force gives an asset that class"
+        said = (
+            f"it names {', '.join(own['classes_unknown'])}, and no policy in force gives an asset that class"
+        )
         yield warning("owner_policy", said, publish)
     for consent in own["consents"]:
         if consent["mode"] == "standing" and consent["until"] < now + CREDENTIAL_DAYS_MIN * DAY_S:
             found = True
-            ends = "ended" if consent["until"] <= now else "ends"
+            ends = "expired" if consent["until"] <= now else "expires"
             said = f"the standing consent for {consent['data_class']} {ends} on {date_of(consent['until'])}"
-            yield warning("owner_policy", f"{said}: from then its vote is asked for", publish)
+            yield warning(
+                "owner_policy", f"{said}: after that, each use needs this organization's vote", publish
+            )
     if not found:
         yield ok("owner_policy", "every class that it consents for exists")
 
@@ -324,13 +326,15 @@ def outdated(examined: Examination) -> Iterator[DoctorFinding]:
         # No decision is that new, so none is judged again.
         found = client.try_decisions(DecisionTrialForm(draft, INT_MAX)).outdated
     except (NodeError, ConfigError) as exc:
-        yield not_tried("policies", f"assets that were made under an earlier policy are not known: {exc}")
+        yield not_tried(
+            "policies", f"the assets that were written under an earlier policy are not known: {exc}"
+        )
         return
     for each in found:
         if each.columns:
             said = (
-                "it was made under an earlier policy, and holds columns that the policy in force withholds: "
-                f"{', '.join(each.columns)}. Copies at partners hold them, too, until you make it again"
+                "it was written under an earlier policy, and holds columns that the policy in force withholds: "
+                f"{', '.join(each.columns)}. Copies at partners hold them, too, until you materialize it again"
             )
             name = shlex.quote(each.asset.partition("/")[2])
             command = f"dagster asset materialize -f definitions.py --select {name}"

@@ -26,10 +26,10 @@ def page(examined: Examination) -> Iterator[DoctorFinding]:
     """Ask for the page as a browser does, at the address that the settings state."""
     config = examined.config
     if config is None:
-        yield not_tried("page", "it needs sound settings")
+        yield not_tried("page", "it needs valid settings")
         return
     if not config.page_listen:
-        yield ok("page", "the node serves none: `listen` under [page] is not set")
+        yield ok("page", "the node serves no web page: `listen` under [page] is not set")
         return
     if not config.page_address:
         yield ok("page", f"only this machine reaches it, at {config.page_listen}")
@@ -61,7 +61,7 @@ def _problem(address: str, listen: str) -> str:
         return f"{said.get('message')}. {said.get('hint')}"
     if status in (HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT):
         return f"the proxy answers {status}: it does not reach {listen}"
-    return f"something else than this node's page answers there, with status {status}"
+    return f"something other than this node's page answers there, with status {status}"
 
 
 def _asked(address: str) -> tuple[int, dict[str, Any]]:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from comity.node.home.address import bind_problem, host_and_port
+from comity.node.home.address import host_and_port
 from comity.node.home.worker_certificates import hosts_in, names_of, server_certificate
 from comity.node.home.workers import list_tokens
 from comity.node.maintenance.doctor_findings import (
@@ -19,6 +19,7 @@ from comity.node.maintenance.doctor_findings import (
     warning,
     wrong,
 )
+from comity.node.maintenance.doctor_machine import port_problem
 from comity.protocol.errors import ConfigError
 from comity.protocol.toml_values import date_of
 
@@ -33,10 +34,10 @@ def workers(examined: Examination) -> Iterator[DoctorFinding]:
     """Check the port for workers, its certificate, and the ends of their tokens."""
     config = examined.config
     if config is None:
-        yield not_tried("workers", "it needs sound settings")
+        yield not_tried("workers", "it needs valid settings")
         return
     if not config.workers_listen:
-        yield ok("workers", "the node serves none on other hosts: `listen` under [workers] is not set")
+        yield ok("workers", "the node serves no workers: `listen` under [workers] is not set")
         return
     problems = [*_port(examined), *_certificate(examined), *_tokens(examined)]
     yield from problems
@@ -51,12 +52,7 @@ def _port(examined: Examination) -> Iterator[DoctorFinding]:
         # A node that runs has the port: it does not start without it.
         return
     host, number = host_and_port(examined.config.workers_listen)
-    problem = bind_problem(host, number)
-    if problem is not None:
-        said = (
-            f"{examined.config.workers_listen}: {problem}; `listen` under [workers] in node.toml says another"
-        )
-        yield wrong("workers", said, f"ss -ltnp 'sport = :{number}'", about="port")
+    yield from port_problem("workers", "`listen` under [workers]", host, number, about="port")
 
 
 def _certificate(examined: Examination) -> Iterator[DoctorFinding]:
@@ -71,7 +67,7 @@ def _certificate(examined: Examination) -> Iterator[DoctorFinding]:
         return
     ends = int(found.not_valid_after_utc.timestamp())
     if ends - examined.clock.now() < SOON_S:
-        said = f"the certificate ends on {date_of(ends)}: " + (
+        said = f"the certificate expires on {date_of(ends)}: " + (
             f"replace {config.workers_certificate_file}, which the node reads again within an hour"
             if config.workers_certificate_file
             else "the node renews it while it runs"
@@ -80,7 +76,7 @@ def _certificate(examined: Examination) -> Iterator[DoctorFinding]:
     missing = sorted(set(config.workers_names) - hosts_in(found))
     if missing and (config.workers_certificate_file or examined.runs):
         said = (
-            f"the certificate does not hold for {', '.join(missing)}, so workers refuse the node by this name"
+            f"the certificate is not valid for {', '.join(missing)}, so workers refuse the node by this name"
         )
         command = examined.start
         if config.workers_certificate_file:
@@ -98,11 +94,14 @@ def _tokens(examined: Examination) -> Iterator[DoctorFinding]:
         return
     for token in found:
         if token.ends - now < SOON_S:
-            said, command = f"its token ended on {date_of(token.ends)}", f"comity worker revoke {token.name}"
+            said, command = (
+                f"its token expired on {date_of(token.ends)}",
+                f"comity worker revoke {token.name}",
+            )
             if token.ends > now:
                 # The worker may still use it.
                 said = (
-                    f"its token ends on {date_of(token.ends)}: first give the worker a token with another name, or"
+                    f"its token expires on {date_of(token.ends)}: first give the worker a token with another name, or"
                     " revoke this one if nobody needs it"
                 )
                 command = "comity worker issue NAME --asset PATTERN"
@@ -125,7 +124,7 @@ def separation(examined: Examination) -> Iterator[DoctorFinding]:
     shown = ", ".join(map(str, found[:SHOWN_MAX]))
     said = (
         f"Dagster runs as a user that can read the node's keys (process {shown}), and so can the code of its assets."
-        " Run it as another user, with a token of its own (docs/operate.md)"
+        " Run it as another user, with a token of its own (docs/operate.md#run-dagster-as-a-separate-user)"
     )
     yield warning("separation", said, "comity worker issue NAME --asset PATTERN")
 

@@ -33,9 +33,11 @@ def carried(hand: Hand, old: Home, organization_key: Path | None) -> list[Signed
     """
     member, held, before = hand.config().member, hand.coalition(), read_coalition(old.coalition)
     if before.coalition is None or before.coalition == held.coalition:
-        raise ConfigError(f"{old.path}: this home is of the same coalition, so its lineage is here already")
+        raise ConfigError(
+            f"{old.path}: this node belongs to the same coalition, so its lineage is here already"
+        )
     if read_config(old.config).member != member:
-        raise ConfigError(f"{old.path}: this home is of another organization than {member}")
+        raise ConfigError(f"{old.path}: this node does not belong to {member}")
     author = hand.organization(organization_key, held.coalition)
     known = {_content(each): each for each in reversed(_records(old, "actuation", before.coalition, member))}
     coalition = hand.coalition_id()

@@ -175,7 +175,7 @@ def _node(certificate: SignedRecord) -> NodeEntry:
     """Return the node that a certificate names, without addresses."""
     body = decode_body(certificate)
     if not isinstance(body, NodeCertificate):
-        raise ConfigError(f"record {certificate.id.hex()[:16]} is no certificate of a node")
+        raise ConfigError(f"record {certificate.id.hex()[:16]} is not a certificate of a node")
     return NodeEntry(body.node, body.key, body.transport_key, ())
 
 

@@ -49,7 +49,7 @@ def require_new(home: Home, wanted: NewHome) -> Config:
         ConfigError: the home has a node already, or a value is not valid.
     """
     if home.config.exists():
-        raise ConfigError(f"{home.config}: there is a node in this home already; nothing was changed")
+        raise ConfigError(f"{home.config}: there is a node in this directory already; nothing was changed")
     node = (
         wanted.node if wanted.node.startswith("spiffe://") else f"spiffe://{wanted.member}/node/{wanted.node}"
     )

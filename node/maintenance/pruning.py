@@ -128,7 +128,7 @@ def _needed(store: PrunedStore, before: int, told: Told) -> set[bytes]:
     for record_id, _ in closure((*newer, *standing), find):
         needed.add(record_id)
         if len(needed) % 1_000 == 0:
-            told("following what newer versions descend from", len(needed))
+            told("finding the ancestors of newer versions", len(needed))
     return needed
 
 

@@ -1,7 +1,7 @@
 """New keys for a node, and the records that are signed again for them: its certificate, and its old key's credentials.
 
 A node gets new keys when it is restored from a backup, when its key was lost or stolen, and whenever its organization
-wants so (docs/recovery/lost-key.md, docs/recovery/stolen-key.md).
+wants so (docs/recovery.md).
 
 The same function signs records again whose key an epoch has taken from the organization. It signs only those that the
 user names: if that key was stolen, the thief may have signed some of them. The node then keeps its key if its
@@ -222,7 +222,7 @@ def _author(signer: Author, file: CoalitionFile) -> Author:
     if not keys:
         raise ConfigError(
             f"{author.member} is no member in epoch {len(file.epochs) - 1}, so nothing that it signs counts. To come "
-            "back, send the card of this home to a member, which runs: comity coalition admit CARD"
+            "back, send this node's card to a member, which runs: comity coalition admit CARD"
         )
     if author.signer.public not in keys:
         raise ConfigError(

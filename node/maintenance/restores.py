@@ -203,7 +203,9 @@ def restore_findings(examined: Examination) -> Iterator[DoctorFinding]:
     if found.undone:
         yield warning("restore", " ".join(found.undone), command)
     for name in map(assets_as_written, found.lists):
-        said = "this list may be out of date: steps that use it wait until it is made again or confirmed"
+        said = (
+            "this list may be out of date: steps that use it wait until it is materialized again or confirmed"
+        )
         yield warning("restore", said, command, about=name)
     for each in (*found.credentials, *found.taken_back):
         named = f"the credential {each.credential[:16]} in {each.coalition}"

@@ -2,7 +2,7 @@
 
 The log never has bodies of records, tokens or keys. Texts of others are cut, and their invisible characters are
 escaped. The length of a line is limited, and so is the number of lines that others can cause.
-docs/logs.md lists the events with their fields.
+`log_catalogue` lists the events with their fields.
 
 A peer that sends garbage, or that connects and disconnects, gets a line each time, as long as the lines are few.
 Further lines are dropped and counted. The next line that is written says how many like it were dropped.

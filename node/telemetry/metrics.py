@@ -1,8 +1,8 @@
-"""The metrics of a node for Prometheus: one registry for each node, with the meaning of each series.
+"""The metrics of a node for Prometheus: one registry for each node.
 
 Series are counted and timed when something happens, or read from the node when somebody asks (`metrics_facts`). Labels
 are words of the protocol or names of members, so their number is limited. An id, a path or a text is never a label.
-docs/metrics.md explains each series to operators.
+`metrics_catalogue` has the meaning and the labels of each series.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Final
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector
 
 from comity import __version__
+from comity.node.telemetry.metrics_catalogue import METRICS
 
 LABEL_VALUES_MAX: Final = 64
 """Values of one label. Every one is a word of this version. Further values are counted as `other`."""
@@ -65,118 +66,74 @@ class Metrics:
     def __init__(self) -> None:
         registry = self.registry = CollectorRegistry()
         ProcessCollector(registry=registry)
-        self._deciding(registry)
-        self._records(registry)
-        self._roads(registry)
-        self._machinery(registry)
-        self._levels(registry)
+        self._decisions()
+        self._members()
+        self._records()
+        self._process()
 
-    def _deciding(self, registry: CollectorRegistry) -> None:
-        self.decisions = Tally(
-            registry, "comity_decisions", "Permits and refusals of own intents.", ("outcome",)
-        )
-        self.decision_seconds = Histogram(
-            "comity_decision_seconds",
-            "From the ask to the stored permit or refusal.",
-            buckets=_DECISION_S,
-            registry=registry,
-        )
-        self.settled = Tally(
-            registry, "comity_intents_settled", "Rounds of own intents, by how they ended.", ("standing",)
-        )
-        self.asks = Counter("comity_asks_sent", "Asks that this node sent to members.", registry=registry)
-        self.votes = Tally(registry, "comity_votes", "Votes that this node gave, by mode.", ("mode",))
-        self.declined = Tally(
-            registry, "comity_asks_declined", "Asks that this node did not vote on, by reason.", ("code",)
-        )
+    def _decisions(self) -> None:
+        self.decisions = self._tally("comity_decisions_total")
+        self.decision_seconds = self._histogram("comity_decision_seconds", _DECISION_S)
+        self.settled = self._tally("comity_intents_settled_total")
+        self.asks = self._counter("comity_asks_sent_total")
+        self.votes = self._tally("comity_votes_total")
+        self.declined = self._tally("comity_asks_declined_total")
         # Prometheus sees an increase only if the series existed before.
         self.declined.add("clock", by=0.0)
+        self.waiting = self._level("comity_intents_waiting")
+        self.waiting_for = self._level("comity_intents_waiting_for")
+        self.oldest_waiting = self._gauge("comity_intent_oldest_waiting_seconds")
 
-    def _records(self, registry: CollectorRegistry) -> None:
-        self.admitted = Tally(
-            registry, "comity_records_admitted", "Records that were verified and kept.", ("kind",)
-        )
-        self.adverse = Tally(
-            registry, "comity_adverse_records", "Adverse records that were admitted.", ("kind",)
-        )
-        self.rejected = Tally(
-            registry, "comity_records_rejected", "Records that did not verify, by reason.", ("reason",)
-        )
-        self.parked = Counter(
-            "comity_records_parked", "Records that wait for who vouches for their keys.", registry=registry
-        )
-        self.pages = Tally(
-            registry, "comity_feed_pages", "Pages of anti-entropy that were read.", ("result",)
-        )
+    def _members(self) -> None:
+        self.quorum_reachable = self._gauge("comity_quorum_reachable")
+        self.members = self._level("comity_member_reachable")
+        self.members_read = self._level("comity_member_read_timestamp_seconds")
+        self.peers_known = self._gauge("comity_peers_known")
+        self.peers_connected = self._gauge("comity_peers_connected")
+        self.voting = self._gauge("comity_voting")
+        self.governance = self._gauge("comity_governance_complete")
+        self.accused = self._gauge("comity_members_accused")
+        self.sent = self._tally("comity_requests_sent_total")
+        self.received = self._tally("comity_requests_received_total")
+        self.bytes = self._tally("comity_peer_bytes_total")
 
-    def _roads(self, registry: CollectorRegistry) -> None:
-        self.sent = Tally(
-            registry, "comity_requests_sent", "Requests to peers, by kind and result.", ("kind", "result")
-        )
-        self.received = Tally(
-            registry, "comity_requests_received", "Requests of peers, by kind and result.", ("kind", "result")
-        )
-        self.bytes = Tally(registry, "comity_peer_bytes", "Payload bytes to and from peers.", ("direction",))
-        self.api = Tally(registry, "comity_api_requests", "Requests to the local API.", ("role", "status"))
+    def _records(self) -> None:
+        self.admitted = self._tally("comity_records_admitted_total")
+        self.adverse = self._tally("comity_adverse_records_total")
+        self.rejected = self._tally("comity_records_rejected_total")
+        self.parked = self._counter("comity_records_parked_total")
+        self.versions_wrong = self._level("comity_versions_wrong")
+        self.pages = self._tally("comity_feed_pages_total")
+        self.epoch = self._gauge("comity_epoch_number")
 
-    def _machinery(self, registry: CollectorRegistry) -> None:
-        self.call_seconds = Histogram(
-            "comity_worker_call_seconds",
-            "Time of one call in the worker's thread.",
-            buckets=_CALL_S,
-            registry=registry,
-        )
-        self.commit_seconds = Histogram(
-            "comity_store_commit_seconds", "Time of one commit.", buckets=_COMMIT_S, registry=registry
-        )
-        self.notifications = Tally(
-            registry, "comity_notifications", "What the webhook was told, by what came of it.", ("result",)
-        )
-        self.lines_dropped = Counter(
-            "comity_log_lines_dropped", "Log lines that were too many.", registry=registry
-        )
+    def _process(self) -> None:
+        self.queue = self._gauge("comity_worker_queue_calls")
+        self.call_seconds = self._histogram("comity_worker_call_seconds", _CALL_S)
+        self.commit_seconds = self._histogram("comity_store_commit_seconds", _COMMIT_S)
+        self.store_bytes = self._gauge("comity_store_bytes")
+        self.disk_free = self._gauge("comity_disk_free_bytes")
+        self.disk = self._gauge("comity_disk_bytes")
+        self.notifications = self._tally("comity_notifications_total")
+        self.api = self._tally("comity_api_requests_total")
+        self.lines_dropped = self._counter("comity_log_lines_dropped_total")
+        self.clock = self._gauge("comity_clock_timestamp_seconds")
+        self.started = self._gauge("comity_start_timestamp_seconds")
+        self.certificate_expires = self._gauge("comity_certificate_expires_timestamp_seconds")
+        self.credential_expires = self._level("comity_credential_expires_timestamp_seconds")
+        self._gauge("comity_info").labels(__version__).set(1)
 
-    def _levels(self, registry: CollectorRegistry) -> None:
-        def gauge(name: str, text: str) -> Gauge:
-            return Gauge(f"comity_{name}", text, registry=registry)
+    def _tally(self, name: str) -> Tally:
+        return Tally(self.registry, name, METRICS[name].meaning, tuple(METRICS[name].labels))
 
-        self.queue = gauge("worker_queue_calls", "Calls that wait for the worker's thread, or are in it.")
-        self.store_bytes = gauge("store_bytes", "Bytes of the store's files.")
-        self.disk_free = gauge("disk_free_bytes", "What the disk of the store still takes.")
-        self.disk = gauge("disk_bytes", "The size of the disk of the store.")
-        self.peers_known = gauge("peers_known", "Nodes of other members that have a certificate in force.")
-        self.peers_connected = gauge("peers_connected", "Nodes of other members that are connected.")
-        self.members = Level(registry, "comity_member_reachable", "Whether a member is in reach.", "member")
-        self.members_read = Level(
-            registry,
-            "comity_member_read_timestamp_seconds",
-            "When a member was last read to its end.",
-            "member",
-        )
-        self.quorum_reachable = gauge(
-            "quorum_reachable", "Whether the members in reach whose votes count are a quorum."
-        )
-        self.voting = gauge("voting", "Whether this node votes: it has gone through what others hold.")
-        self.governance = gauge("governance_complete", "Whether taxonomy and policies of the epoch are here.")
-        self.waiting = Level(registry, "comity_intents_waiting", "Own intents that wait.", "standing")
-        self.waiting_for = Level(registry, "comity_intents_waiting_for", "Needs of own intents.", "need")
-        self.oldest_waiting = gauge(
-            "intent_oldest_waiting_seconds", "Age of the oldest that waits, runs that are held among them."
-        )
-        self.versions_wrong = Level(
-            registry, "comity_versions_wrong", "Newest own versions that were found wrong.", "state"
-        )
-        self.accused = gauge("members_accused", "Members that proofs of misbehaviour are held against.")
-        self.epoch = gauge("epoch_number", "The number of the epoch in force.")
-        self.certificate_expires = gauge(
-            "certificate_expires_timestamp_seconds", "When this node's certificate ends."
-        )
-        self.credential_expires = Level(
-            registry,
-            "comity_credential_expires_timestamp_seconds",
-            "When the first own credential ends that has to be continued.",
-            "kind",
-        )
-        self.clock = gauge("clock_timestamp_seconds", "The clock that this node votes by.")
-        self.started = gauge("start_timestamp_seconds", "When this node began.")
-        Gauge("comity_info", "The version.", ("version",), registry=registry).labels(__version__).set(1)
+    def _level(self, name: str) -> Level:
+        (label,) = METRICS[name].labels
+        return Level(self.registry, name, METRICS[name].meaning, label)
+
+    def _counter(self, name: str) -> Counter:
+        return Counter(name, METRICS[name].meaning, registry=self.registry)
+
+    def _gauge(self, name: str) -> Gauge:
+        return Gauge(name, METRICS[name].meaning, tuple(METRICS[name].labels), registry=self.registry)
+
+    def _histogram(self, name: str, buckets: tuple[float, ...]) -> Histogram:
+        return Histogram(name, METRICS[name].meaning, buckets=buckets, registry=self.registry)

@@ -16,7 +16,7 @@ tests:
           - exp_labels: {severity: page, job: comity, instance: n}
             exp_annotations:
               summary: The node at n does not answer.
-              runbook: docs/runbooks/node-down.md
+              runbook: docs/troubleshooting.md#node-is-down
 
   - name: no quorum
     interval: 30s
@@ -31,8 +31,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: comity, instance: n}
             exp_annotations:
-              summary: "The node at n reaches no quorum: nothing of it is decided."
-              runbook: docs/runbooks/no-quorum.md
+              summary: "The node at n cannot reach a quorum, so its steps are not decided."
+              runbook: docs/troubleshooting.md#no-quorum
 
   - name: an intent that waits
     interval: 1m
@@ -46,8 +46,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: comity, instance: n}
             exp_annotations:
-              summary: An intent of n waits for 1d 0h 10m 0s.
-              runbook: docs/runbooks/intent-deferred.md
+              summary: An intent of n has waited for 1d 0h 10m 0s.
+              runbook: docs/troubleshooting.md#step-is-deferred
 
   - name: a member out of reach
     interval: 1m
@@ -62,7 +62,7 @@ tests:
           - exp_labels: {severity: ticket, job: comity, instance: n, member: south.example}
             exp_annotations:
               summary: n reaches no node of south.example.
-              runbook: docs/runbooks/member-unreachable.md
+              runbook: docs/troubleshooting.md#member-is-unreachable
 
   - name: a member whose records cannot be gone through
     interval: 1m
@@ -82,8 +82,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: comity, instance: n, member: south.example}
             exp_annotations:
-              summary: n is connected to south.example, and could not go through its records for minutes.
-              runbook: docs/runbooks/member-behind.md
+              summary: n is connected to south.example, but has not finished reading its records for minutes.
+              runbook: docs/troubleshooting.md#member-is-behind
 
   - name: clocks apart
     interval: 30s
@@ -102,16 +102,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: comity, instance: ahead}
             exp_annotations:
-              summary: "The clock of ahead and that of others differ: asks are declined."
-              runbook: docs/runbooks/clock.md
+              summary: "The clock of ahead differs from other clocks, so requests for votes are declined."
+              runbook: docs/troubleshooting.md#clock-is-wrong
           - exp_labels: {severity: page, job: comity, instance: behind}
             exp_annotations:
-              summary: "The clock of behind and that of others differ: asks are declined."
-              runbook: docs/runbooks/clock.md
+              summary: "The clock of behind differs from other clocks, so requests for votes are declined."
+              runbook: docs/troubleshooting.md#clock-is-wrong
           - exp_labels: {severity: page, job: comity, instance: declines, code: clock}
             exp_annotations:
-              summary: "The clock of declines and that of others differ: asks are declined."
-              runbook: docs/runbooks/clock.md
+              summary: "The clock of declines differs from other clocks, so requests for votes are declined."
+              runbook: docs/troubleshooting.md#clock-is-wrong
 
   - name: versions that were found wrong
     interval: 1m
@@ -125,8 +125,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: comity, instance: n, state: rolled_back}
             exp_annotations:
-              summary: "Newest versions of assets of n were found wrong; rolled_back: 2."
-              runbook: docs/runbooks/version-wrong.md
+              summary: "The newest versions of assets of n are invalidated or tainted; rolled_back: 2."
+              runbook: docs/troubleshooting.md#version-is-invalidated
       - {alertname: ComityVersionWrong, eval_time: 20m, exp_alerts: []}
 
   - name: a certificate and a credential that end
@@ -146,15 +146,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: comity, instance: n}
             exp_annotations:
-              summary: The certificate of the node at n ends in 13d 23h 50m 0s.
-              runbook: docs/runbooks/certificate-ends.md
+              summary: The certificate of the node at n expires in 13d 23h 50m 0s.
+              runbook: docs/troubleshooting.md#certificate-expires
       - alertname: ComityCredentialEnds
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: ticket, job: comity, instance: n, kind: automation}
             exp_annotations:
-              summary: A credential of the kind automation of the organization at n ends in 13d 23h 50m 0s.
-              runbook: docs/runbooks/credential-ends.md
+              summary: A credential of the kind automation of the organization at n expires in 13d 23h 50m 0s.
+              runbook: docs/troubleshooting.md#credential-expires
 
   - name: a disk that fills
     interval: 1m
@@ -175,8 +175,8 @@ tests:
           - exp_labels: {severity: page, job: comity, instance: large}
             exp_annotations:
               summary: The disk of the store at large has 8GiB left.
-              runbook: docs/runbooks/disk-filling.md
+              runbook: docs/troubleshooting.md#disk-is-filling
           - exp_labels: {severity: page, job: comity, instance: small}
             exp_annotations:
               summary: The disk of the store at small has 512MiB left.
-              runbook: docs/runbooks/disk-filling.md
+              runbook: docs/troubleshooting.md#disk-is-filling

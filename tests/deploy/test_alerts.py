@@ -11,17 +11,16 @@ import trio
 
 from comity.node.home.home import Home
 from comity.node.telemetry.metrics import Metrics
-from command_line import problem_of
 from houses import found, inhabited, short_folder
 from machine_tools import ROOT, said_by, tool
 from metrics_read import scraped
+from page_commands import commands_in, problems_in
 from world import NORTH, SOUTH
 
 ALERTS = ROOT / "deploy/alerts.yaml"
 CASES = Path(__file__).parent / "alerts_test.yaml"
-PAGES = ROOT / "docs/runbooks"
+PAGE = (ROOT / "docs/troubleshooting.md").read_text()
 PROMETHEUS_OWN = {"up"}
-SECTIONS = ("What it means", "What still works", "Look", "Do", "Whom to wake")
 
 
 @pytest.fixture
@@ -47,14 +46,16 @@ def series_named() -> set[str]:
     return names | PROMETHEUS_OWN
 
 
-def runbook(rule: str) -> Path:
-    found = re.search(r"^ +runbook: (docs/runbooks/[a-z-]+\.md)$", rule, re.MULTILINE)
+def sections() -> dict[str, str]:
+    """The sections of the page, by their anchor."""
+    _, *parts = PAGE.split("\n## ")
+    return {part.partition("\n")[0].lower().replace(" ", "-"): part for part in parts}
+
+
+def runbook(rule: str) -> str:
+    found = re.search(r"^ +runbook: docs/troubleshooting\.md#([a-z-]+)$", rule, re.MULTILINE)
     assert found is not None, rule
-    return ROOT / found[1]
-
-
-def commands(page: Path) -> list[str]:
-    return re.findall(r"^\$ (comity .*?)(?: +#.*)?$", page.read_text(), re.MULTILINE)
+    return found[1]
 
 
 def promtool() -> str:
@@ -84,18 +85,13 @@ def test_every_alert_says_how_much_it_hurts_and_which_page_helps() -> None:
     for name, rule in rules().items():
         assert re.search(r"^ +severity: (page|ticket)$", rule, re.MULTILINE), name
         assert re.search(r"^ +summary: \"[^\"]+\.\"$", rule, re.MULTILINE), name
-        assert runbook(rule).is_file(), name
-        assert name in runbook(rule).read_text().splitlines()[0], name
-    of_alerts = {runbook(rule) for rule in rules().values()}
-    assert of_alerts == set(PAGES.glob("*.md")) - {PAGES / "README.md"}
+        assert re.search(rf"\| `{name}` \| \[[^]]+\]\(#{runbook(rule)}\) \|", PAGE), name
+    assert {runbook(rule) for rule in rules().values()} == set(sections())
 
 
-@pytest.mark.parametrize("page", sorted(PAGES.glob("[a-z]*.md")), ids=lambda page: page.stem)
-def test_a_page_says_what_to_do_by_commands_that_exist(page: Path) -> None:
-    headings = re.findall(r"^## (.*)$", page.read_text(), re.MULTILINE)
-    assert tuple(headings) == SECTIONS
-    assert commands(page)
-    assert [problem for line in commands(page) if (problem := problem_of(line))] == []
+def test_the_page_says_what_to_do_by_commands_that_exist() -> None:
+    assert commands_in(PAGE)[0].startswith("comity node doctor")
+    assert problems_in(PAGE) == []
 
 
 def test_rules_name_series_of_this_version_alone() -> None:

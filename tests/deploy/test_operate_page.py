@@ -6,6 +6,7 @@ import re
 
 from command_line import problem_of
 from machine_tools import ROOT
+from page_commands import commands_in, problems_in
 
 PAGE = (ROOT / "docs/operate.md").read_text()
 UNIT = (ROOT / "deploy/comity-node.service").read_text()
@@ -13,9 +14,9 @@ IMAGE = (ROOT / "deploy/Dockerfile").read_text()
 
 
 def test_commands_of_the_page_exist() -> None:
-    lines = re.findall(r"^\$ (comity .*)$", PAGE, re.MULTILINE)
+    lines = commands_in(PAGE)
     assert len(lines) >= 5
-    assert [problem for line in lines if (problem := problem_of(line))] == []
+    assert problems_in(PAGE) == []
 
 
 def test_what_the_container_is_told_is_a_command_too() -> None:

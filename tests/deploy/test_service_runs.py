@@ -24,6 +24,7 @@ from pathlib import Path
 import pytest
 
 from comity.node.home.home import Home
+from comity.node.telemetry.metrics_catalogue import METRICS, PROCESS_METRICS
 from houses import found, short_folder
 from machine_tools import ROOT, cannot, tool
 from metrics_read import http_get
@@ -87,7 +88,7 @@ class Machine:
         return dict(line.split("=", 1) for line in said.splitlines())
 
     def metrics(self) -> set[str]:
-        """The series that the node serves, as docs/metrics.md names them."""
+        """The series that the node serves, as their catalogue names them."""
         home = Home(Path(f"/proc/{self.first}/root{HOME}"))
         token = home.token("reader").read_text().strip()
         lines = ["GET /metrics HTTP/1.1", "Host: node", "Connection: close", f"Authorization: Bearer {token}"]
@@ -236,7 +237,7 @@ def test_a_real_systemd_starts_the_node_with_few_rights_again_when_it_died_and_n
     asked = ["runuser", "-u", "comity", "--", "/opt/comity/bin/comity", "node", "status", "--home", HOME]
     assert "a quorum is 1: quorum available" in machine.run(*asked)
 
-    listed = set(re.findall(r"`((?:comity|process)_\w+)`", (ROOT / "docs/metrics.md").read_text()))
+    listed = {*METRICS, *PROCESS_METRICS}
     assert len(listed) > 40
     assert listed - machine.metrics() == set()
 

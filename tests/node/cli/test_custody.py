@@ -168,7 +168,7 @@ def test_a_stolen_key_of_a_node_counts_no_more_and_its_node_goes_on(
 def test_a_backup_from_before_a_theft_is_restored_without_the_stolen_key(
     coalition: dict[str, Organization],
 ) -> None:
-    """As docs/recovery/restore.md has it: the members answer to the connections of the backup no more."""
+    """As docs/recovery.md has it: the members answer to the connections of the backup no more."""
     north, south = coalition[NORTH], coalition[SOUTH]
     in_reach(north)
     key = kept_apart(north)

@@ -164,10 +164,10 @@ def test_a_newcomer_finds_every_key_explained() -> None:
         (f"{LEAST}listen = 4001", "my.toml:3: listen: 4001 is not host:port"),
         (
             f"{LEAST}[wait]\ndefault_s = 601",
-            "my.toml:4: wait.default_s: 601 is not whole seconds from 0 to 600",
+            "my.toml:4: wait.default_s: 601 is not an integer from 0 to 600",
         ),
-        (f"{LEAST}[wait]\nmax_s = -1", "my.toml:4: wait.max_s: -1 is not whole seconds"),
-        (f"{LEAST}[wait]\nmax_s = 1.5", "my.toml:4: wait.max_s: 1.5 is not whole seconds"),
+        (f"{LEAST}[wait]\nmax_s = -1", "my.toml:4: wait.max_s: -1 is not an integer"),
+        (f"{LEAST}[wait]\nmax_s = 1.5", "my.toml:4: wait.max_s: 1.5 is not an integer"),
         (f"{LEAST}[wait]\nmax_s = 30", "my.toml:3: wait.default_s: more than max_s, which is 30"),
         (f'{LEAST}[peers]\n"{SOUTH}" = []', f"my.toml:4: peers.{SOUTH}: 0 addresses; it is a list of 1 to 8"),
         (

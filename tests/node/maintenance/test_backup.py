@@ -217,6 +217,22 @@ def test_nothing_is_written_over(made: tuple[Home, Path], place: Path) -> None:
     restored(file, place, home)
 
 
+def test_an_own_empty_folder_is_filled_without_writing_beside_it(
+    made: tuple[Home, Path], place: Path
+) -> None:
+    """The user of the service owns /var/lib/comity, and cannot write in /var/lib."""
+    home, file = made
+    (place / "new").mkdir(0o755)
+    (place / "cut").write_bytes(file.read_bytes()[:4_096])
+    os.utime(place, (0, 0))
+    restored(place / "cut", place, home, status=2)
+    assert list((place / "new").iterdir()) == []
+    restored(file, place, home)
+    assert place.stat().st_mtime == 0
+    assert [path.name for path in (place / "new").glob(".*")] == [".gitignore"]
+    comity("config", "check", "--home", place / "new")
+
+
 def test_a_restored_store_knows_that_it_is_a_copy(made: tuple[Home, Path], place: Path) -> None:
     home, file = made
     before = int(time.time())

@@ -82,9 +82,9 @@ SETTINGS = [
     ('log_level = "info"', "log_level = 3", "log_level", '3 is not "debug", "info"'),
     ('log_level = "info"', 'log_level = "warn"', "log_level", "did you mean warning?"),
     ('security = "noise"', 'security = "nois"', "security", "did you mean noise?"),
-    ("default_s = 60", 'default_s = "60s"', "wait.default_s", "'60s' is not whole seconds from 0 to 600"),
-    ("default_s = 60", "default_s = 60000", "wait.default_s", "60000 is not whole seconds from 0 to 600"),
-    ("max_s = 600", "max_s = 6.5", "wait.max_s", "6.5 is not whole seconds"),
+    ("default_s = 60", 'default_s = "60s"', "wait.default_s", "'60s' is not an integer from 0 to 600"),
+    ("default_s = 60", "default_s = 60000", "wait.default_s", "60000 is not an integer from 0 to 600"),
+    ("max_s = 600", "max_s = 6.5", "wait.max_s", "6.5 is not an integer"),
     # An address.
     ("/ip4/127.0.0.1/tcp/4101", "127.0.0.1", "listen", "'127.0.0.1' is not an address: host:port"),
     ("/ip4/127.0.0.1/tcp/4101", "127.0.0.256:1", "listen", "not an IP address or a host name"),
@@ -167,7 +167,7 @@ def _remove(name: str) -> Callable[[Path], None]:
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        (_remove("node.toml"), "node.toml: this file does not exist: `comity node init` makes"),
+        (_remove("node.toml"), "node.toml: this file does not exist: `comity node init` creates"),
         (_remove("keys/node.pem"), "keys/node.pem: this file does not exist: `comity key lost node` gives"),
         (
             _remove("tokens/bridge"),

@@ -137,6 +137,7 @@ def test_a_home_that_is_not_there(place: Path) -> None:
     findings = looked(Home(place / "nowhere"))
     assert the(findings, "home").verdict == "wrong"
     assert the(findings, "home").command.startswith("comity node init")
+    assert "name its directory with --home" in the(findings, "home").sentence
     assert {finding.verdict for finding in findings if finding.check != "home"} == {"not tried"}
     assert comity("node", "doctor", "--home", place / "nowhere", status=1).output.startswith("WRONG")
 
@@ -225,8 +226,8 @@ FAULTS: list[tuple[str, Callable[[Home], object], str, str]] = [
     ("tokens", lambda home: home.token("reader").unlink(), "cannot be read", "comity node start"),
     ("tokens", lambda home: home.token("bridge").chmod(0o644), "other users can read", "chmod -R go="),
     ("card", with_foreign_card, f"it names spiffe://{SOUTH}/node/n1", "tar xf BACKUP"),
-    ("card", with_foreign_node_key, "its node key is another", "comity key renew"),
-    ("card", with_foreign_transport_key, "its transport key is another", "rm "),
+    ("card", with_foreign_node_key, "its node key differs", "comity key renew"),
+    ("card", with_foreign_transport_key, "its transport key differs", "rm "),
     ("certificate", with_foreign_transport_key, "for another transport key", "comity coalition sign"),
     (
         "observation",
@@ -245,7 +246,7 @@ FAULTS: list[tuple[str, Callable[[Home], object], str, str]] = [
     ),
     ("store", lambda home: with_store(home, b"no database" * 500), "is not a database", "mv "),
     ("store", with_a_damaged_page, "comity node restore", "mv "),
-    ("store", with_another_database, "is no store of Comity", "mv "),
+    ("store", with_another_database, "is not a store of Comity", "mv "),
     ("store", lambda home: with_schema(home, "99"), "it has schema 99", "pip install --upgrade"),
 ]
 
@@ -273,7 +274,7 @@ def test_a_member_that_left_is_told(home: Home) -> None:
     write_config(home.config, replace(config, member=SOUTH, node=f"spiffe://{SOUTH}/node/n1"), replace=True)
     finding = the(looked(home), "membership")
     assert finding.verdict == "wrong"
-    assert finding.sentence == f"{SOUTH} is no member of epoch 0; a member can admit it, with its card"
+    assert finding.sentence == f"{SOUTH} is not a member in epoch 0; a member can admit it, with its card"
 
 
 def test_a_certificate_that_ends_soon(home: Home) -> None:
@@ -307,8 +308,8 @@ def test_packages_that_are_missing_or_others(home: Home, monkeypatch: pytest.Mon
         lambda name: versions.get(name, real(name)) if name in versions else real(name),
     )
     found_here = {finding.about: finding.sentence for finding in of(looked(home), "packages")}
-    assert found_here["libp2p"] == "0.9.0 is installed, and 0.8.1 is what was measured"
-    assert found_here["hypercorn"] == "it is not installed. Install it from where Comity was installed"
+    assert found_here["libp2p"] == "0.9.0 is installed, but Comity needs 0.8.1"
+    assert found_here["hypercorn"] == "it is not installed. Install it from Comity's source folder"
     assert "4.12 is wanted" in found_here["cedarpy"]
     assert len(found_here) == 3
     versions = {"libp2p": None}
@@ -343,6 +344,28 @@ def test_a_port_that_another_program_has(home: Home) -> None:
     listen = "/ip4/192.0.2.1/tcp/4001"
     write_config(home.config, replace(read_config(home.config), listen=listen), replace=True)
     assert the(looked(home), "port").verdict == "wrong"
+
+
+@pytest.mark.parametrize(
+    ("setting", "named"), [("metrics_listen", "`metrics_listen`"), ("page_listen", "under [page]")]
+)
+def test_another_port_without_which_the_node_does_not_start(home: Home, setting: str, named: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        changed = replace(read_config(home.config), **{setting: f"127.0.0.1:{server.getsockname()[1]}"})
+        write_config(home.config, changed, replace=True)
+        finding = the(looked(home), "port")
+        assert finding.verdict == "wrong"
+        assert named in finding.sentence
+    assert the(looked(home), "port").verdict == "ok"
+
+
+@pytest.mark.parametrize("setting", ["notify_secret_file", "openlineage_token_file"])
+def test_a_secret_without_which_the_node_does_not_start(home: Home, setting: str) -> None:
+    write_config(home.config, replace(read_config(home.config), **{setting: "secret"}), replace=True)
+    assert the(looked(home), "tokens").verdict == "wrong"
+    (home.path / "secret").touch(0o600)
+    (home.path / "secret").write_text("x" * 32)
+    assert the(looked(home), "tokens").verdict == "ok"
 
 
 def test_policies_that_name_nobody(place: Path) -> None:
@@ -383,7 +406,7 @@ def test_a_socket_that_does_not_answer_as_a_node(home: Home) -> None:
     listener = open_socket(home.socket)
     listener.close()
     finding = the(looked(home), "node")
-    assert "the socket of one that was ended" in finding.sentence
+    assert "removes the old socket" in finding.sentence
 
 
 # With a node
@@ -419,7 +442,7 @@ def test_a_node_of_another_epoch_or_coalition(home: Home) -> None:
     told.answers = answers(quorum_reachable=False)
     assert "the votes of some members do not count" in next(iter(quorum(told))).sentence
     told.answers = answers(quorum_reachable=False, members=[])
-    assert "is no member" in next(iter(quorum(told))).sentence
+    assert "is not a member" in next(iter(quorum(told))).sentence
 
 
 def test_the_commands_are_words_of_a_shell_whatever_the_folder_is_called(home: Home, place: Path) -> None:
@@ -518,7 +541,7 @@ async def test_credentials_and_consents_that_end_or_name_nothing(place: Path) ->
         assert await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials")) == renewed
         await equip(house, subject="automation/pr-12", days=5, realms=("preview/pr-12",))
         preview = await trio.to_thread.run_sync(lambda: the(looked(house.home), "credentials"))
-        assert "automation in preview/pr-12 ends on" in preview.sentence
+        assert "automation in preview/pr-12 expires on" in preview.sentence
         assert "--realm preview/pr-12" in preview.command
         assert problem_of(preview.command) == ""
         author = hand_of(house.home).organization(None, bytes.fromhex(house.ready.coalition))
@@ -529,7 +552,7 @@ async def test_credentials_and_consents_that_end_or_name_nothing(place: Path) ->
         said = await trio.to_thread.run_sync(lambda: of(looked(house.home), "owner_policy"))
         assert [finding.verdict for finding in said] == ["warning", "warning"]
         assert "helth" in said[0].sentence
-        assert "the standing consent for released ends on" in said[1].sentence
+        assert "the standing consent for released expires on" in said[1].sentence
 
 
 def test_a_credential_that_has_ended_is_renewed_with_its_terms(home: Home) -> None:
@@ -550,7 +573,7 @@ def test_a_credential_that_has_ended_is_renewed_with_its_terms(home: Home) -> No
     status = answers()["status"] | {"member": NORTH}
     told = Examination(home, SystemClock(), {}, answers={"status": status, "credentials": [ended]})
     (finding,) = credentials(told)
-    assert finding.sentence.startswith("the credential for automation in production ended on 2027-01-15")
+    assert finding.sentence.startswith("the credential for automation in production expired on 2027-01-15")
     assert f"--subject automation/main --class data-steward --previous {'ab' * 32}" in finding.command
 
 
@@ -568,7 +591,7 @@ async def test_a_credential_for_a_preview_stands_for_none_of_production(place: P
         production = await equip(house, days=5)
         await equip(house, days=90, realms=("preview/pr-12",))
         (ending,) = await said()
-        assert ending.startswith("the credential for automation ends on")
+        assert ending.startswith("the credential for automation expires on")
         revocation = await trio.to_thread.run_sync(
             lambda: revoked(hand_of(house.home), production.id.hex(), "rotated")
         )

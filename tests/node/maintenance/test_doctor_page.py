@@ -33,7 +33,7 @@ def finding(place: Path, **settings: str) -> tuple[str, str]:
 
 
 def test_a_page_for_this_machine_needs_no_proxy(place: Path) -> None:
-    assert finding(place) == ("ok", "the node serves none: `listen` under [page] is not set")
+    assert finding(place) == ("ok", "the node serves no web page: `listen` under [page] is not set")
     assert finding(place, page_listen="127.0.0.1:8410")[0] == "ok"
 
 
@@ -43,7 +43,7 @@ def test_a_page_for_this_machine_needs_no_proxy(place: Path) -> None:
         (401, ENDED, ""),
         (403, NOT_NAMED, "the proxy does not pass the host name on. in nginx: so"),
         (502, "<html>", "the proxy answers 502: it does not reach 127.0.0.1:8410"),
-        (200, ["hello"], "something else than this node's page answers there, with status 200"),
+        (200, ["hello"], "something other than this node's page answers there, with status 200"),
     ],
 )
 def test_what_answers_at_the_address_is_told(place: Path, status: int, body: object, said: str) -> None:

@@ -77,7 +77,7 @@ def test_a_certificate_of_the_organization_is_checked(home: Home) -> None:
     settle(
         home, **own, workers_ca_file=str(home.worker_authority), workers_names=("node.example", "localhost")
     )
-    assert "does not hold for node.example" in check_home(home).warnings[0]
+    assert "is not valid for node.example" in check_home(home).warnings[0]
     assert looked(home)["certificate"].verdict == "wrong"
     settle(home, workers_key_file=str(home.config))
     with pytest.raises(ConfigError, match="not a certificate with its private key"):

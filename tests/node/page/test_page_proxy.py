@@ -23,7 +23,7 @@ from ports import free_ports
 from proxies import certificate_for, proxy, through
 from world import NORTH
 
-PAGE = (ROOT / "docs/operate.md").read_text().partition("## The web page for people")[2].partition("\n## ")[0]
+PAGE = (ROOT / "docs/operate.md").read_text().partition("## Serve the web page")[2].partition("\n## ")[0]
 
 
 def block(language: str) -> str:
@@ -49,7 +49,7 @@ async def test_an_officer_approves_through_nginx(place: Path, at: Browsers) -> N
 
     def typed(words: list[str], *more: str) -> Any:
         assert words[0] == "comity"
-        return comity(*words[1:-1], str(homes[NORTH].path), *more)
+        return comity(*words[1:], "--home", str(homes[NORTH].path), *more)
 
     check, doctor, page = commands
     with nginx(server, place), proxy({f"{host}:443": port}) as way:

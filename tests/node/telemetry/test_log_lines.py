@@ -20,6 +20,7 @@ from api_calls import solo, step, submit
 from comity import __version__
 from comity.node.core.answering import answer_peer
 from comity.node.home.config import LogFormat
+from comity.node.telemetry.log_catalogue import EVENTS
 from comity.node.telemetry.log_lines import (
     EVENT_LINES,
     LEFT_OUT_MAX,
@@ -43,7 +44,6 @@ from nodes import RunningNode, TrioClock
 from world import ENGINES, NORTH, SOUTH, START, World
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = ROOT / "docs/logs.md"
 LEVELS = {"debug", "info", "warning", "error", "exception"}
 
 
@@ -68,7 +68,7 @@ def logging_to(
         structlog.reset_defaults()
 
 
-# The page
+# The catalogue
 
 
 def said_in_code() -> dict[str, tuple[set[str], set[str]]]:
@@ -97,15 +97,13 @@ def said_in_code() -> dict[str, tuple[set[str], set[str]]]:
     return found
 
 
-def said_on_page() -> dict[str, tuple[set[str], set[str]]]:
-    rows = re.findall(r"^\| `(\w+)` \| (\w+) \| ([^|]*)\|", PAGE.read_text(), re.MULTILINE)
-    assert len({name for name, _, _ in rows}) == len(rows)
-    return {name: ({level}, set(re.findall(r"`(\w+)`", fields))) for name, level, fields in rows}
-
-
-def test_the_page_names_every_event_and_no_other() -> None:
-    assert len(said_in_code()) > 20
-    assert said_on_page() == said_in_code()
+def test_the_catalogue_names_every_event_and_no_other() -> None:
+    events = [each for group in EVENTS.values() for each in group]
+    listed = {each.name: ({each.level}, set(each.fields.split())) for each in events}
+    assert len(listed) == len(events) > 20
+    # The code chooses the level of this event while it runs.
+    assert listed.pop("page_request")
+    assert listed == said_in_code()
 
 
 # What a line is

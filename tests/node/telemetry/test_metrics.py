@@ -15,6 +15,7 @@ from comity.gossip.transport import Reason, RequestError
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
 from comity.node.telemetry.metrics import LABEL_VALUES_MAX, Metrics, Tally
+from comity.node.telemetry.metrics_catalogue import GROUPS, METRICS
 from comity.node.telemetry.watched_transport import kind_of
 from comity.protocol.errors import ConfigError
 from comity.protocol.frames import (
@@ -30,16 +31,8 @@ from houses import RunningHouse, found, inhabited, street
 from metrics_read import Series, http_get, parsed, scraped
 from world import NORTH, SOUTH
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/metrics.md"
 PAIR = (NORTH, SOUTH)
 LIBRARY = ("process_", "python_")
-
-
-def listed() -> dict[str, str]:
-    """The series of the page, each with its cell of labels."""
-    rows = re.findall(r"^\| `(\w+)` \| ([^|]*)\|", PAGE.read_text(), re.MULTILINE)
-    assert len({name for name, _ in rows}) == len(rows)
-    return dict(rows)
 
 
 def registered() -> set[str]:
@@ -60,8 +53,8 @@ async def until_scraped(house: RunningHouse, name: str, value: float, **labels: 
             await house.ask(lambda client: client.status(), "reader")
 
 
-def test_every_series_is_on_the_page_and_none_else() -> None:
-    assert set(listed()) == registered()
+def test_every_series_is_in_the_catalogue_and_none_else() -> None:
+    assert sorted(each.name for group in GROUPS.values() for each in group) == sorted(registered())
 
 
 async def test_a_run_moves_what_it_should(place: Path) -> None:
@@ -107,7 +100,7 @@ async def test_a_run_moves_what_it_should(place: Path) -> None:
         assert of(south, "comity_credential_expires_timestamp_seconds", kind="automation") == 0
         # Each node has its own: the other decided nothing.
         assert not [key for key in south if key[0] == "comity_decisions_total"]
-        _labels_are_on_the_page(north | south)
+        _labels_are_in_the_catalogue(north | south)
 
         await houses[SOUTH].end()
         gone = await until_scraped(houses[NORTH], "comity_quorum_reachable", 0.0)
@@ -119,14 +112,13 @@ async def test_a_run_moves_what_it_should(place: Path) -> None:
         assert of(waits, "comity_intent_oldest_waiting_seconds") >= 0
 
 
-def _labels_are_on_the_page(series: Series) -> None:
-    cells = listed()
+def _labels_are_in_the_catalogue(series: Series) -> None:
     for name, labels in series:
         family = re.sub(r"_(bucket|count|sum)$", "", name)
         if name.startswith(LIBRARY) or name.endswith("_created"):
             continue
         for label, _ in labels:
-            assert label == "le" or f"`{label}`" in cells[family], (name, label)
+            assert label == "le" or label in METRICS[family].labels, (name, label)
         assert not [value for _, value in labels if re.search(r"[0-9a-f]{16}", value)]
 
 

@@ -1,0 +1,30 @@
+"""The keys of `node.toml`, from `comity.node.home.config`."""
+
+from __future__ import annotations
+
+from itertools import groupby
+
+from comity.node.home.config import PEERS_MAX, Setting, settings
+from manual.markdown import table
+
+_INTRODUCTION = """\
+# Settings
+
+A node reads its settings from `node.toml` in its [node directory](../operate.md#the-node-directory). After a change,
+run `comity config check` and restart the node. An unknown key is an error. Relative paths start at the node directory,
+and an empty string turns a feature off."""
+
+
+def page() -> str:
+    """Return the page."""
+    parts = [_INTRODUCTION]
+    for name, keys in groupby(settings(), lambda each: each.table):
+        parts += [f"## `[{name}]`" if name else "## Top level"]
+        parts += [table(("key", "type", "default", "description"), map(_row, keys))]
+    return "\n\n".join([*parts, f"The table `[peers]` holds at most {PEERS_MAX} nodes."])
+
+
+def _row(each: Setting) -> tuple[str, ...]:
+    default = "required" if each.is_required else f"`{each.default}`" if each.default else "not set"
+    example = f" Example: `{each.example}`." if each.example else ""
+    return f"`{each.key}`", each.form, default, each.meaning + example

@@ -1,0 +1,49 @@
+"""docs/recovery.md: its commands are those of `comity`, and a backup and a restore work as it types them."""
+
+from __future__ import annotations
+
+import shlex
+
+import pytest
+
+from comity.node.home.home import Home
+from command_line import comity
+from houses import found, short_folder
+from machine_tools import ROOT
+from page_commands import commands_in, problems_in
+from world import NORTH
+
+PAGE = (ROOT / "docs/recovery.md").read_text()
+
+
+def section(heading: str) -> str:
+    return PAGE.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+
+
+@pytest.mark.parametrize("heading", ["Back up", "Restore", "Lost key", "Stolen key"])
+def test_each_loss_has_commands_that_exist(heading: str) -> None:
+    assert commands_in(section(heading))
+    assert problems_in(section(heading)) == []
+
+
+def test_the_page_is_reached_from_the_page_on_operating() -> None:
+    assert "(recovery.md#back-up)" in (ROOT / "docs/operate.md").read_text()
+
+
+def test_a_node_is_backed_up_and_restored_as_the_page_says() -> None:
+    with short_folder() as place:
+        old, new = found(place, (NORTH,))[NORTH], Home(place / "new")
+        words = {"/backups/comity.backup": place / "backup", "DIR": new.path, "FILE": old.key("organization")}
+
+        def run(line: str, *more: object) -> str:
+            return comity(*(words.get(word, word) for word in shlex.split(line)[1:]), *more).output
+
+        run(commands_in(section("Back up"))[0], "--home", old.path)
+        restore, doctor, confirm = commands_in(section("Restore"))[:3]
+        run(restore)
+        assert "comity node restore --confirm" in run(doctor)
+        run(confirm)
+        assert "comity node restore --confirm" not in run(doctor)
+        new.key("node").unlink()
+        run(commands_in(section("Lost key"))[-1], "--home", new.path)
+        assert "WRONG" not in run(doctor)
