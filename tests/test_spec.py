@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import re
+import tomllib
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
@@ -31,7 +32,6 @@ from world import INSTITUTE, NORTH
 
 ROOT = Path(__file__).resolve().parents[1]
 SPEC = ROOT / "docs" / "spec"
-ADR = ROOT / "docs" / "adr"
 ROOMS = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
 
 # One worker reads the code for all of these tests.
@@ -410,32 +410,14 @@ def test_limits_in_pages_are_those_of_the_code() -> None:
     assert problems == []
 
 
-# Decision records
-
-
-def test_decision_records_are_numbered_and_say_what_was_rejected() -> None:
-    paths = sorted(path for path in ADR.glob("*.md") if path.name != "README.md")
-    assert paths
-    assert [path.name[:4] for path in paths] == [f"{number:04}" for number in range(1, len(paths) + 1)]
-    for path in paths:
-        headings = re.findall(r"^## (.+)$", path.read_text(encoding="utf-8"), re.MULTILINE)
-        assert headings == ["Context", "Decision", "Rejected", "Consequences"], path.name
-
-
-def test_every_decision_record_is_in_the_index() -> None:
-    index = (ADR / "README.md").read_text(encoding="utf-8")
-    missing = [p.name for p in sorted(ADR.glob("[0-9]*.md")) if f"]({p.name})" not in index]
-    assert missing == []
-
-
-# docs/threats.md and ARCHITECTURE.md
+# tests/threats.toml and ARCHITECTURE.md
 
 
 def test_threats_are_shown_by_tests_that_exist() -> None:
-    text = (ROOT / "docs/threats.md").read_text(encoding="utf-8")
-    rows = re.findall(r"^\| (?!threat|---|system|all \||Linux|the same,|macOS)(.+) \|$", text, re.MULTILINE)
-    assert [row for row in rows if "`test_" not in row] == []
-    named = set(re.findall(r"`(test_[a-z0-9_]+)`", text))
+    groups = tomllib.loads((ROOT / "tests/threats.toml").read_text(encoding="utf-8"))
+    threats = [threat for group in groups.values() for threat in group]
+    assert [threat["threat"] for threat in threats if not (threat["holds"] and threat["tests"])] == []
+    named = {name for threat in threats for name in threat["tests"]}
     there = {
         name
         for path in (ROOT / "tests").rglob("test_*.py")

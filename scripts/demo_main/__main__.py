@@ -263,7 +263,7 @@ def say_what_next(results: Path, keep: Path | None, out: Any) -> None:
             "give the code of steps a user that cannot read the node's keys; the demo does not separate them",
             f"{ROOT / 'docs/operate.md'}",
         ),
-        ("found a coalition, and govern a project of your own", f"{ROOT / 'README.md'}, In your own project"),
+        ("govern a project of your own", f"{ROOT / 'docs/quickstart.md'}"),
     ):
         print(f"          {what}:\n              {how}", file=out)
 

@@ -41,7 +41,7 @@ from stories import Pooled, permit_of, share
 from stories import released as released_by
 from world import INSTITUTE, NORTH, World
 
-PAGES = sorted(path.stem for path in SPEC.glob("*.md") if path.stem != "README")
+PAGES = sorted(path.stem for path in SPEC.glob("*.md") if path.stem not in {"README", "rationale"})
 
 
 def plain(value: Any) -> Any:

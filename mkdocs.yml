@@ -1,0 +1,108 @@
+# The manual's site. `scripts/docs` builds it with Zensical.
+site_name: Comity
+site_description: A peer-to-peer attested execution network for data pipelines
+# Pages are files, so they also open from a folder. The search needs a web server, such as `scripts/docs --serve`.
+use_directory_urls: false
+
+theme:
+  # The site loads nothing from other hosts.
+  font: false
+  features: [navigation.sections, navigation.footer, content.code.copy, search.highlight]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+
+markdown_extensions:
+  - tables
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      toc_depth: 3
+      # Headings get the anchors that they have on GitHub.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
+
+nav:
+  - Start:
+      - Overview: index.md
+      - Install: install.md
+      - Quickstart: quickstart.md
+      - Concepts: concepts.md
+      - Supported and enforced where: support.md
+  - Govern a pipeline:
+      - Dagster: dagster.md
+      - Dagster's launch gate: launch.md
+      - Stores and IO managers: stores.md
+      - dbt: dbt.md
+      - Python, Airflow, Prefect: python.md
+      - Any command: exec.md
+  - Write rules:
+      - Masking and row filters: masking.md
+      - Policies: policies.md
+      - Rule cookbook: rules.md
+  - Develop and roll out:
+      - Local development: dev.md
+      - Previews of pull requests: previews.md
+      - Audit mode: audit-mode.md
+  - Work with partners:
+      - Found a coalition: coalitions.md
+      - Join a coalition: join.md
+      - Change a coalition: change-coalition.md
+      - Share data: share-data.md
+  - People and agents:
+      - Keys and credentials: access.md
+      - Approvals: approvals.md
+      - Agents: agents.md
+  - Audit:
+      - Audit log and lineage: audit.md
+      - Export formats: formats.md
+  - Operate:
+      - Run a node: operate.md
+      - Troubleshooting: troubleshooting.md
+      - Backup and recovery: recovery.md
+      - Performance: performance.md
+  - Security:
+      - Guarantees and limits: threats.md
+      - Trust tiers and attestation: attestation.md
+  - Look up:
+      - Reference:
+          - reference/commands.md
+          - reference/settings.md
+          - reference/rule-attributes.md
+          - reference/causes.md
+          - reference/log-events.md
+          - reference/metrics.md
+          - reference/json.md
+          - reference/python.md
+          - reference/local-api.md
+          - reference/intent-file.md
+      - Specification:
+          - Reading order: spec/README.md
+          - spec/encoding.md
+          - spec/names.md
+          - spec/record.md
+          - spec/signatures.md
+          - spec/kinds.md
+          - spec/governance.md
+          - spec/execution.md
+          - spec/table.md
+          - spec/accountability.md
+          - spec/outcome.md
+          - spec/epochs.md
+          - spec/decision.md
+          - spec/judgement.md
+          - spec/credentials.md
+          - spec/policy.md
+          - spec/evidence.md
+          - spec/hardware.md
+          - spec/tpm.md
+          - spec/attesters.md
+          - spec/weighting.md
+          - spec/lineage.md
+          - spec/crossing.md
+          - spec/causes.md
+          - spec/bundle.md
+          - spec/peer.md
+          - spec/rationale.md

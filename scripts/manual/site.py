@@ -1,0 +1,28 @@
+"""The site, which Zensical builds from `docs/` and `mkdocs.yml`."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from manual import ROOT
+
+ZENSICAL: Final = ROOT / ".venv-docs/bin/zensical"
+
+
+def build_site(root: Path) -> str | None:
+    """Write `site/` below a root. Returns Zensical's report if the build fails, such as for a dead link."""
+    command = [str(ZENSICAL), "build", "--strict", "--clean"]
+    built = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
+    return built.stdout + built.stderr if built.returncode else None
+
+
+def serve_site(root: Path, port: int) -> int:
+    """Serve the site on the loopback until Ctrl-C, and build it again at each change. Returns the exit status."""
+    try:
+        return subprocess.run(
+            [str(ZENSICAL), "serve", "-a", f"127.0.0.1:{port}"], cwd=root, check=False
+        ).returncode
+    except KeyboardInterrupt:
+        return 0

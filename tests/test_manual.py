@@ -1,0 +1,144 @@
+"""The manual: its size, its generated pages, its old addresses, and its site in a real browser."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import threading
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from browser import browsers
+from machine_tools import cannot
+from manual import DOCS, ROOT, reference
+from manual.site import ZENSICAL, build_site
+from manual.words import WORDS_MAX, count_words
+
+NAMED_BY_RELEASES = (
+    *(
+        "attestation",
+        "audit",
+        "causes",
+        "dagster",
+        "dagster-reference",
+        "dev",
+        "exec",
+        "formats",
+        "json",
+        "logs",
+    ),
+    *("metrics", "operate", "rules", "threats", "values", "recovery/lost-key", "recovery/stolen-key"),
+    *("runbooks/certificate-ends", "runbooks/clock", "runbooks/credential-ends", "runbooks/disk-filling"),
+    *("runbooks/intent-deferred", "runbooks/member-behind", "runbooks/member-unreachable"),
+    *("runbooks/no-quorum", "runbooks/node-down", "runbooks/version-wrong"),
+)
+"""Pages that messages, generated files and deploy/ of released versions name."""
+DIARY = re.compile(r"another run|[Aa] test runs|was tried|were tried|\b(?=[a-f]*\d)[0-9a-f]{7,8}\b(?!\.\.\.)")
+
+
+def is_forwarding(page: Path) -> bool:
+    return "\n# Moved\n" in page.read_text(encoding="utf-8")
+
+
+def test_people_wrote_no_more_words_than_the_limit() -> None:
+    pages = count_words(ROOT)
+    assert {"README.md", "CHANGELOG.md", "docs/quickstart.md", "docs/runbooks/clock.md"} < pages.keys()
+    assert sum(pages.values()) <= WORDS_MAX
+
+
+def test_the_reference_is_what_the_code_gives() -> None:
+    pages = reference.generated_pages()
+    outdated = [path.name for path, text in pages.items() if path.read_text(encoding="utf-8") != text]
+    assert outdated == [], "run scripts/docs --write"
+    # Otherwise a written page could hide from the count of words.
+    assert set((DOCS / "reference").iterdir()) <= pages.keys()
+
+
+def test_the_navigation_has_every_page() -> None:
+    listed = re.findall(r" (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(encoding="utf-8"), re.MULTILINE)
+    pages = [page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md") if not is_forwarding(page)]
+    assert sorted(listed) == sorted(pages)
+
+
+def test_addresses_that_releases_name_lead_somewhere() -> None:
+    assert [name for name in NAMED_BY_RELEASES if not (DOCS / f"{name}.md").is_file()] == []
+
+
+def test_the_product_names_only_pages_and_headings_of_today() -> None:
+    folders = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge", "deploy", "scripts")
+    files = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.is_file()]
+    named = {
+        address
+        for path in files
+        if "__pycache__" not in path.parts
+        for address in re.findall(r"\bdocs/([a-z/-]+\.md)(?:#([a-z-]+))?", path.read_text(errors="replace"))
+    }
+    assert ("troubleshooting.md", "no-quorum") in named
+    for name, heading in named:
+        assert (DOCS / name).is_file(), name
+        assert not is_forwarding(DOCS / name), name
+        text = (DOCS / name).read_text(encoding="utf-8").lower().replace(" ", "-")
+        assert not heading or f"#-{heading}\n" in text, f"{name}#{heading}"
+
+
+def test_the_manual_keeps_no_diary() -> None:
+    for name in count_words(ROOT):
+        prose = re.sub(r"```.*?```", "", (ROOT / name).read_text(encoding="utf-8"), flags=re.DOTALL)
+        assert DIARY.findall(prose) == [], name
+
+
+@pytest.fixture
+def copy(tmp_path: Path) -> Path:
+    if not ZENSICAL.exists():
+        cannot("the generator of the site is missing: scripts/docs installs it")
+    shutil.copy(ROOT / "mkdocs.yml", tmp_path)
+    return tmp_path
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("link", ["absent.md", "index.md#absent"])
+def test_a_dead_link_fails_the_build(copy: Path, link: str) -> None:
+    settings = copy / "mkdocs.yml"
+    settings.write_text(settings.read_text().partition("\nnav:")[0])
+    (copy / "docs").mkdir()
+    (copy / "docs/index.md").write_text(f"# Start\n\nSee [this]({link}).\n")
+    assert "absent" in build_site(copy)
+
+
+@pytest.mark.slow
+async def test_a_search_for_the_words_of_the_field_finds_their_pages(copy: Path) -> None:
+    shutil.copytree(DOCS, copy / "docs")
+    assert build_site(copy) is None
+    wanted = {
+        "masking": "masking.html",
+        "k-anonymity": "masking.html",
+        "row filter": "masking.html",
+        "audit log": "audit.html",
+        "node is down": "troubleshooting.html",
+    }
+    with ThreadingHTTPServer(
+        ("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=copy / "site")
+    ) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        address = f"http://127.0.0.1:{server.server_port}/"
+        requested = []
+
+        def search(page):
+            page.on("request", lambda request: requested.append(request.url))
+            page.goto(address)
+            page.keyboard.press("Control+k")
+            for words, found in wanted.items():
+                page.get_by_role("combobox").fill(words)
+                page.locator(
+                    f"ol > li:nth-child(-n+3) a[href*='{found}'][href*='h={words.split()[0]}']"
+                ).first.wait_for()
+
+        try:
+            with browsers() as at, at.screen() as screen:
+                await screen.do(search)
+        finally:
+            server.shutdown()
+    assert [url for url in requested if not url.startswith(address)] == []
