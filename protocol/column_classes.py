@@ -34,6 +34,12 @@ _JOINED: Final = re.compile(r"(?s)(.+)(?:_(?:[xy]|left|right)|[_.:][0-9]{1,3})")
 """The endings that pandas, polars and DuckDB add if both tables of a join have a column of one name."""
 JOINS_MAX: Final = 4
 """Endings that are taken off one name: one for each join in a row."""
+WILDCARD: Final = "*"
+"""Begins a name in `column_classes` that stands for all names with the same last words."""
+WORDS_MAX: Final = 4
+"""Words that a wildcard can have. Each costs one more key for every column."""
+_BETWEEN_WORDS: Final = re.compile(r"[^A-Za-z\x80-\U0010ffff]+|(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
+"""Only ASCII separates words, so that all versions of Unicode agree."""
 
 
 class ClassedColumns(Form, frozen=True):
@@ -72,9 +78,32 @@ def stems(name: str) -> list[str]:
     return found
 
 
-def keys_of(name: str) -> set[bytes]:
-    """The keys of a column's name and of its stems."""
-    return {column_key(each) for each in (name, *stems(name))}
+def words_in(name: str) -> list[str]:
+    """The words of a name, such as `contact` and `Email` for `contactEmail2`."""
+    return [word for word in _BETWEEN_WORDS.split(name) if word]
+
+
+def _key_of_words(words: Iterable[str]) -> bytes:
+    # No name in a record has a NUL. These keys stay out of the cache of names.
+    return column_key.__wrapped__("\0" + "_".join(words))
+
+
+@lru_cache(maxsize=COLUMNS_MAX)
+def key_in_policy(name: str) -> bytes:
+    """The key of a name in `column_classes`, which may be a wildcard."""
+    return _key_of_words(words_in(name)) if name.startswith(WILDCARD) else column_key(name)
+
+
+def keys_of_name(name: str) -> list[bytes]:
+    """The keys of a column's name, and of the wildcards that match it."""
+    words = words_in(name)
+    return [column_key(name), *(_key_of_words(words[-1 - n :]) for n in range(min(WORDS_MAX, len(words))))]
+
+
+@lru_cache(maxsize=2 * COLUMNS_MAX)
+def keys_of(name: str) -> frozenset[bytes]:
+    """The keys of a column's name, of its stems, and of the wildcards that match one of these."""
+    return frozenset(key for each in (name, *stems(name)) for key in keys_of_name(each))
 
 
 def classes_withheld(obligations: Iterable[Obligation]) -> frozenset[str]:
@@ -89,6 +118,6 @@ def keys_withheld(classed: Iterable[ClassedColumns], obligations: Iterable[Oblig
 
 
 def names_without(names: Iterable[str], keys: bytes) -> list[str]:
-    """The names of a table's columns, without those whose name or stem has one of these keys."""
+    """The names of a table's columns, without those that have one of these keys."""
     withheld = _split(keys)
     return [name for name in names if withheld.isdisjoint(keys_of(column_spelled(name)))]

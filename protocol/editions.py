@@ -45,7 +45,7 @@ class Edition(enum.IntEnum):
     FOURTH = 4
     """Evidence of devices is read as their makers mean it: longer chains, the host's data, and unknown firmware.
 
-    Classes also follow a column that a join has renamed."""
+    Classes also follow a column that a join has renamed, and a policy can class columns without listing all."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +144,8 @@ def _measured(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
             tables = [[column.name for column in rule.columns] for rule in body.assets]
             for names in (*tables, *(purpose.columns for purpose in body.purposes)):
                 yield from _of_columns(names, bounds)
+            named = max((len(rule.column_classes) for rule in body.assets), default=0)
+            yield Excess("column_classes", named, COLUMNS_MAX * (edition >= Edition.FOURTH))
         case _:
             return
 

@@ -165,6 +165,9 @@ class AssetRule(Form, frozen=True):
     `columns` are the known columns of the asset. If a step declares no columns, the node declares these in the intent.
     `rows_by` names the column that partitions its rows. Versions whose content no digest binds are read by everybody
     if `unbound` is true, by nobody if `bound` is true, and otherwise by their writer alone.
+
+    `column_classes` give classes to columns that the asset may have, and say nothing of its other columns. A name that
+    begins with `*` stands for all names that end with its words. They count from the fourth edition on.
     """
 
     pattern: AssetPattern
@@ -173,6 +176,11 @@ class AssetRule(Form, frozen=True):
     rows_by: ShortText = ""
     unbound: bool = False
     bound: bool = False
+    column_classes: Annotated[tuple[ColumnClass, ...], msgspec.Meta(max_length=COLUMNS_MAX)] = ()
+
+    def classed(self) -> tuple[ColumnClass, ...]:
+        """All classes that the rule gives to columns."""
+        return (*self.columns, *self.column_classes)
 
     def reads_unbound(self) -> bool | None:
         """Whether everybody (true) or nobody (false) may read versions without a digest; None: only their writer."""

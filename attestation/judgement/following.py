@@ -2,6 +2,7 @@
 
 A class that follows is added to the class that a policy gives the column. Rules judge the column once for each class,
 so following only withholds more. A class ends if a policy's entry lists the column, or the owners release the output.
+The `column_classes` of the output's own entry count as if an input had brought them.
 
 Spec: docs/spec/lineage.md section 6.
 """
@@ -9,7 +10,7 @@ Spec: docs/spec/lineage.md section 6.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final, TypeAlias
@@ -20,7 +21,15 @@ from comity.attestation.judgement.claims import permitted_classes
 from comity.attestation.judgement.crossing import Crossed
 from comity.attestation.judgement.lineage import Input, Parent, Source, transitions_for
 from comity.attestation.policy.engine import ColumnFacts
-from comity.protocol.column_classes import PLAIN, ClassedColumns, classes_withheld, column_key, keys_of
+from comity.protocol.column_classes import (
+    PLAIN,
+    ClassedColumns,
+    classes_withheld,
+    column_key,
+    key_in_policy,
+    keys_of,
+    keys_of_name,
+)
 from comity.protocol.editions import Edition
 from comity.protocol.encoding import encode
 from comity.protocol.execution import Actuation, Intent, ItemClass, Permit
@@ -74,13 +83,15 @@ def follow(
         return Followed()
     held = transitions_for(group.asset, case.intent.body.purpose, relied, governance.epoch, case.ask.body.t)
     released = {record.member for record in held if record.body.type == "release"}
+    own = naming(governance, group.asset)
     came = inherited(
-        governance, [each for each in sources if not released.issuperset(each.state.owners)], relied
+        governance, [each for each in sources if not released.issuperset(each.state.owners)], relied, own
     )
+    _add(came, own)
     made_from = defaultdict[bytes, set[bytes]](set)
     stated: Classed = defaultdict(set)
     for note in group.column_notes:
-        made_from[column_key(note.name)].update(map(column_key, note.sources))
+        made_from[column_key(note.name)].update(*(_keys(governance, each) for each in note.sources))
         for name in set(note.classes) - {PLAIN}:
             stated[name, group.asset].add(column_key(note.name))
     if group.columns:
@@ -91,6 +102,11 @@ def follow(
             came[label].add(key)
     _add(came, stated)
     return Followed(classed=came)
+
+
+def _keys(governance: Governance, name: str) -> frozenset[bytes]:
+    """The keys under which a column inherits classes."""
+    return keys_of(name) if governance.edition >= Edition.FOURTH else frozenset((column_key(name),))
 
 
 def _of_declared(
@@ -114,8 +130,7 @@ def _of_declared(
     inherited, added, in_other_case = _by_key(came), _by_key(stated), _by_key(own)
     found: dict[str, tuple[Label, ...]] = {}
     for name in group.columns:
-        key = column_key(name)
-        named = keys_of(name) if governance.edition >= Edition.FOURTH else (key,)
+        key, named = column_key(name), _keys(governance, name)
         labels = {label for each in (EVERY, *named, *made_from.get(key, ())) for label in inherited[each]}
         if any(name in names for names in listed):
             labels = {label for label in labels if any(name not in names for names in givers[label])}
@@ -135,15 +150,23 @@ def _by_key(classed: Classed) -> defaultdict[bytes, list[Label]]:
 
 
 def _gives(bundle: CompiledPolicy, label: Label) -> bool:
-    """Whether a policy may have given a class: it lists columns for the origin, or the origin is not known."""
+    """Whether a policy may have given a class: it classes columns of the origin, or the origin is not known."""
     rule = bundle.rule_for(label[1]) if label[1] else None
-    return not label[1] or (rule is not None and bool(rule.columns))
+    return not label[1] or (rule is not None and bool(rule.columns or _keys_named(bundle, label[1])))
 
 
 def inherited(
-    governance: Governance, sources: Iterable[Source], relied: Mapping[bytes, AnyRecord]
+    governance: Governance,
+    sources: Iterable[Source],
+    relied: Mapping[bytes, AnyRecord],
+    own: Mapping[Label, set[bytes]] | None = None,
 ) -> Classed:
-    """The classes of the columns that the inputs have."""
+    """The classes of the columns that the inputs have.
+
+    Args:
+        own: the naming of the output. The columns of inputs that it matches get its labels under their own keys, so
+            that a state says which of them a wildcard has withheld.
+    """
     came: Classed = defaultdict(set)
     seen: set[object] = set()
     for source in sources:
@@ -157,12 +180,14 @@ def inherited(
             gone = classes_withheld(source.outcome.obligations)
             classed = defaultdict(set, {k: keys for k, keys in classed.items() if k[0] not in gone})
         elif isinstance(source, Crossed):
-            _add(classed, listing(governance, source.asset) if source.is_named else {})
+            _add(classed, given(governance, source.asset) if source.is_named else {})
         elif made is not None and made.permit in relied:
             # The version may be older than the entry of its asset, or than this edition.
             _add(classed, listing(governance, made.asset))
-            declared = _permitted(made, relied) if classed else set[str]()
-            if classed and (names := declared or made.content.columns):
+            named = naming(governance, made.asset)
+            declared = _permitted(made, relied) if classed or named or own else set[str]()
+            names = declared or made.content.columns
+            if classed and names:
                 has = {column_key(name) for name in names}
                 # The state of declared columns has judged each by its own name already.
                 is_open = not declared and governance.edition >= Edition.FOURTH
@@ -171,8 +196,27 @@ def inherited(
                     keys.update([key for key, before in renamed.items() if not keys.isdisjoint(before)])
                     keys.update(has if EVERY in keys else ())
                     keys.intersection_update(has)
+            _add(classed, _matching(governance, named, names, made.asset) if names else named)
+            _add(classed, _matching(governance, own or {}, names))
         _add(came, classed)
     return came
+
+
+def _matching(
+    governance: Governance, named: Mapping[Label, set[bytes]], names: Collection[str], asset: str = ""
+) -> dict[Label, set[bytes]]:
+    """The keys of those of some columns that a naming matches.
+
+    Args:
+        asset: if it is given, a column is left out if all policies that name columns of this asset list it.
+    """
+    naming_it = (b for b in governance.bundles if named and asset and _keys_named(b, asset))
+    listed = [{each.name for each in rule.columns} for b in naming_it if (rule := b.rule_for(asset))]
+    lowered = listed[0].intersection(*listed) if listed else set[str]()
+    return {
+        label: {column_key(name) for name in names if name not in lowered and keys & keys_of(name)}
+        for label, keys in named.items()
+    }
 
 
 def _permitted(made: Actuation, relied: Mapping[bytes, AnyRecord]) -> set[str]:
@@ -209,6 +253,31 @@ def _keys_listed(rule: AssetRule) -> Mapping[str, set[bytes]]:
     return found
 
 
+def naming(governance: Governance, asset: str) -> Classed:
+    """The classes that `column_classes` give to an asset's columns. Some keys are those of wildcards."""
+    found: Classed = defaultdict(set)
+    for bundle in governance.bundles:
+        for name, keys in _keys_named(bundle, asset).items():
+            found[name, asset] |= keys
+    return found
+
+
+def _keys_named(bundle: CompiledPolicy, asset: str) -> Mapping[str, set[bytes]]:
+    rule = bundle.rule_for(asset) if bundle.edition >= Edition.FOURTH else None
+    found = defaultdict[str, set[bytes]](set)
+    for column in rule.column_classes if rule is not None else ():
+        if column.column_class != PLAIN:
+            found[column.column_class].add(key_in_policy(column.name))
+    return found
+
+
+def given(governance: Governance, asset: str) -> Classed:
+    """The listing and the naming of an asset together."""
+    found = listing(governance, asset)
+    _add(found, naming(governance, asset))
+    return found
+
+
 def unpacked(governance: Governance, entries: Iterable[ClassedColumns]) -> Classed:
     """The classes of a state. If the policies no longer have a listing that it names, every column has that class."""
     found: Classed = defaultdict(set)
@@ -222,11 +291,18 @@ def unpacked(governance: Governance, entries: Iterable[ClassedColumns]) -> Class
 
 
 def labels_of(
-    governance: Governance, entries: Iterable[ClassedColumns], columns: Iterable[str]
+    governance: Governance, entries: Iterable[ClassedColumns], columns: Iterable[str], asset: str = ""
 ) -> dict[str, tuple[Label, ...]]:
-    """The labels that a state gives to each of some columns."""
-    labels = _by_key(unpacked(governance, entries))
-    return {name: tuple(sorted({*labels[EVERY], *labels[column_key(name)]})) for name in columns}
+    """The labels that a state gives to each of some columns, and those of the naming of an asset if one is given."""
+    classed = unpacked(governance, entries)
+    _add(classed, naming(governance, asset) if asset else {})
+    labels = _by_key(classed)
+    return {
+        name: tuple(sorted({each for key in (EVERY, *keys_of_name(name)) for each in labels[key]}))
+        if classed
+        else ()
+        for name in columns
+    }
 
 
 def _classes_after(

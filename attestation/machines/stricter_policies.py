@@ -62,7 +62,7 @@ def _withheld(
     asset, columns, purpose = made.body.asset, made.body.content.columns, state.purpose
     links = tuple(chain_of(intent.body.credential, holdings))
     chain = Chain(links) if links else None
-    labels = labels_of(governance, state.column_classes, columns)
+    labels = labels_of(governance, state.column_classes, columns, asset)
     found: set[str] = set()
     for bundle in governance.bundles if governance.governs(asset) else ():
         rule, needed = bundle.rule_for(asset), bundle.columns_of(purpose)

@@ -164,7 +164,7 @@ def _covers(wider: str, path: str) -> bool:
 
 def _said(rule: AssetRule) -> tuple[str, str, dict[str, str]]:
     """The content of an entry: the data class, the column that partitions the rows, and the classes of the columns."""
-    return rule.data_class, rule.rows_by, {each.name: each.column_class for each in rule.columns}
+    return rule.data_class, rule.rows_by, {each.name: each.column_class for each in rule.classed()}
 
 
 # Columns
@@ -184,7 +184,7 @@ def _columns(index: int, rule: AssetRule) -> Iterator[Doubt]:
     for name in classes:
         if name.startswith("*") or name.endswith("*"):
             message = f"{name} of {rule.pattern} is read as the whole name of a column"
-            hint = "list each column: column names have no wildcards"
+            hint = "list each column: only `column_classes` has wildcards"
             yield Doubt(("assets", index, "columns"), "column_wildcard", message, hint)
     if rule.rows_by and classes and rule.rows_by not in classes:
         message = f"no column {rule.rows_by} is listed for {rule.pattern}"
@@ -199,7 +199,7 @@ def _classes(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
         above for each in every for rule in each.assets for above in classes_above([rule.data_class], {})
     ]
     data = _misspelt(named, given)
-    given = [column.column_class for rule in policy.assets for column in rule.columns]
+    given = [column.column_class for rule in policy.assets for column in rule.classed()]
     columns = _misspelt(names_in_rules(policy.rules, "column class"), given)
     for index, rule in enumerate(policy.assets):
         wrong = next((each for each in classes_above([rule.data_class], {}) if each in data), "")
@@ -212,6 +212,11 @@ def _classes(policy: Policy, others: Iterable[Policy]) -> Iterator[Doubt]:
                 message = f"no rule names the class {column.column_class} of this column of {rule.pattern}"
                 hint = f"did you mean {columns[column.column_class]}?"
                 yield Doubt(("assets", index, "columns", column.name), "unknown_class", message, hint)
+        for name in sorted({column.column_class for column in rule.column_classes} & columns.keys()):
+            message = f"no rule names the class {name} in column_classes of {rule.pattern}"
+            yield Doubt(
+                ("assets", index, "pattern"), "unknown_class", message, f"did you mean {columns[name]}?"
+            )
 
 
 def _misspelt(named: Collection[str], given: Iterable[str]) -> dict[str, str]:

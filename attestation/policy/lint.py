@@ -132,7 +132,7 @@ def _columns_optional(
             for asset, state in zip(assets, premises.states[1:], strict=True)
             if possible_from({**state, "column_class": _listed_classes(asset)}, premises, each.policy)
         ]
-        bare = [asset for asset in picked if not asset.columns]
+        bare = [asset for asset in picked if not asset.classed()]
         if bare and (len(picked) < len(assets) or len(bare) == len(picked)):
             what = f"an output of `{bare[0].pattern}` that declares no columns escapes this rule on columns"
             hint = "refuse `materialize` when { context.columns == 0 }, or class the asset's columns"
@@ -142,7 +142,7 @@ def _columns_optional(
 
 
 def _listed_classes(asset: AssetRule) -> Text:
-    return Text("column class", only=frozenset({"", *(column.column_class for column in asset.columns)}))
+    return Text("column class", only=frozenset({"", *(column.column_class for column in asset.classed())}))
 
 
 def _nothing_left(written: Iterable[Written], positions: Positions, known: _Known) -> Iterator[LintProblem]:
@@ -264,7 +264,7 @@ class _Doubts:
             name = str(need.parameters.get("class", ""))
             if need.code == "approval" and (name or self._names.authority_classes is not None):
                 self._name(_Word(name, values["needs"], "class", ("authority class",)))
-            fact = _LIFTED_BY.get(need.code, "")
+            fact = LIFTED_BY.get(need.code, "")
             if fact and fact not in self._written.rule.facts:
                 what = f"the rule defers for ever: it does not read `context.{fact}`, so this need changes nothing"
                 hint = f'unless {{ context.approvals.contains("{name}") }}' if fact == "approvals" else ""
@@ -389,7 +389,7 @@ class _Doubts:
         return f"`{name}` is {' or '.join(CHOICES[name])}" if name in CHOICES else ""
 
 
-_LIFTED_BY: Final[Mapping[str, str]] = {
+LIFTED_BY: Final[Mapping[str, str]] = {
     "approval": "approvals",
     "corroboration": "weight",
     "fresh": "fresh",

@@ -82,7 +82,7 @@ class Premises:
     @cached_property
     def _followed(self) -> frozenset[str]:
         """The classes that a column of any asset may have: the empty class, and those that follow it from an input."""
-        listed = {column.column_class for rule in self.names.assets or () for column in rule.columns}
+        listed = {column.column_class for rule in self.names.assets or () for column in rule.classed()}
         return frozenset({"", *listed} - {PLAIN})
 
     @cached_property

@@ -238,7 +238,7 @@ class PolicyNames:
             authority_classes=None if taxonomy is None else frozenset(c.name for c in taxonomy.classes),
             authority_within={c.name: c.within for c in taxonomy.classes if c.within} if taxonomy else {},
             data_classes=frozenset(rule.data_class for rule in rules),
-            column_classes=frozenset(c.column_class for rule in policy.assets for c in rule.columns),
+            column_classes=frozenset(c.column_class for rule in policy.assets for c in rule.classed()),
             purposes=frozenset(purpose.name for each in every for purpose in each.purposes),
             named_columns=frozenset(name for purpose in policy.purposes for name in purpose.columns),
             assets=policy.assets,

@@ -18,9 +18,15 @@ from typing import Any, Final
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import EXTERNAL_EFFECT
-from comity.dagster_bridge.dagster_facts.column_facts import COLUMN_SCHEMA, DBT_ID, DBT_MANIFEST
+from comity.dagster_bridge.dagster_facts.column_facts import (
+    COLUMN_LINEAGE,
+    COLUMN_SCHEMA,
+    DBT_ID,
+    DBT_MANIFEST,
+)
 from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, function_of
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER
+from comity.steps.project_stores.enforceable import NO_ROWS
 from comity.steps.storage.exchange.partner_copies import published_by
 
 _COLUMNS: Final = (COLUMN_SCHEMA, "dataframe_columns")
@@ -34,6 +40,10 @@ _SAME_COLUMNS: Final = frozenset(
 )
 """Methods of a table that return a table with the same columns."""
 _NAME_CHARS_MAX: Final = 64
+_NOT_COLUMNS: Final = re.compile(
+    r"--[^\n]*|/\*.*?\*/|\{#.*?#\}|\b(?:ref|source|config)\s*\([^)]*\)", re.DOTALL
+)
+"""Comments in the SQL of a dbt model, and calls that name other things than columns."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +57,8 @@ class MadeTable:
         external_effect: whether it declares an outside effect.
         store: the key, the class and the places of its IO manager; empty for the default one.
         parents: the assets that it is made from.
+        traced: whether its SQL or its definition says which columns each of its columns is made from.
+        tableless: whether Comity certainly gets no table or query from which it could drop a column.
     """
 
     asset: str
@@ -57,6 +69,8 @@ class MadeTable:
     external_effect: bool = False
     store: Sequence[str] = ()
     parents: Sequence[str] = ()
+    traced: bool = False
+    tableless: bool = False
 
 
 def tables_of(definitions: dg.Definitions, instance: dg.DagsterInstance | None = None) -> list[MadeTable]:
@@ -80,11 +94,13 @@ def tables_of(definitions: dg.Definitions, instance: dg.DagsterInstance | None =
                 path,
                 node.group_name or "",
                 columns,
-                () if columns else sorted({*declared, *code[1]}),
+                () if columns else sorted({*declared, *(_words_in_sql(node.metadata) or code[1])}),
                 published_by(getattr(manager, "publish", None) or (), path) is not None,
                 bool(getattr(said := node.metadata.get(EXTERNAL_EFFECT), "value", said)),
                 () if manager_key == IO_MANAGER else _described(manager_key, manager),
                 sorted("/".join(each.path) for each in node.parent_keys),
+                bool(_words_in_sql(node.metadata)) or COLUMN_LINEAGE in node.metadata,
+                _gives_no_table(assets, output, node.metadata),
             )
     return [found[path] for path in sorted(found)]
 
@@ -106,8 +122,7 @@ def _declared(
     columns = _columns_in(metadata.get(COLUMN_SCHEMA))
     if DBT_ID in metadata:
         # dbt describes the columns that somebody wanted to explain. Only a contract names all.
-        manifest: Any = getattr(metadata.get(DBT_MANIFEST), "manifest", {})
-        node: Any = manifest.get("nodes", {}).get(str(metadata[DBT_ID]), {})
+        node = _dbt_node(metadata)
         if node.get("resource_type") == "seed" and (header := _header(node)):
             return header, True
         contract: Any = node.get("config", {}).get("contract") or {}
@@ -148,19 +163,57 @@ def _made_before(instance: dg.DagsterInstance | None, key: dg.AssetKey) -> list[
     return _columns_in(*(made.metadata.get(name) for name in _COLUMNS)) if made is not None else []
 
 
-def _texts_of(assets: dg.AssetsDefinition) -> tuple[list[str], set[str]]:
-    """The columns that a function certainly returns, and all short texts in its code."""
+def _dbt_node(metadata: Mapping[str, Any]) -> Any:
+    """An asset as dbt's manifest describes it; empty if it has no description."""
+    manifest: Any = getattr(metadata.get(DBT_MANIFEST), "manifest", {})
+    return manifest.get("nodes", {}).get(str(metadata.get(DBT_ID)), {})
+
+
+def _words_in_sql(metadata: Mapping[str, Any]) -> set[str]:
+    """The words of a dbt model that may be columns."""
+    code: str = _dbt_node(metadata).get("raw_code") or ""
+    return set(re.findall(r"[^\W\d]\w*", _NOT_COLUMNS.sub(" ", code)))
+
+
+def _gives_no_table(assets: dg.AssetsDefinition, output: str, metadata: Mapping[str, Any]) -> bool:
+    """Whether dbt builds an asset without a query, or its type or its code shows that its value is not a table."""
+    if DBT_ID in metadata:
+        model = _dbt_node(metadata)
+        return bool(model.get("resource_type") == "seed" or model.get("language") == "python")
+    kind: Any = assets.node_def.output_def_named(output).dagster_type
+    if kind.is_nothing or (isinstance(kind.typing_type, type) and issubclass(kind.typing_type, NO_ROWS)):
+        return True
+    nodes = _nodes_of(assets)
+    values = (node.value for node in nodes if isinstance(node, ast.Return | ast.Yield | ast.YieldFrom))
+    return bool(nodes) and all(map(_is_no_table, values))
+
+
+def _is_no_table(value: ast.expr | None) -> bool:
+    match value:
+        case ast.Call(func=ast.Attribute(attr="MaterializeResult") | ast.Name(id="MaterializeResult")):
+            return all(each.arg not in ("value", None) for each in value.keywords)
+        case _:
+            return value is None or isinstance(value, ast.Constant | ast.JoinedStr)
+
+
+def _nodes_of(assets: dg.AssetsDefinition) -> list[ast.AST]:
+    """The code of an asset's function; empty if it cannot be read."""
     if not isinstance(assets.node_def, dg.OpDefinition):
-        return [], set()
+        return []
     try:
         source = textwrap.dedent(inspect.getsource(function_of(assets.node_def)))
         (function,) = ast.parse(source).body
     except (OSError, SyntaxError, TypeError, ValueError):
-        return [], set()
+        return []
     if not isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
-        return [], set()
+        return []
     # Without the decorators, which hold names of other things.
-    nodes = [node for statement in function.body for node in ast.walk(statement)]
+    return [node for statement in function.body for node in ast.walk(statement)]
+
+
+def _texts_of(assets: dg.AssetsDefinition) -> tuple[list[str], set[str]]:
+    """The columns that a function certainly returns, and all short texts in its code."""
+    nodes = _nodes_of(assets)
     texts = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
     returned = [node.value for node in nodes if isinstance(node, ast.Return) and node.value is not None]
     several = any(isinstance(node, ast.Yield | ast.YieldFrom | ast.Lambda) for node in nodes)

@@ -83,7 +83,7 @@ class Table:
             *(state.column_classes if state else ()),
             *packed(governance, listing(governance, self.asset)),
         )
-        labels = labels_of(governance, entries, map(column_spelled, columns))
+        labels = labels_of(governance, entries, map(column_spelled, columns), self.asset)
         return {name: sorted({label[0] for label in labels[column_spelled(name)]}) for name in columns}
 
     def opened(self) -> Opened:

@@ -9,6 +9,7 @@ import base64
 import secrets
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 from typing import Annotated, Final, TypeAlias
 
@@ -19,6 +20,7 @@ from comity.attestation.policy.lint import PolicyNames, lint
 from comity.node.client.governance_forms import DraftForm
 from comity.node.coalition.warnings import FileWarning, warnings_among
 from comity.node.home.owner_files import read_file, read_toml
+from comity.protocol.column_classes import PLAIN, WILDCARD, WORDS_MAX, key_in_policy, keys_of, words_in
 from comity.protocol.encoding import Form, encode
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError
@@ -95,6 +97,7 @@ data_class = "released"
 rows_by = "inst"
 # All columns of the asset, in their order, each with its class. A column that is missing here is not written.
 columns = { inst = "quasi_identifier", time = "plain", status = "plain" }
+# To class some columns without listing all, write instead: column_classes = { quasi_identifier = ["inst", "*zip"] }
 
 # A sentence for the people whom a rule concerns, by the rule's @id.
 [sentences]
@@ -122,9 +125,9 @@ RULES_TEMPLATE: Final = """\
 forbid(principal, action == Action::"include", resource is Column)
 when { resource.column_class == "quasi_identifier" };
 
-// docs/rules.md has twenty rules, each with a table before and after it, and everything that a rule can name.
+// docs/rules.md has twenty rules to copy. docs/reference/rule-attributes.md lists all that a rule can name.
 
-// A rule can also replace values, and leave out people who are in a list. docs/values.md has all forms.
+// A rule can also mask, generalize or pseudonymize values, and filter rows. docs/masking.md has all forms.
 // @id("patients-unnamed") @mode("restrict") @reason("personal_values")
 // @obliges("pseudonym(columns=patient_id); coarser(columns=born, to=year); fixed(columns=notes)")
 // forbid(principal, action == Action::"materialize", resource in DataClass::"released");
@@ -139,9 +142,19 @@ when { context.external_effect } unless { context.approvals.contains("data-prote
 
 _Column: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=COLUMN_CHARS_MAX)]
 """A column's name as the table has it."""
+_ByClass: TypeAlias = dict[Code, tuple[_Column, ...]]
 
 
-class _ClassEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ClassEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A class of authority: `[[classes]]` in `taxonomy.toml`.
+
+    Attributes:
+        name: The name that credentials carry, and that rules write as `AuthorityClass::"NAME"`.
+        weight: The weight of an intent of this class, in parts per million.
+        issuers: The members that may issue credentials of this class. By default all may.
+        within: A wider class. Rules that name the wider class apply to this one, too.
+    """
+
     name: ClassName
     weight: PartsPerMillion
     issuers: tuple[MemberId, ...] = ()
@@ -149,7 +162,7 @@ class _ClassEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class _TaxonomyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    classes: Annotated[tuple[_ClassEntry, ...], msgspec.Meta(min_length=1, max_length=256)]
+    classes: Annotated[tuple[ClassEntry, ...], msgspec.Meta(min_length=1, max_length=256)]
 
 
 class _ColumnEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -157,12 +170,27 @@ class _ColumnEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     column_class: Code
 
 
-class _AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Governed assets: `[[assets]]` in `policy.toml`.
+
+    Attributes:
+        pattern: The assets, such as `*/patients` or `clinic.example/exports/**`. The first entry that matches applies.
+        data_class: Their class, which rules write as `DataClass::"NAME"`.
+        rows_by: The column by which `min_group_rows` groups the rows, if the rule names none.
+        unbound: Whether all members (`true`) or nobody (`false`) may read versions without a content hash. By
+            default only their writer may.
+        columns: All columns, in their order, each with its class. If the asset's definition declares no columns, no
+            other column is written. A column that only the definition declares has the empty class.
+        column_classes: Classes for some columns, as in `{ personal = ["email", "*phone"] }`. Other columns are
+            written. `plain` removes names that the entry gets from `[column_classes.DATA_CLASS]`.
+    """
+
     pattern: str
     data_class: ClassName
     rows_by: ShortText = ""
     unbound: bool | None = None
     columns: dict[_Column, Code] | tuple[_ColumnEntry, ...] = ()
+    column_classes: _ByClass = {}
 
     def classed(self) -> tuple[ColumnClass, ...]:
         if isinstance(self.columns, dict):
@@ -170,28 +198,61 @@ class _AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return tuple(ColumnClass(column_spelled(each.name), each.column_class) for each in self.columns)
 
 
-class _PurposeEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class PurposeEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A purpose: `[[purposes]]` in `policy.toml`.
+
+    Attributes:
+        name: The name that steps give, and that rules read as `context.purpose`.
+        columns: The columns that the purpose needs. `resource.named` is true for them.
+        ways: The execution modes that serve it: `dry_run`, `sampled`, `isolated`, `staged`. The default is `staged`.
+    """
+
     name: Code
     columns: tuple[_Column, ...] = ()
     ways: tuple[Way, ...] = ()
 
 
-class _ReleaseEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ReleaseEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Data that partners may get copies of: `[[releases]]` in `policy.toml`.
+
+    Attributes:
+        data_class: The class of the data, with the classes within it.
+        recipients: The members that may get copies, or `["*"]` for all.
+        approvals: The classes of authority that have to approve first.
+    """
+
     data_class: ClassName
     recipients: Annotated[tuple[Recipient, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
     approvals: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
 
 
-class _PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A policy: the top level of `policy.toml`.
+
+    Attributes:
+        rules: The path of the Cedar file, relative to this file.
+        name: The name of the policy. The default is `main`.
+        assets: The governed assets, as `[[assets]]`.
+        column_classes: Classes for the columns of all entries of a data class, and of the classes within it. Write
+            `[column_classes.outgoing]`, and below it lists such as `personal = ["*email"]`.
+        purposes: The purposes of steps, as `[[purposes]]`.
+        observers: The members whose failed checks count against assets of others.
+        weight_min: The weight that an intent must reach, in parts per million.
+        observation_weight: The weight that is added for each other member that found the intent or its inputs good.
+        sentences: A sentence for people for each rule, by its `@id`. It is shown as the reason of a decision.
+        releases: The data that partners may get copies of, as `[[releases]]`. Without any, the policy limits no copies.
+    """
+
     rules: Annotated[str, msgspec.Meta(min_length=1, max_length=1_024)]
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=255)] = "main"
-    assets: tuple[_AssetEntry, ...] = ()
-    purposes: tuple[_PurposeEntry, ...] = ()
+    assets: tuple[AssetEntry, ...] = ()
+    column_classes: dict[ClassName, _ByClass] = {}
+    purposes: tuple[PurposeEntry, ...] = ()
     observers: tuple[MemberId, ...] = ()
     weight_min: PartsPerMillion = 0
     observation_weight: PartsPerMillion = 0
     sentences: dict[str, ShortText] = {}
-    releases: Annotated[tuple[_ReleaseEntry, ...], msgspec.Meta(max_length=256)] = ()
+    releases: Annotated[tuple[ReleaseEntry, ...], msgspec.Meta(max_length=256)] = ()
 
 
 _WANTED: Final = {
@@ -199,6 +260,7 @@ _WANTED: Final = {
     "assets": "a list of tables, each begun with [[assets]]",
     "classes": "1 to 256 tables, each begun with [[classes]]",
     "column_class": "a name of lower-case letters, digits and underscores, e.g. quasi_identifier",
+    "column_classes": 'lists such as personal = ["email"], in an entry or below [column_classes.DATA_CLASS]',
     "columns": "a table of columns with their class (of an asset), or a list of names (of a purpose)",
     "data_class": "a class in lower case, e.g. health/released",
     "issuers": "a list of members' domains",
@@ -213,9 +275,9 @@ _WANTED: Final = {
     "rules": "the path of a Cedar file, relative to this file",
     "unbound": "true or false",
     "ways": f"a list of {', '.join(WAYS)}",
-    "weight": "parts per million: a whole number from 0 to 1000000",
-    "observation_weight": "parts per million: a whole number from 0 to 1000000",
-    "weight_min": "parts per million: a whole number from 0 to 1000000",
+    "weight": "parts per million: an integer from 0 to 1000000",
+    "observation_weight": "parts per million: an integer from 0 to 1000000",
+    "weight_min": "parts per million: an integer from 0 to 1000000",
     "within": "the name of a wider class",
 }
 
@@ -336,7 +398,7 @@ def read_policy(path: Path) -> PolicySource:
         raise ConfigError(f"{path} has only rules: name the policy file (TOML) that names these rules")
     document = read_toml(path, FILE_BYTES_MAX)
     document.require_kind(POLICY)
-    read = document.convert(_PolicyFile, _WANTED)
+    read = document.convert(PolicyFile, _WANTED)
     rules_path = path.parent / read.rules
     rules = read_rules(rules_path)
     for rule in read.sentences:
@@ -354,6 +416,7 @@ def read_policy(path: Path) -> PolicySource:
                 rows_by=e.rows_by,
                 unbound=e.unbound is True,
                 bound=e.unbound is False,
+                column_classes=_column_classes(document, position, read),
             )
             for position, e in enumerate(read.assets)
         ),
@@ -377,6 +440,40 @@ def read_policy(path: Path) -> PolicySource:
         ),
     )
     return PolicySource(read.name, policy, rules_path)
+
+
+def _column_classes(document: TomlDocument, position: int, read: PolicyFile) -> tuple[ColumnClass, ...]:
+    """The `column_classes` of an entry, and those of its data class that the entry does not call plain.
+
+    Raises:
+        ConfigError: a name would not do what it seems to say.
+    """
+    entry = read.assets[position]
+    own = ("assets", position, "column_classes")
+    tables: list[tuple[tuple[str | int, ...], _ByClass]] = [
+        (("column_classes", name), table)
+        for name, table in read.column_classes.items()
+        if f"{entry.data_class}/".startswith(f"{name}/")
+    ]
+    plain = entry.column_classes.get(PLAIN, ())
+    found: dict[ColumnClass, None] = {}
+    for place, table in (*tables, (own, entry.column_classes)):
+        for given, name in ((given, name) for given, names in table.items() for name in names):
+            is_wildcard = name.startswith(WILDCARD)
+            if WILDCARD in name[1:] or (is_wildcard and not 0 < len(words_in(name)) <= WORDS_MAX):
+                said = (
+                    f"{name!r:.80} is not a wildcard: write a star and 1 to {WORDS_MAX} words, as in *email"
+                )
+                raise document.error((*place, given), said)
+            if given == PLAIN and place != own:
+                raise document.error((*place, given), f"{PLAIN} belongs into the column_classes of an entry")
+            if name not in plain:
+                found[ColumnClass(column_spelled(name), given)] = None
+    for name, column in product(plain, found):
+        if not name.startswith(WILDCARD) and key_in_policy(column.name) in keys_of(column_spelled(name)):
+            said = f"{name!r:.80} is still {column.column_class}, because it matches {column.name!r}: write that here"
+            raise document.error((*own, PLAIN), said)
+    return tuple(found)
 
 
 def _pattern(document: TomlDocument, position: int, text: str) -> str:

@@ -14,7 +14,7 @@ from comity.node.client.sql.columns import ALL_COLUMNS
 from comity.node.client.sql.dbt_manifest import DbtTable
 from comity.node.coalition.governance_dbt import Entries
 from comity.node.coalition.personal_names import personal_columns
-from comity.protocol.column_classes import PLAIN, column_key
+from comity.protocol.column_classes import PLAIN, column_key, key_in_policy, keys_of
 from comity.protocol.errors import ConfigError
 from comity.protocol.governance import AssetRule, Policy
 from comity.protocol.spelling import column_as_written, column_spelled
@@ -25,6 +25,10 @@ if TYPE_CHECKING:
 
 def _key(name: str) -> bytes:
     return column_key(column_spelled(name))
+
+
+def _has(name: str, keys: set[bytes]) -> bool:
+    return not keys.isdisjoint(keys_of(column_spelled(name)))
 
 
 def names_classed(rules: Iterable[AssetRule]) -> dict[bytes, str]:
@@ -93,12 +97,14 @@ def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> It
         asset, said = entries.whole(table.asset), table.described()
         index = entries.applying_to(asset)
         listed = entries.rules[index].columns if index is not None else ()
+        named = entries.rules[index].column_classes if index is not None else ()
         parent = next((by_id[each].asset for each in table.parents if classed[each]), "")
         keys = set[bytes]().union(*(classed[each] for each in table.parents))
+        keys.update(key_in_policy(each.name) for each in named)
         keys |= {
             _key(name)
             for name, read in said.sources.items()
-            if (keys and ALL_COLUMNS in read) or not keys.isdisjoint(map(_key, read))
+            if (keys and ALL_COLUMNS in read) or any(_has(each, keys) for each in read)
         }
         if listed:
             keys = {column_key(each.name) for each in listed if each.column_class != PLAIN}
@@ -111,5 +117,5 @@ def in_dbt(policy: Policy, tables: Sequence[DbtTable], member: str | None) -> It
             then = "may have it refused" if said.is_checked else "may lose their class"
             unread = f"its code cannot be read in full, so columns of {parent} that it renames {then}"
             yield {"asset": asset, "columns": [], "message": unread}
-        names = [name for name in table.columns if name not in said.classes and _key(name) not in keys]
+        names = [name for name in table.columns if name not in said.classes and not _has(name, keys)]
         yield from unclassed_columns(elsewhere, asset, names)

@@ -106,6 +106,17 @@ _PERSONS: Final = re.compile(
     "|klienci"
 )
 
+USUAL_NAMES: Final = """
+    email e_mail email_address e_mail_address emailaddress mail_address e_mail_adresse
+    phone phone_number phonenumber phone_no telephone mobile_number telefon telefonnummer
+    first_name firstname last_name lastname middle_name given_name family_name surname user_name username
+    customer_name patient_name contact_name employee_name vorname nachname
+    birth_date birthdate birthday date_of_birth dob geburtsdatum
+    home_address street_address postal_address billing_address shipping_address
+    ssn social_security_number passport_number national_id patient_id mrn iban card_number ip_address
+"""
+"""The last words of the most usual personal names. Proposed rules look for them in tables that nobody has seen yet."""
+
 
 def personal_columns(table: str, columns: Iterable[str]) -> dict[str, str]:
     """The columns that probably name a person or lead to one, each with what it seems to hold.

@@ -1,6 +1,7 @@
-"""Writes the first rules of an organization: from the tables that its Dagster projects make, or in general.
+"""Writes the first rules of an organization: from the tables of its Dagster projects or scripts, or in general.
 
-The rules are proposals. Each entry has a comment that says why it is there, so that people can correct it.
+The rules are proposals. Each entry has a comment that says why it is there, so that people can correct it. No entry
+lists all columns: assets that leave lose the columns with personal names, whichever columns they turn out to have.
 """
 
 from __future__ import annotations
@@ -8,8 +9,9 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
+from textwrap import fill
 from typing import Any, Final
 
 import msgspec
@@ -18,12 +20,13 @@ from comity.attestation.policy.lint import names_in_rules
 from comity.node.client.local_node import POLICY_FILE
 from comity.node.client.problems import first_of
 from comity.node.coalition.governance_files import TAXONOMY_TEMPLATE
-from comity.node.coalition.personal_names import personal_columns
+from comity.node.coalition.personal_names import USUAL_NAMES, personal_columns
 from comity.node.home.owner_files import PUBLIC, translated, write_file
+from comity.protocol.column_classes import WILDCARD, key_in_policy, keys_of
 from comity.protocol.errors import ConfigError
-from comity.protocol.governance import Policy
+from comity.protocol.governance import AssetRule, Policy
 from comity.protocol.identifiers import pattern_matches
-from comity.protocol.spelling import pattern_spelled
+from comity.protocol.spelling import column_spelled, pattern_spelled
 from comity.protocol.toml_values import quote
 
 RULES_FILE: Final = "policy.cedar"
@@ -41,19 +44,30 @@ _ELSEWHERE: Final = re.compile(
 )
 """Classes and places of IO managers that write to another service."""
 
-_BARE: Final = re.compile(r"[A-Za-z0-9_-]+")
-"""Keys that TOML takes without quotes."""
+_EXPORTS: Final = ("exports", "outgoing")
+"""Prefixes of assets that leave. The first that the project does not read gets an entry, so the rule is in use."""
+_WILDCARDS: Final = tuple(f"{WILDCARD}{name}" for name in USUAL_NAMES.split())
+_WILDCARD_KEYS: Final = frozenset(map(key_in_policy, _WILDCARDS))
 
 _POLICY: Final = """\
-# The data of this project, and who may get which part. `comity init` proposed this file: read it, and correct it.
-# docs/rules.md of Comity has twenty rules with examples. To check the files: comity policy lint policy.toml
+# The assets of this project, and the classes of their data. `comity init` proposed this file: read it, and correct it.
+# docs/policies.md of Comity explains it. To check the files: comity policy lint policy.toml
 name = "main"
 rules = "policy.cedar"
 
 # The purpose of steps that name no other.
 [[purposes]]
 name = "operations"
-
+"""
+_NAMES: Final = f"""\
+# These columns are personal in every `outgoing` asset. Add your own names, such as "diagnosis". Letter case does not
+# count, and "*email" matches each name whose last word is email: Email, contact_email, contactEmail.
+[column_classes.outgoing]
+personal = [
+{fill(", ".join(map(quote, _WILDCARDS)), 116, initial_indent="    ", subsequent_indent="    ")},
+]
+"""
+_ENTRIES: Final = """\
 # The first entry whose pattern matches an asset applies to it. `internal` data stay in the organization, and `outgoing`
 # data leave it.
 """
@@ -62,7 +76,8 @@ _BASE: Final = """\
 @id("base") permit(principal, action == Action::"materialize", resource is Asset);
 @id("base-columns") permit(principal, action == Action::"include", resource is Column);
 
-// Personal columns stay in the organization. policy.toml says which columns, and which assets leave.
+// Drop personal columns from assets that leave the organization. policy.toml says which columns and assets these are.
+// docs/rules.md of Comity has more rules. docs/masking.md says how to mask a column instead.
 """
 _PERSONAL: Final = """\
 @id("personal-stays") @mode("restrict") @reason("personal_column")
@@ -70,7 +85,7 @@ forbid(principal, action == Action::"include", resource in DataClass::"outgoing"
 when { resource.column_class == "personal" };
 """
 _EFFECT: Final = """
-// A message or a payment cannot be taken back, so somebody has to approve the step first.
+// A message or a payment cannot be undone, so somebody has to approve the step first.
 @id("irreversible") @mode("defer") @reason("cannot_be_taken_back") @needs("approval(class=data-protection-officer)")
 forbid(principal, action == Action::"materialize", resource is Asset)
 when { context.external_effect } unless { context.approvals.contains("data-protection-officer") };
@@ -81,13 +96,15 @@ class MadeTable(msgspec.Struct, frozen=True):
     """An asset that a project makes, as `comity.dagster_bridge.projects.tables` describes it."""
 
     asset: str
-    group: str
-    columns: tuple[str, ...]
-    mentioned: tuple[str, ...]
-    published: bool
-    external_effect: bool
-    store: tuple[str, ...]
+    group: str = ""
+    columns: tuple[str, ...] = ()
+    mentioned: tuple[str, ...] = ()
+    published: bool = False
+    external_effect: bool = False
+    store: tuple[str, ...] = ()
     parents: tuple[str, ...] = ()
+    traced: bool = False
+    tableless: bool = False
 
     def leaves(self) -> str:
         """Why others probably get the data; empty if nothing says so."""
@@ -114,9 +131,9 @@ class Proposal:
         personal: the columns that look personal, each with what it seems to hold.
         leaves: why others probably get the data; empty if they stay.
         may_leave: why others could get the data, if nothing clearer says so. The rules do not depend on it.
-        known: whether all columns are known, so that its entry can list them.
-        follows: if it leaves and lists no columns: the personal columns that may reach it, each with its first asset.
-        reaches: the assets that leave, list no columns, and may get personal columns that begin in this asset.
+        known: whether all of its columns are known.
+        arriving: if it leaves: the personal columns that it has, or may get from the assets above it.
+        reaches: the assets that leave, and may get its personal columns under names that SQL or metadata explain.
     """
 
     table: MadeTable
@@ -124,7 +141,7 @@ class Proposal:
     leaves: str
     may_leave: str
     known: bool
-    follows: dict[str, str] = field(default_factory=dict[str, str])
+    arriving: tuple[str, ...] = ()
     reaches: tuple[str, ...] = ()
 
     @classmethod
@@ -137,18 +154,38 @@ class Proposal:
 
     @property
     def is_outgoing(self) -> bool:
-        """Whether the rules treat it as data that leave. They need a column to keep."""
-        return bool(self.leaves) and not (self.known and len(self.personal) == len(self.table.columns))
+        """Whether the rules treat it as data that leave.
+
+        It needs a column to keep. An asset without a table is refused then, so a personal column has to be in sight.
+        """
+        is_empty = self.known and len(self.arriving) == len(self.table.columns)
+        return bool(self.leaves) and not is_empty and (bool(self.arriving) or not self.table.tableless)
 
     @property
-    def can_list(self) -> bool:
-        """Whether its entry can give a column the class `personal`. An entry has to list all columns for that."""
-        return self.known and bool(self.personal)
+    def named(self) -> list[str]:
+        """The personal columns that its own entry has to name."""
+        unusual = [name for name in self.arriving if self.is_outgoing and not _is_usual(name)]
+        names = (*unusual, *(self.personal if self.reaches else ()))
+        return [name for name in dict.fromkeys(names) if WILDCARD not in name]
 
-    @property
-    def is_restricted(self) -> bool:
-        """Whether the rules leave columns out of it."""
-        return self.is_outgoing and (self.can_list or bool(self.follows))
+    def next_run(self) -> str:
+        """Say what the rules do to an asset that leaves. Empty for the others."""
+        asset, columns = self.table.asset, ", ".join(self.arriving)
+        if not self.leaves:
+            return ""
+        if self.table.tableless and self.is_outgoing:
+            return f"The next run of {asset} is refused: Comity gets no table from which to drop {columns}."
+        if self.table.tableless:
+            return f"Nothing is dropped from {asset}: its step gives Comity no table."
+        if not self.is_outgoing:
+            return (
+                f"Nothing is dropped from {asset}: all of its columns look personal, so none would be left."
+            )
+        if self.arriving:
+            return f"The next run of {asset} drops these columns{'' if self.known else ', if it has them'}: {columns}."
+        if self.known:
+            return f"No column of {asset} looks personal today."
+        return f"The columns of {asset} are only known when it runs. Comity then drops those with personal names."
 
     def value(self) -> dict[str, Any]:
         """The proposal as a JSON value."""
@@ -157,77 +194,69 @@ class Proposal:
             "leaves": self.leaves or (f"perhaps: {self.may_leave}" if self.may_leave else ""),
             "personal": self.personal,
             "columns_known": self.known,
-            "withheld": list(self.follows or self.personal) if self.is_restricted else [],
+            "withheld": list(self.arriving) if self.is_outgoing and not self.table.tableless else [],
+            "next_run": self.next_run(),
         }
 
     def entry(self) -> str:
         """Its entry in the policy."""
-        return "\n".join([*self._why(), *self._classes(), ""])
+        comments = "".join(f"# {_plain(line)}\n" for line in self._why())
+        named = f"column_classes = {{ personal = [{', '.join(map(quote, self.named))}] }}\n"
+        data_class = "outgoing" if self.is_outgoing else "internal"
+        return comments + _entry(self.table.asset, data_class) + named * bool(self.named)
 
     def _why(self) -> Iterator[str]:
         if self.leaves:
-            yield f"# It probably leaves the organization: {_plain(self.leaves)}."
+            yield f"It probably leaves the organization: {self.leaves}."
+        if self.leaves and self.table.tableless:
+            yield 'Its step gives Comity no table to drop columns from. Such a step is refused if it is "outgoing".'
+        elif self.leaves and not self.is_outgoing:
+            yield "All of its columns look personal, so nothing would be left of it. Say who may get it."
         if self.may_leave:
-            yield f'# Perhaps it leaves the organization: {_plain(self.may_leave)}. If so, write "outgoing".'
-        for column, asset in self.follows.items():
-            yield f"# It is written without {_plain(column)}, which is personal in {_plain(asset)}."
-        if self.follows:
-            yield "# Its step has to return a table for that. A column that Python code renames loses its class."
+            yield f'Perhaps it leaves the organization: {self.may_leave}. If so, write "outgoing".'
+        for column, what in self.personal.items():
+            yield f"{'It has' if self.known else 'Its code names'} {column}, which looks like {what}."
         if self.reaches:
-            yield f"# Its personal columns may reach {_plain(first_of(self.reaches))}, and so leave the organization."
-        if self.known:
-            if self.leaves and not self.is_outgoing:
-                yield "# All of its columns look personal, so nothing would be left of it. Say who may get it."
-            return
-        unclassed = {column: what for column, what in self.personal.items() if column not in self.follows}
-        for column, what in unclassed.items():
-            yield f"# Its code names {_plain(column)}, which looks like {what}."
-        if unclassed or (self.leaves and not self.follows):
-            yield "# Its columns are not known here. A class follows a column, so give it in the first asset"
-            yield '# with the column. List all columns there, as in columns = { email = "personal", id = "plain" }.'
+            yield f"The class follows these columns to {first_of(self.reaches)}, also if SQL renames them."
 
-    def _classes(self) -> Iterator[str]:
-        yield "[[assets]]"
-        yield f"pattern = {quote(f'*/{self.table.asset}')}"
-        yield f'data_class = "{"outgoing" if self.is_outgoing else "internal"}"'
-        if self.can_list:
-            yield from self._columns()
 
-    def _columns(self) -> Iterator[str]:
-        """All columns with their classes. They are a comment if no rule needs them, so new columns are written."""
-        off = "" if self.is_outgoing or self.reaches else "# "
-        yield "# All of its columns, in their order. Another column is written only if its definition declares it."
-        if off:
-            yield "# No rule needs them yet. To use them, remove the first # of these lines."
-        yield f"{off}[assets.columns]"
-        for column in self.table.columns:
-            what = self.personal.get(column)
-            name = column if _BARE.fullmatch(column) else quote(column)
-            yield f"{off}{name} = " + (f'"personal"  # looks like {what}' if what else '"plain"')
+def _is_usual(name: str) -> bool:
+    """Whether the names that are personal in every outgoing asset cover a column."""
+    return not _WILDCARD_KEYS.isdisjoint(keys_of(column_spelled(name)))
 
 
 def _followed(proposals: Sequence[Proposal]) -> list[Proposal]:
-    """The proposals, with the personal columns followed from their first assets to those that leave."""
+    """The proposals, with the personal columns followed to the assets that leave."""
     by_asset = {each.table.asset: each for each in proposals}
-    follows, reaches = dict[str, dict[str, str]](), defaultdict[str, list[str]](list)
-    for export in (each for each in proposals if each.is_outgoing and not each.can_list):
-        found = follows[export.table.asset] = {}
-        for source in (each for each in _above(export, by_asset) if each.personal):
-            classed = {name for each in _above(source, by_asset) if each.known for name in each.personal}
-            if first := [name for name in source.personal if name not in classed]:
-                reaches[source.table.asset].append(export.table.asset)
-                found |= dict.fromkeys(first if source.known else (), source.table.asset)
+    arriving, reaches = dict[str, tuple[str, ...]](), defaultdict[str, list[str]](list)
+    for export in (each for each in proposals if each.leaves):
+        nearest = [export, *_above(export, by_asset, stops=True)]
+        names = (
+            name
+            for each in nearest
+            for name in each.table.columns or each.personal
+            if (name in each.personal and WILDCARD not in name) or _is_usual(name)
+        )
+        arriving[export.table.asset] = tuple(dict.fromkeys(names))
+        above = _above(export, by_asset)
+        # Without a renaming that Comity can follow, the names in the entry of the export do the same.
+        for source in above if any(each.table.traced for each in above) else ():
+            reaches[source.table.asset] += [export.table.asset] * bool(source.personal)
     return [
-        replace(each, follows=follows.get(asset, {}), reaches=tuple(reaches[asset]))
+        replace(each, arriving=arriving.get(asset, ()), reaches=tuple(reaches[asset]))
         for asset, each in by_asset.items()
     ]
 
 
-def _above(proposal: Proposal, by_asset: Mapping[str, Proposal]) -> list[Proposal]:
-    """The assets of the project that an asset is made from, over any number of steps."""
+def _above(proposal: Proposal, by_asset: Mapping[str, Proposal], *, stops: bool = False) -> list[Proposal]:
+    """The assets of the project that an asset is made from, over any number of steps.
+
+    Args:
+        stops: whether the search ends at assets whose columns are known.
+    """
     found, seen = [proposal], {proposal.table.asset}
     for each in found:
-        new = sorted(by_asset.keys() & set(each.table.parents) - seen)
+        new = [] if stops and each.known else sorted(by_asset.keys() & set(each.table.parents) - seen)
         seen.update(new)
         found.extend(by_asset[name] for name in new)
     return found[1:]
@@ -239,69 +268,69 @@ def proposed_files(
     """The texts of the files, by their names, and the assets that people should look at.
 
     Args:
-        tables: what the projects make. Without any, the rules are for all assets.
+        tables: the assets that the projects write. Without any, the rules are for all assets.
         read: the assets that the projects only read. They have no record, so no entry may match them.
     """
     stores = Counter(table.store[0] for table in tables if table.store)
     usual = {store for store, count in stores.items() if 2 * count > len(tables)}
     proposals = _followed([Proposal.of(table, usual) for table in tables])
     notable = [each for each in proposals if each.personal or each.leaves or each.may_leave]
-    sentences = ["[sentences]"]
-    rules = [_BASE]
-    if any(each.is_restricted for each in proposals):
-        rules.append(_PERSONAL)
-        sentences.append('personal-stays = "Personal columns stay in the organization."')
-    else:
-        # It would have no effect, and the lint would warn of it.
-        rules.append(
-            "// To use this rule, write `personal` for a column, and `outgoing` for an asset that it may reach:\n"
-        )
-        rules += [f"// {line}\n" for line in _PERSONAL.splitlines()]
+    sentences = ["[sentences]", 'personal-stays = "Personal columns stay in the organization."']
+    rules = [_BASE, _PERSONAL]
     if any(table.external_effect for table in tables):
         rules.append(_EFFECT)
-        sentences.append('irreversible = "Somebody has to approve what cannot be taken back."')
-    policy = [_POLICY, *_entries(notable, {table.asset for table in tables}, read)]
-    policy += ["\n".join([*sentences, ""])] if len(sentences) > 1 else []
+        sentences.append('irreversible = "Somebody has to approve a step that cannot be undone."')
+    entries = _entries(notable, {table.asset for table in tables}, read)
+    policy = [_POLICY, _NAMES, _ENTRIES, *entries, "\n".join([*sentences, ""])]
     files = {TAXONOMY_FILE: TAXONOMY_TEMPLATE, RULES_FILE: "".join(rules), POLICY_FILE: "\n".join(policy)}
     return files, notable
 
 
 def _entries(notable: Sequence[Proposal], made: Collection[str], read: Collection[str]) -> list[str]:
-    """The entries of the policy: for the notable assets, and then for all others that are made."""
-    named = {each.table.asset for each in notable}
-    others = [*_covering(made, set(read).difference(made))] if made else ["**"]
-    entries = [each.entry() for each in notable]
-    entries += [_internal(each) for each in others if each not in named]
+    """The entries of the policy: for the notable assets, for later exports, and then for all other assets."""
+    named, outside = {each.table.asset for each in notable}, set(read).difference(made)
+    others = [*_covering(made, outside)] if made else ["**"]
+    prefixes = [each for each in _EXPORTS if not any(name.startswith(f"{each}/") for name in outside)]
+    # If a policy cannot hold all entries, it keeps those that withhold something.
+    entries = [each.entry() for each in sorted(notable, key=lambda each: not each.is_outgoing)]
+    entries += [
+        f"# Later assets below {each}/ leave, too.\n{_entry(f'{each}/**', 'outgoing')}"
+        for each in prefixes[:1]
+    ]
+    last = len(entries)
+    named.update(f"{each}/**" for each in prefixes[:1])
+    entries += [_entry(each) for each in others if each not in named]
     if len(entries) > ENTRIES_MAX:
-        left = len(entries) - ENTRIES_MAX
-        entries[ENTRIES_MAX:] = [f"# {left} more assets have no entry, because a policy cannot hold more.\n"]
+        left, kept = len(entries) - ENTRIES_MAX, entries[last - 1 : last] * (last > ENTRIES_MAX)
+        entries[ENTRIES_MAX - len(kept) :] = [
+            *kept,
+            f"# {left} more assets have no entry, because a policy cannot hold more.\n",
+        ]
     return entries
 
 
 def additions(policy: Policy, tables: Sequence[MadeTable]) -> tuple[str, str]:
     """The entries that a policy lacks for the tables of a project, and the rule that these entries need.
 
-    A notable asset needs an entry of its own, or one that lists columns. A wildcard is enough for the others.
+    A notable asset needs an entry of its own, or one that classes its columns. A wildcard is enough for the others.
     """
     _, notable = proposed_files(tables, ())
     proposals = {each.table.asset: each for each in notable}
     paths = [(each.pattern.partition("/")[2], each) for each in policy.assets]
     named = {path for path, _ in paths}
-    wide = [(f"*/{path}", bool(entry.columns)) for path, entry in paths if "*" in path]
-    entries: list[str] = []
-    restricted = any(entry.data_class == "outgoing" for entry in policy.assets) and any(
-        each.column_class == "personal" for entry in policy.assets for each in entry.columns
-    )
+    wide = [(f"*/{path}", entry) for path, entry in paths if "*" in path]
+    entries, restricted = list[str](), False
     for table in tables:
-        asset = pattern_spelled(f"*/{table.asset}")
-        proposal = proposals.get(table.asset)
-        if asset.partition("/")[2] in named:
+        asset, proposal = pattern_spelled(f"*/{table.asset}"), proposals.get(table.asset)
+        entry = next((entry for pattern, entry in wide if pattern_matches(pattern, asset)), None)
+        if asset.partition("/")[2] in named or (entry is not None and _serves(entry, proposal)):
             continue
-        lists_columns = next((columns for pattern, columns in wide if pattern_matches(pattern, asset)), None)
-        if lists_columns or (lists_columns is not None and proposal is None):
-            continue
-        entries.append(proposal.entry() if proposal is not None else _internal(table.asset))
-        restricted |= proposal is not None and proposal.is_restricted
+        entries.append(proposal.entry() if proposal is not None else _entry(table.asset))
+        restricted |= proposal is not None and proposal.is_outgoing
+    if restricted and not any(
+        each.data_class == "outgoing" and each.column_classes for each in policy.assets
+    ):
+        entries.insert(0, _NAMES)
     classes = names_in_rules(policy.rules, "data class") if restricted else frozenset[str]()
     ruled = not restricted or (
         "personal" in names_in_rules(policy.rules, "column class") and (not classes or "outgoing" in classes)
@@ -309,8 +338,15 @@ def additions(policy: Policy, tables: Sequence[MadeTable]) -> tuple[str, str]:
     return "\n".join(entries), "" if ruled else _PERSONAL
 
 
-def _internal(path: str) -> str:
-    return f'[[assets]]\npattern = {quote(f"*/{path}")}\ndata_class = "internal"\n'
+def _serves(entry: AssetRule, proposal: Proposal | None) -> bool:
+    """Whether an entry with a wildcard does for an asset what its own entry would."""
+    if proposal is None or entry.columns:
+        return True
+    return proposal.is_outgoing and bool(entry.column_classes) and not proposal.named
+
+
+def _entry(path: str, data_class: str = "internal") -> str:
+    return f'[[assets]]\npattern = {quote(f"*/{path}")}\ndata_class = "{data_class}"\n'
 
 
 def _covering(made: Collection[str], read: Collection[str]) -> Iterator[str]:

@@ -225,6 +225,7 @@ def _asset(rule: AssetRule) -> Plain:
         "rows_by": rule.rows_by,
         "unbound": rule.reads_unbound(),
         "columns": [{"name": c.name, "class": c.column_class} for c in rule.columns],
+        "column_classes": [{"name": c.name, "class": c.column_class} for c in rule.column_classes],
     }
 
 

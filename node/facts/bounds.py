@@ -13,6 +13,7 @@ from comity.protocol.limits import ACTUATION_BYTES_MAX, BODY_BYTES_MAX
 _SAID: Final = {
     "classes": "it makes {count} assets at once, and the coalition's rules allow {most}",
     "column_chars": "the name of a column has {count:,} characters, and the coalition's rules allow {most:,}",
+    "column_classes": "an entry has {count} names in column_classes, and the coalition's rules allow {most}",
     "columns": "a table has {count} columns, and the coalition's rules allow {most}",
     "crossings": "an asset is made from {count} assets of other coalitions, and the coalition's rules allow {most}",
     "inputs": "an asset is made from {count} versions, each partition counted, and the coalition's rules allow {most}",

@@ -119,7 +119,7 @@ def _classed(
         found.append(classed)
     if not any(found):
         return found, {}
-    listed = (rule.columns for bundle in governance.bundles for rule in bundle.policy.assets)
+    listed = (rule.classed() for bundle in governance.bundles for rule in bundle.policy.assets)
     named = {column_key(name): name for name in sorted(names)}
     if any(not classed.keys() <= named.keys() for classed in found):
         named = {column_key(each.name): each.name for some in listed for each in some} | named

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from comity.node.client import PermittedOutput
 from comity.node.client.sql.columns import ALL_COLUMNS
 from comity.node.client.sql.sources import sql_sources
-from comity.protocol.column_classes import KEY_BYTES, column_key
+from comity.protocol.column_classes import KEY_BYTES, column_key, keys_of
 from comity.protocol.spelling import column_spelled
 from comity.steps.dbt.narrowing import require_anew
 from comity.steps.tables.formats import unwritable
@@ -36,10 +36,10 @@ def without_lost_classes(model: Model, permitted: PermittedOutput) -> PermittedO
     classes = [(each.column_class, _keys(each.read), _keys(each.made)) for each in permitted.classed]
     more: set[str] = set()
     for name, sources in _sources(model):
-        key = _key(name)
-        for given, read, made in classes if key not in withheld else ():
-            classed = sorted(each for each in sources if each == ALL_COLUMNS or _key(each) in read)
-            if not classed or key in made:
+        key, keys = _key(name), _all_keys(name)
+        for given, read, made in () if keys & withheld else classes:
+            classed = sorted(each for each in sources if each == ALL_COLUMNS or _all_keys(each) & read)
+            if not classed or keys & made:
                 continue
             if made <= withheld:
                 more.add(key)
@@ -117,6 +117,10 @@ def _sources(model: Model) -> Iterable[tuple[str, Collection[str]]]:
 
 def _key(name: str) -> str:
     return column_key(column_spelled(name)).hex()
+
+
+def _all_keys(name: str) -> set[str]:
+    return {key.hex() for key in keys_of(column_spelled(name))}
 
 
 def _keys(joined: str) -> set[str]:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -11,13 +13,17 @@ from pathlib import Path
 from typing import Any
 
 import dagster as dg
+import msgspec
 import pandas as pd
 import pytest
 from dagster._generate import generate_project
 
+from comity import step
 from comity.dagster_bridge import GovernedFilesIOManager, govern, partner_assets, partner_sensor
+from comity.dagster_bridge.projects.tables import tables_of
 from comity.node.client.dagster_webserver import Launch
 from comity.node.client.local_node import LocalNode, is_development, local_node_for
+from comity.node.coalition.proposed_rules import MadeTable, proposed_files, write_missing
 from comity.node.dev.lifeline import guarded
 from comity.node.dev.processes import end_processes, start_process
 from comity.steps.node_access.governed_assets import GOVERNED_FILE, read_governed_assets
@@ -336,3 +342,50 @@ def test_a_colleague_types_only_dagster_dev(project: Path, monkeypatch: pytest.M
         assert "the rule names says names_stay" in comity("why", "released").output
     finally:
         end_processes([child])
+
+
+def test_proposed_rules_drop_personal_columns_that_only_a_run_shows(project: Path) -> None:
+    @dg.asset
+    def people() -> pd.DataFrame:
+        return pd.read_csv(project / "people.csv")
+
+    @dg.asset
+    def cleaned(people: pd.DataFrame) -> pd.DataFrame:
+        return people.dropna()
+
+    @dg.asset
+    def partner_export(cleaned: pd.DataFrame) -> pd.DataFrame:
+        return cleaned.assign(WorkPhone2="fetched here")
+
+    @dg.asset
+    def received(partner_export: pd.DataFrame, cleaned: pd.DataFrame) -> pd.DataFrame:
+        seen.append((list(cleaned), list(partner_export)))
+        return partner_export
+
+    seen: list[tuple[list[str], list[str]]] = []
+    definitions = dg.Definitions([people, cleaned, partner_export, received])
+    tables = msgspec.json.decode(msgspec.json.encode(tables_of(definitions)), type=list[MadeTable])
+    write_missing(project / "comity", proposed_files(tables, ())[0])
+    job = govern(definitions, code_root=project).resolve_implicit_global_asset_job_def()
+    for header, kept in (
+        (["Email", "contact_email", "Date of Birth", "days"], ["days"]),
+        (["email", "emails_sent", "ward", "days"], ["emails_sent", "ward", "days"]),
+    ):
+        (project / "people.csv").write_text(",".join(header) + "\na,b,c,1\n")
+        assert job.execute_in_process().success
+        assert seen.pop() == (header, kept)
+    # A record names only those withheld columns that an input is known to have.
+    assert '"columns_withheld": ["email"]' in json.dumps(
+        comity("lineage", "show", "partner_export", "--json").json
+    )
+
+    script = "import comity\nwith comity.step(outputs=[comity.Asset('monthly_export')]) as step: ...\n"
+    (project / "monthly.py").write_text(script)
+    shutil.rmtree(project / "comity")
+    assert (
+        "monthly_export are only known when it runs"
+        in comity("policy", "template", "comity", "--scripts", ".").output
+    )
+    with step(outputs=["monthly_export"], code_root=project) as monthly:
+        monthly.write("monthly_export", pd.read_csv(project / "people.csv"))
+    assert monthly.versions[0].columns_withheld == ("email",)

@@ -19,7 +19,8 @@ from comity.protocol.identifiers import pattern_matches
 from comity.protocol.outcome import Mode, Outcome, indices_of
 from comity.steps.permits.restriction import restricted
 
-PAGE = (Path(__file__).parents[2] / "docs" / "rules.md").read_text()
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = (DOCS / "rules.md").read_text()
 RULE = re.compile(
     r"^### (\d+)\. (.+?)\n(?:.*?)^```cedar\n(.*?)^```\n+^```text\n(.*?)^```$", re.MULTILINE | re.DOTALL
 )
@@ -56,7 +57,7 @@ def judged(rules: str, names: PolicyNames, path: str, columns: list[str], facts:
     )
     classes = {each.name: each.column_class for each in entry.columns}
     context: dict[str, Any] = {
-        "purpose": "survival_study", "tier": 1, "fresh": False, "weight": 600_000, "ticket": False
+        "purpose": "research", "tier": 1, "fresh": False, "weight": 600_000, "ticket": False
     }  # fmt: skip
     kinds = {each.name: each.type for each in fields(ContextFacts)}
     for name, value in facts.items():
@@ -130,23 +131,23 @@ def shown_table(rule: str, names: PolicyNames, lines: list[str]) -> list[str]:
 
 
 def shown_cases(rule: str, names: PolicyNames, lines: list[str]) -> list[str]:
-    """The example of a rule about a whole asset: what becomes of it in several cases, without the rule and with it."""
+    """The example of a rule about a whole asset: what becomes of it in several cases. Without the rule it runs."""
     header, *cases = map(columns_of, lines)
-    header = [each for each in header if each not in ("before", AFTER)]
-    rows = [[*header, "before", AFTER]]
+    rows, header = [header], header[:-1]
     for case in cases:
         path, *values = case[: len(header)]
         facts = dict(zip(header[1:], values, strict=True))
         texts = (block("cedar"), block("cedar") + rule)
-        results = [judged(text, names, path, ["time"], facts) for text in texts]
-        rows.append([path, *values, *map(in_words, results)])
+        before, after = (in_words(judged(text, names, path, ["days"], facts)) for text in texts)
+        assert before == "runs"
+        rows.append([path, *values, after])
     return [line.rstrip() for line in aligned(rows)]
 
 
 def in_words(said: Outcome) -> str:
     if said.mode is Mode.DEFER:
         return " and ".join(f"waits for {NEEDS.get(each.code, each.code)}" for each in said.needs)
-    return {Mode.EXECUTE: "made", Mode.RESTRICT: "made in part", Mode.REFUSE: "refused"}[said.mode]
+    return {Mode.EXECUTE: "runs", Mode.RESTRICT: "runs in part", Mode.REFUSE: "refused"}[said.mode]
 
 
 def shown(rule: str, names: PolicyNames, example: str) -> list[str]:
@@ -168,7 +169,7 @@ def test_a_rule_does_what_its_example_shows(title: str, rule: str, example: str,
 
 
 def test_all_attributes_are_listed() -> None:
-    cells = re.findall(r"^\| (`.*?) \|", PAGE, re.MULTILINE)
+    cells = re.findall(r"^\| (`.*?) \|", (DOCS / "reference/rule-attributes.md").read_text(), re.MULTILINE)
     listed = {name for cell in cells for name in re.findall(r"`([a-z_.]+)`", cell)}
     schema = re.sub(r"//.*", "", schema_text())
     sections = {
@@ -180,3 +181,10 @@ def test_all_attributes_are_listed() -> None:
         assert {f"{whose}.{name}" for name in re.findall(r"(\w+):", found[1])} <= listed
     resources = re.findall(r"entity (?:Asset|Column) .*?\{(.*?)\}", schema, re.DOTALL)
     assert {f"resource.{name}" for text in resources for name in re.findall(r"(\w+):", text)} <= listed
+
+
+def test_the_policy_of_the_page_on_policies_fits_the_first_rule(tmp_path: Path) -> None:
+    (policy,) = re.findall(r"```toml\n(.*?)```", (DOCS / "policies.md").read_text(), re.DOTALL)
+    (tmp_path / "policy.toml").write_text(policy)
+    (tmp_path / "policy.cedar").write_text(block("cedar") + RULES[0][2])
+    assert read_policy(tmp_path / "policy.toml").problems() == ()

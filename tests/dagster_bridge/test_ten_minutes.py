@@ -1,47 +1,60 @@
-"""`docs/dagster.md` from an existing project to governed runs: typed as it stands, by real programs."""
+"""`docs/quickstart.md` from an existing project to governed runs: typed as it stands, by real programs."""
 
 from __future__ import annotations
 
-import os
 import re
-import signal
-import socket
-import subprocess
 from pathlib import Path
 
 import pytest
 
+from example_project import QUICKSTART
 from quick_terminal import QuickTerminal
 from transcripts import Written, steps_of
 
-PAGE = Path(__file__).parents[2] / "docs" / "dagster.md"
 CHOSEN = {"comity init clinic.example": "comity init clinic.example --listen 127.0.0.1:0"}
 """The node of a test listens on any free port, also if other tests make nodes at the same time."""
 
 
-def free_port() -> str:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        return str(taken.getsockname()[1])
+def edit_rules(page: str, folder: Path) -> None:
+    """Make the two changes that the page has people make in an editor."""
+    (entry,), (rule,) = (
+        re.findall(rf"^```{kind}\n(.*?)^```$", page, re.MULTILINE | re.DOTALL) for kind in ("toml", "cedar")
+    )
+    policy, proposed = folder / "policy.toml", "".join(entry.splitlines(keepends=True)[:-1])
+    assert proposed in policy.read_text()
+    policy.write_text(policy.read_text().replace(proposed, entry))
+    with (folder / "policy.cedar").open("a") as rules:
+        rules.write(rule)
+
+
+def try_rules(terminal: QuickTerminal, publish: str) -> None:
+    """Type the commands of `docs/policies.md`, up to the one that the quickstart has, too."""
+    for step in steps_of(QUICKSTART.with_name("policies.md").read_text()):
+        if step.command == publish:
+            return
+        step.require_shown(terminal.type(step.command))
+    pytest.fail("the two pages publish in different ways")
 
 
 @pytest.mark.slow
 def test_from_a_project_to_a_governed_one(place: Path) -> None:
-    port = free_port()
-    terminal = QuickTerminal(place)
-    typed = 0
+    page, terminal, tables = QUICKSTART.read_text(), QuickTerminal(place), list[list[str]]()
     try:
-        for step in steps_of(PAGE.read_text()):
+        for step in steps_of(page):
             if isinstance(step, Written):
                 (place / step.name).write_text(step.text)
                 continue
-            command = re.sub(r"\b3000\b", port, CHOSEN.get(step.command, step.command))
-            step.require_shown(terminal.type(command))
-            typed += 1
+            if step.command.startswith("comity policy publish"):
+                try_rules(terminal, step.command)
+                edit_rules(page, place / "comity")
+            said = terminal.type(CHOSEN.get(step.command, step.command))
+            step.require_shown(said)
+            if step.command.startswith("comity policy publish"):
+                # Those who sign the draft see the one name that is gone.
+                assert (said.count('"*email"'), said.count('"*phone"')) == (1, 0)
+            if "read_pickle" in step.command:
+                assert said.split() == " ".join(step.shown).split()
+                tables.append(step.shown[0].split())
     finally:
-        for process in terminal.nodes:
-            if isinstance(process, subprocess.Popen):
-                # Dagster takes 20 seconds to end by itself.
-                os.killpg(process.pid, signal.SIGKILL)
         terminal.close()
-    assert typed > 18
+    assert tables == [["ward", "days"], ["email", "ward", "days"]]

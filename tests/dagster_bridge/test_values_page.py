@@ -1,4 +1,4 @@
-"""`docs/values.md`: each obligation does to its table what the page shows. And the rules by which they meet."""
+"""`docs/masking.md`: each obligation does to its table what the page shows. And the rules by which they meet."""
 
 from __future__ import annotations
 
@@ -25,8 +25,15 @@ from comity.steps.tables.data_frames import in_kind, kind_of
 from comity.steps.tables.formats import UnwritableError
 from world import policy_body
 
-PAGE = (Path(__file__).parents[2] / "docs/values.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/masking.md").read_text()
 EXAMPLES = re.findall(r"^`(.+)`\n\n```text\n((?:.+\n)+?)```", PAGE, re.MULTILINE)
+IN_WORDS = [
+    ("coarser(columns=admitted, to=month)", "admitted | admitted\n1984-03-12 | 1984-03"),
+    ("coarser(columns=zip, first=2)", "zip | zip\n01067 | 01"),
+    ("coarser(columns=age|cost, step=10)", "age cost | age cost\n47 1299 | 40 1290"),
+    ("without_flagged(class=opt_out)", "days refused | days refused\n306 no | 306 no\n455 yes |"),
+]
+"""Forms that the page describes without a table."""
 KEY = bytes(range(32))
 VALUES = PermitValues(
     {"own": KEY}, {"withdrawals": ListedValues(KEY, hmac.digest(KEY, b"4712", "sha256")[:16])}
@@ -37,6 +44,7 @@ CLASSES = {"refused": "opt_out", "id": "identifier", "a|b": "identifier", "inst"
 def rules(obliges: str) -> str:
     (rule,) = re.findall(r"```cedar\n(.*?)```", PAGE, re.DOTALL)
     base = '@id("base") permit(principal, action, resource);\n'
+    rule = re.sub(r"\nwhen .*;", ";", rule)
     return base + re.sub(r'@obliges\(".*"\)', lambda _: f'@obliges("{obliges}")', rule)
 
 
@@ -67,7 +75,9 @@ def problems(obliges: str, *columns: str) -> list[tuple[str, str, str]]:
     return [(each.severity, each.code, each.hint) for each in found]
 
 
-@pytest.mark.parametrize(("obliges", "shown"), EXAMPLES, ids=[each[0] for each in EXAMPLES])
+@pytest.mark.parametrize(
+    ("obliges", "shown"), EXAMPLES + IN_WORDS, ids=[each[0] for each in EXAMPLES + IN_WORDS]
+)
 def test_an_obligation_does_what_the_page_shows(obliges: str, shown: str) -> None:
     (names, *before), (_, *after) = (
         [line.split("|")[side].split() for line in shown.splitlines()] for side in (0, 1)

@@ -171,7 +171,7 @@ FORM_TABLES = """
         releases?:Release[0-256]
     Release: data_class:class recipients:recipient[1-13] approvals?:class[0-32]
     AssetRule: pattern:pattern data_class:class columns?:ColumnClass[0-10000] rows_by?:short
-        unbound?:boolean bound?:boolean
+        unbound?:boolean bound?:boolean column_classes?:ColumnClass[0-10000]
     ColumnClass: name:column column_class:code
     Purpose: name:code columns?:column[0-10000] ways?:code[0-8]
     OwnerPolicy: consents:Consent[0-64] rules?:rules

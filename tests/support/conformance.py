@@ -65,6 +65,11 @@ CLASSED = tuple(
         ("wide", _WIDE, "answer"),
     )
 )
+_BY_NAME = tuple(ColumnClass(name, "quasi_identifier") for name in ("*zip_code", "born"))
+NAMED = (
+    AssetRule("*/named/listed", "plain", (ColumnClass("zip_code", "plain"),), column_classes=_BY_NAME),
+    AssetRule("*/named/**", "plain", column_classes=_BY_NAME),
+)
 
 
 class _Telling:
@@ -77,6 +82,8 @@ class _Telling:
         if edition >= Edition.THIRD:
             policy = msgspec.structs.replace(policy, assets=(*CLASSED, *policy.assets))
             policy = msgspec.structs.replace(policy, rules=policy.rules + _OF_THE_THIRD)
+        if edition >= Edition.FOURTH:
+            policy = msgspec.structs.replace(policy, assets=(*NAMED, *policy.assets))
         self.world = World(policy=policy, edition=edition, publishers=(BOARD,) * (edition >= Edition.THIRD))
         if edition >= Edition.THIRD:
             self.world.tell(recognising(self.world[BOARD]))
@@ -517,6 +524,19 @@ def _followed(telling: _Telling) -> None:
         content = Content(digest=sha256(b""), size=1, media_type="text/csv", columns=("inst_x", "time_x"))
         joined = made(output("plain/joined", inputs=source), content=content)
         ask("joined", output("plain/after-join", "inst_x:1", "time_x", "inst", inputs=joined))
+        names = ("homeZIPCode2", "Born_x", "zip", "postzip_code")
+        content = Content(digest=sha256(b""), size=1, media_type="text/csv", columns=names)
+        read, renamed = (
+            made(output("plain/unnamed"), content=content),
+            (ColumnNote("z", sources=("zip code",)),),
+        )
+        ask(
+            "named",
+            output("named/undeclared", inputs=read, column_notes=renamed),
+            output("named/declared", *names, "z", column_notes=renamed),
+            output("named/listed", "zip_code", "born"),
+        )
+        ask("after-named", output("plain/after-named", inputs=made(output("named/listed", "zip_code"))))
     stated = tuple(ColumnNote(name, ("stated",)) for name in _WIDE)
     many = tuple(ColumnNote("x", (f"class{n}",)) for n in range(TERMS_MAX + 1))
     groups = (

@@ -176,10 +176,7 @@ def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
     table(
         out,
         ("  ASSETS", "DATA CLASS", "ROWS BY", "COLUMNS"),
-        (
-            (f"  {a['pattern']}", a["data_class"], a["rows_by"] or "-", _columns(a["columns"]))
-            for a in policy["assets"]
-        ),
+        ((f"  {a['pattern']}", a["data_class"], a["rows_by"] or "-", _columns(a)) for a in policy["assets"]),
         "  No assets: it governs nothing.",
     )
     table(
@@ -204,8 +201,14 @@ def _say_policy(out: Console, policy: Any, *, full: bool) -> None:
             out.print(f"    {line}")
 
 
-def _columns(columns: Sequence[Any]) -> str:
-    return ", ".join(f"{named(column['name'])}: {column['class']}" for column in columns) or "-"
+def _columns(asset: Any) -> str:
+    said = [", ".join(f"{named(column['name'])}: {column['class']}" for column in asset["columns"])]
+    by_class: dict[str, list[str]] = {}
+    for column in asset.get("column_classes", ()):
+        by_class.setdefault(column["class"], []).append(named(column["name"]))
+    said += [f"{given}, if present: {', '.join(names)}" for given, names in by_class.items()]
+    said += [f"unchanged names in column_classes: {asset['unchanged']}"] if asset.get("unchanged") else []
+    return "; ".join(filter(None, said)) or "-"
 
 
 def _recipients(release: Any) -> str:
@@ -229,9 +232,22 @@ def say_changes(out: Console, changes: Sequence[Any], before: int) -> None:
         what = f"{_WORDS.get(each['what'], each['what'])} {each['name']}".rstrip()
         note = f" ({each['note']})" if "note" in each else ""
         out.print(f"  {_MARKS[each['change']]} {what}{note}")
-        for mark, value in (("-", each["before"]), ("+", each["after"])):
+        for mark, value in zip("-+", _without_common_names(each), strict=True):
             for line in _lines(each["what"], value):
                 out.print(f"      {mark} {line}")
+
+
+def _without_common_names(change: Any) -> Sequence[Any]:
+    """Return the values before and after a change. Among many `column_classes`, nobody would see one that is gone."""
+    values = change["before"], change["after"]
+    if (change["what"], change["change"]) != ("asset", "changed"):
+        return values
+    old, new = (value.get("column_classes", ()) for value in values)
+    common = [column for column in old if column in new]
+    return [
+        value | {"column_classes": [each for each in names if each not in common], "unchanged": len(common)}
+        for value, names in zip(values, (old, new), strict=True)
+    ]
 
 
 def _lines(what: str, value: Any) -> list[str]:
@@ -257,7 +273,7 @@ _UNBOUND: Final = {
 
 _WRITTEN: Final[Mapping[str, Callable[[Any], str]]] = {
     "asset": lambda a: (
-        f"data class {a['data_class']}; rows by {a['rows_by'] or '-'}; columns {_columns(a['columns'])}"
+        f"data class {a['data_class']}; rows by {a['rows_by'] or '-'}; columns {_columns(a)}"
         + _UNBOUND[a["unbound"]]
     ),
     "ballots": lambda value: "those of a quorum" if value else "those of all members",

@@ -52,11 +52,15 @@ def init(
         ),
     ] = None,
 ) -> None:
-    """Make your organization's own node: its home, its keys, and a coalition of one with rules in force.
+    """Create your organization's node: its directory, its keys, and a coalition of one with rules in force.
 
-    If the current folder has a Dagster project, the command reads its definitions. It writes proposed rules to the
-    folder `comity` there. They say which columns look personal, and which assets leave the organization. Rules that
-    exist in that folder are used as they are.
+    The command reads the Dagster project in the current folder, or else its scripts with `comity.step`. It runs no
+    asset and reads no rows. It writes proposed rules to the folder `comity` there: they drop columns with personal
+    names from the assets that leave the organization. Rules that exist in that folder are used as they are.
+
+    An asset seems to leave if Comity's IO manager publishes it, or if its name, group or IO manager has a word such
+    as `export`. Columns are read from `dagster/column_schema`, the output's type, dbt, the newest materialization, or
+    the code. Assets that the project only reads get no entry.
 
     Runs of Dagster get a credential, and systemd a service unit. You can add coalitions with partners later.
     """
@@ -137,30 +141,32 @@ def _found(home: Home, wanted: NewHome, policy: Path, taxonomy: Path) -> None:
 def _say_made(out: Console, made: dict[str, Any], home: Home) -> None:
     from comity.node.home.home import HOME_VARIABLE, ORGANIZATION_KEY
 
-    out.print(f"Made the node of {made['member']} in {home.path}. Your organization is a coalition of one.")
+    out.print(
+        f"Created the node of {made['member']} in {home.path}. Your organization is a coalition of one."
+    )
     out.print(f"Keep a copy of {home.key(ORGANIZATION_KEY)} elsewhere: it speaks for your organization.")
     out.print(f"The rules in force are in {made['policy']}" + ("." if made["written"] else ", as they were."))
     say_proposals(out, made)
     if os.environ.get(HOME_VARIABLE) != str(home.path):
         out.print("Next, say where the node is. Dagster needs this, too:")
         out.print(f"  export {HOME_VARIABLE}={word(home.path.absolute())}")
-    out.print(
-        "Policy is enforced from the first run on. Columns that it withholds are then missing in your tables, or"
-    )
-    out.print(
-        "NULL. If you have tables already, observe first: steps run as before, and the node notes what would change:"
-    )
-    out.print("  comity observe start '*/**'")
     out.print("Start the node:")
     out.print("  comity node start")
     if made["service"]:
         out.print("Or let systemd run it from now on:")
         out.print(f"  sudo systemctl enable --now {word(made['service'])}")
+    out.print(
+        "The policy is enforced from the first run on: a dropped column is missing in your table, or NULL."
+    )
+    out.print(
+        "If you have tables already, begin in audit mode. Steps then run as before, and the node only reports:"
+    )
+    out.print("  comity observe start '*/**'")
     out.print("In a script, a notebook, or a task of Airflow or Prefect, use comity.step (docs/python.md).")
     out.print("In a Dagster project, add two lines at the end of the definitions:")
     out.print("  from comity.dagster_bridge import govern")
     out.print("  defs = govern(defs)")
-    out.print("If a function makes the definitions (@definitions), let it return govern(...) instead.")
+    out.print("If a function builds the definitions (@definitions), let it return govern(...) instead.")
     out.print("Tables that exist already get a record with:")
     locations: list[str] = made["locations"]
     if not locations:

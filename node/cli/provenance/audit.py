@@ -158,7 +158,7 @@ def _unknown_names(question: Question, past: Past, store: History) -> list[str]:
     rules = [rule for policy in policies for rule in policy.assets]
     classes = {
         *(rule.data_class for rule in rules),
-        *(c.column_class for rule in rules for c in rule.columns),
+        *(c.column_class for rule in rules for c in rule.classed()),
     }
     holders = {each.body.subject.removeprefix("spiffe://") for each in store.governance("credential")}
     made = set(store.newest_versions())

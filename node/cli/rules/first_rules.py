@@ -1,4 +1,4 @@
-"""Rules that are proposed from a Dagster project, for `comity init` and `comity policy template`."""
+"""Rules that are proposed from a Dagster project or from scripts, for `comity init` and `comity policy template`."""
 
 from __future__ import annotations
 
@@ -23,27 +23,33 @@ DagsterOption = Annotated[
 ]
 
 
-def propose_rules(folder: Path, dagster: Path | None, *, as_json: bool) -> dict[str, Any]:
+def propose_rules(
+    folder: Path, dagster: Path | None, *, as_json: bool, scripts: Path | None = None
+) -> dict[str, Any]:
     """Write the rules that a folder lacks. Return the files, and what was found in the project, as JSON values.
 
     A policy that exists stays as it is. `additions` has what it lacks for the project, by the file where it belongs.
 
     Args:
-        dagster: the folder of the project. If it is None, the current folder may have one.
+        dagster: the folder of the project. If it is None, the current folder may have one, or scripts.
+        scripts: the folder of scripts to read instead.
     """
     from comity.node.coalition.governance_files import read_policy
     from comity.node.coalition.proposed_rules import additions, proposed_files, write_missing
+    from comity.node.coalition.scripted_tables import scripted_tables
     from comity.node.dev.dagster_processes import ProjectFailedError
 
     ruled = (folder / POLICY_FILE).exists()
     with work("reading the Dagster project", as_json=as_json):
-        found = _read_project(dagster)
+        found = _read_project(dagster) if scripts is None else {}
     read = {name: each for name, each in found.items() if not each.problem}
     unread = {name: each.problem.split("\n  ") for name, each in found.items() if each.problem}
     if unread and not read and not ruled:
         name, (problem, *lines) = next(iter(unread.items()))
         raise ProjectFailedError("\n  ".join([f"{name}: {problem}; nothing was made", *lines]))
     tables = tuple({table.asset: table for each in read.values() for table in each.tables}.values())
+    if not found and dagster is None:
+        tables = tuple(scripted_tables(scripts or Path()))
     lacking: dict[str, str] = {}
     if ruled and tables:
         source = read_policy(folder / POLICY_FILE)
@@ -105,21 +111,30 @@ def say_proposals(out: Console, made: dict[str, Any]) -> None:
     if made["additions"]:
         out.print("If your node runs with these rules, bring the change into force:")
         out.print(f"  comity policy publish {word(str(made['policy']))}")
-    if not made["assets"] or made["ruled"]:
-        return
-    out.print(f"The rules were proposed from the {counted(made['assets'], 'asset')} that the project makes.")
-    if not made["proposals"]:
-        out.print("No column looks personal, and no asset seems to leave the organization.")
-        return
-    rows = (
-        (
-            each["asset"],
-            ", ".join(each["personal"]) or "-",
-            each["leaves"] or "-",
-            ", ".join(each["withheld"])
-            or ("-" if each["columns_known"] or not each["leaves"] else "columns unknown"),
+    if not made["ruled"]:
+        _say_effects(out, made)
+
+
+def _say_effects(out: Console, made: dict[str, Any]) -> None:
+    """Print what new rules will do in the next run, and what they cannot know."""
+    proposals = made["proposals"]
+    if made["assets"]:
+        out.print(f"The rules were proposed from the {counted(made['assets'], 'asset')} of the project.")
+    else:
+        out.print("No Dagster assets and no outputs of comity.step were found here.")
+    if proposals:
+        rows = (
+            (each["asset"], ", ".join(each["personal"]) or "-", each["leaves"] or "-") for each in proposals
         )
-        for each in made["proposals"]
+        out.print("Look at these assets, and correct the rules if they are wrong:")
+        table(out, ("ASSET", "LOOKS PERSONAL", "LEAVES THE ORGANIZATION"), rows, "")
+    effects = [each["next_run"] for each in proposals if each["next_run"]]
+    for line in effects or ["No asset is known to leave the organization, so nothing is dropped yet."]:
+        out.print(line)
+    out.print(f'An asset leaves if its entry in {made["policy"]} has data_class = "outgoing".')
+    out.print(
+        "It loses each column with a usual personal name, such as contact_email. That file lists the names."
     )
-    out.print("Look at these assets, and correct the rules if they are wrong:")
-    table(out, ("ASSET", "LOOKS PERSONAL", "LEAVES THE ORGANIZATION", "WITHHELD"), rows, "")
+    out.print(
+        "Comity goes by names, not by values: a column that Python code renames to `contact` is written."
+    )

@@ -64,15 +64,22 @@ app = new_app("policy", "Start policies from templates, check them, and publish 
 def template(
     folder: Annotated[Path, argument("DIR", "The folder to write to. No file is overwritten.")],
     dagster: DagsterOption = None,
+    scripts: Annotated[
+        Path | None,
+        option("DIR", "A folder of scripts with `comity.step` to propose rules for.", "--scripts"),
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Write a taxonomy, a policy and its rules to start from, with comments. docs/rules.md has more rules.
 
-    With --dagster the rules are proposed from the definitions of a project, as by `comity init`. If the folder has
-    rules already, the command prints the entries that they lack, such as those of new assets.
+    With --dagster or --scripts the rules are proposed from a project, as by `comity init`: they drop personal columns
+    from assets that leave the organization. If the folder has rules already, the command prints the entries that they
+    lack, such as those of new assets. Without these options, it writes an example for a coalition.
     """
-    if dagster is not None:
-        made = propose_rules(folder, dagster, as_json=as_json)
+    if scripts is not None and (dagster is not None or not scripts.is_dir()):
+        raise ConfigError("--scripts needs a folder that exists, and cannot be combined with --dagster")
+    if dagster is not None or scripts is not None:
+        made = propose_rules(folder, dagster, as_json=as_json, scripts=scripts)
         show({"files": made["written"]} | made, as_json, lambda out: _say_proposed(out, folder, made))
         return
     from comity.node.coalition.governance_files import POLICY_TEMPLATE, RULES_TEMPLATE, TAXONOMY_TEMPLATE
@@ -103,7 +110,7 @@ def _say_proposed(out: Console, folder: Path, made: dict[str, Any]) -> None:
     listed = ", ".join(made["written"])
     out.print(f"Wrote {listed}" if listed else f"Wrote nothing, because {folder} has rules already.")
     if made["ruled"] and made["assets"] and not made["additions"]:
-        out.print(f"They cover the {counted(made['assets'], 'asset')} that the project makes.")
+        out.print(f"They cover the {counted(made['assets'], 'asset')} of the project.")
     say_proposals(out, made)
 
 
@@ -134,9 +141,9 @@ def lint_policy(
 
     An error keeps the policy from being accepted (status 1). A warning is about a rule that probably does not say
     what its author wants, or an entry that never applies (status 1 with --strict). The patterns of assets are
-    compared with the members of the home's coalition, with the cards that you name, and with the assets that the node
-    knows, if it runs. With --dbt, data classes and columns are compared with those of a dbt project. It belongs to the
-    home's organization, or else to that of the first card.
+    compared with the members of your coalition, with the cards that you name, and with the assets that the node
+    knows, if it runs. With --dbt, data classes and columns are compared with those of a dbt project. It belongs to
+    your organization, or else to that of the first card.
     """
     from comity.attestation.policy.lint import PolicyNames, lint
     from comity.node.coalition.governance_files import read_policy, read_rules, read_taxonomy
@@ -272,12 +279,12 @@ def try_policy(
     taxonomy_file: DraftTaxonomyOption = None,
     days: Annotated[int | None, number(1, 36_500, "Only decisions of so many days. Default: all.")] = None,
 ) -> None:
-    """Tell which past decisions would have been others under a draft of policies, and why.
+    """List the past decisions that a draft of policies would change, and why.
 
     The local node judges the decisions that it holds again, as it judges when it votes. Each is judged on the records
     that its votes rested on. Nothing is stored or sent, and nobody has to sign the draft.
 
-    Status 1 if a decision would have been another, or if no decision can be judged again.
+    The status is 1 if a decision would change, or if no decision can be judged again.
     """
     from comity.node.cli.rules.policy_test_words import grouped, say_tried
     from comity.node.client.governance_forms import DecisionTrialForm, OtherDecision, UnjudgedDecision
@@ -324,7 +331,7 @@ def _say_compared(out: Console, members: Sequence[str] | None, compared: dict[st
         out.print(f"Its patterns were compared with the assets of these members: {listed}.")
     else:
         out.print("No members are known here, so the patterns were not compared with their assets.")
-        out.print("Name their cards (--card FILE), or a home that belongs to the coalition (--home DIR).")
+        out.print("Name their cards (--card FILE), or the node directory of a member (--home DIR).")
     if compared is None:
         return
     whose = f"assets of {compared['member']}" if compared["member"] else "assets of any member"
@@ -344,20 +351,19 @@ def _say_compared(out: Console, members: Sequence[str] | None, compared: dict[st
 def publish(
     at: Signer,
     files: Annotated[
-        list[Path], argument("POLICY...", "The policy files (TOML) of the next epoch: all of them.")
+        list[Path], argument("POLICY...", "All policy files (TOML). A policy that you leave out is dropped.")
     ],
-    taxonomy_file: Annotated[
-        Path | None, option("FILE", "A new taxonomy file for the next epoch.", "--taxonomy")
-    ] = None,
+    taxonomy_file: Annotated[Path | None, option("FILE", "A new taxonomy file.", "--taxonomy")] = None,
     card: MembersOption = None,
     out: DraftFileOption = Path("next.toml"),
     force: ForceOption = False,
 ) -> None:
-    """Draft the next epoch, with these policies instead of those in force.
+    """Draft the next configuration version (epoch), with these policies instead of those in force.
 
-    All members sign the draft, or a quorum if there are ballots: `comity coalition propose` asks them. The command
-    prints what changes, and the warnings of `comity policy lint`. If the node runs, the command also names this
-    organization's assets that hold columns which the new policies withhold.
+    In a coalition of one, `comity coalition join` puts the draft in force. With partners, all members sign it first,
+    or a quorum if there are ballots: `comity coalition propose` asks them. The command prints the changes, and the
+    warnings of `comity policy lint`. If the node runs, the command also names this organization's assets that hold
+    columns which the new policies withhold.
     """
     from comity.node.cli.membership.consequences import newly_shared
     from comity.node.coalition.cards import read_card
@@ -429,7 +435,7 @@ def _say_outdated(out: Console, outdated: Sequence[dict[str, Any]] | None, epoch
     """Print what to do about assets that exist when the next epoch is in force."""
     if outdated is None:
         out.print(
-            "The node does not answer, so nobody looked for assets that hold what this draft withholds."
+            "The node does not answer, so nobody looked for assets with columns that this draft withholds."
         )
         return
     for each in outdated:
@@ -438,7 +444,7 @@ def _say_outdated(out: Console, outdated: Sequence[dict[str, Any]] | None, epoch
                 f"{each['asset']} holds columns that this draft withholds: {', '.join(each['columns'])}"
             )
             out.print(
-                f"  Make it again when epoch {epoch} is in force. Until then, copies at partners have them, too."
+                f"  Materialize it again when epoch {epoch} is in force. Until then, copies at partners have them, too."
             )
         if each["members"]:
             out.print(
@@ -446,4 +452,4 @@ def _say_outdated(out: Console, outdated: Sequence[dict[str, Any]] | None, epoch
             )
             out.print(f"  Remove the copy when epoch {epoch} is in force.")
     if outdated:
-        out.print("`comity node doctor` names what is left to do then.")
+        out.print("`comity node doctor` then lists the remaining tasks.")

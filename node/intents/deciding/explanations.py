@@ -15,7 +15,7 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.judgement.case import Case, Fault, Judgement
 from comity.attestation.judgement.explain import Explanation, both, explain, supposing
-from comity.attestation.judgement.following import listing, packed
+from comity.attestation.judgement.following import given, packed
 from comity.attestation.judgement.judge import judge
 from comity.attestation.judgement.lineage import Input
 from comity.attestation.judgement.weighting import ONE
@@ -217,7 +217,7 @@ def _state_supposed(core: Core, case: Case, asset: str) -> GovernanceState:
         purpose=case.intent.body.purpose,
         weight=ONE,
         data_classes=tuple(sorted({rule.data_class for rule in rules if rule is not None})),
-        column_classes=packed(governance, listing(governance, asset))[:TERMS_MAX] if follows else (),
+        column_classes=packed(governance, given(governance, asset))[:TERMS_MAX] if follows else (),
     )
 
 

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from comity.attestation.judgement.case import Governance
-from comity.attestation.judgement.following import EVERY, labels_of, listing, unpacked
+from comity.attestation.judgement.following import EVERY, given, labels_of, listing, naming, unpacked
 from comity.attestation.judgement.lineage import Input
 from comity.node.client.forms import ColumnNoteForm, OutputForm
 from comity.node.client.problems import Refused
@@ -17,7 +17,7 @@ from comity.node.client.sql.columns import ALL_COLUMNS
 from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
 from comity.node.facts.undeclared_columns import with_undeclared
-from comity.protocol.column_classes import PLAIN, column_key
+from comity.protocol.column_classes import PLAIN, WILDCARD, column_key, keys_of
 from comity.protocol.editions import Edition
 from comity.protocol.execution import Actuation, ColumnNote, ItemClass
 from comity.protocol.spelling import column_as_written, column_spelled
@@ -56,15 +56,16 @@ def with_notes(
     read = (*held, *(each.actuation for each in supposed))
     states = {(made.body.asset, state.column_classes) for made in read if (state := made.header.governance)}
     for asset, entries in states:
-        classed.update(*unpacked(governance, entries).values(), *listing(governance, asset).values())
+        classed.update(*unpacked(governance, entries).values(), *given(governance, asset).values())
     noted: list[ItemClass] = []
     # Parents come before the outputs that are made from them.
     for group in classes:
         output = outputs[group.asset]
         forms = output.column_notes
+        classed.update(*naming(governance, group.asset).values())
         if any(ALL_COLUMNS in form.sources for form in forms):
             names = sorted(
-                {each for each in _names_read(core, governance, group, noted) if column_key(each) in classed}
+                {each for each in _names_read(core, governance, group, noted) if keys_of(each) & classed}
             )
             every = [column_as_written(each) for each in names[:SOURCES_IN_DOUBT_MAX]]
             forms = [
@@ -95,7 +96,7 @@ def _names_read(
         for rule in filter(
             None, (bundle.rule_for(asset) for asset in assets for bundle in governance.bundles)
         ):
-            yield from (column.name for column in rule.columns)
+            yield from (column.name for column in rule.classed() if not column.name.startswith(WILDCARD))
         for index in set(each.parents) - reached:
             yield from (note.name for note in earlier[index].column_notes)
             reached.add(index)
@@ -119,7 +120,7 @@ def _with_older_rows(
     for entries, columns in older:
         for name, labels in labels_of(governance, entries, columns).items():
             form = found.get(column_as_written(name)) or ColumnNoteForm(column_as_written(name))
-            found[form.name] = replace(form, classes=[*form.classes, *(given for given, _ in labels)])
+            found[form.name] = replace(form, classes=[*form.classes, *(each for each, _ in labels)])
     return list(found.values())
 
 
@@ -129,7 +130,7 @@ def _notes(asset: str, forms: Iterable[ColumnNoteForm], classed: set[bytes]) -> 
         name, classes = column_spelled(form.name), sorted(set(form.classes) - {PLAIN})
         # The column's own name needs no note.
         sources = {each for each in map(column_spelled, form.sources) if column_key(each) != column_key(name)}
-        kept = sorted(each for each in sources if EVERY in classed or column_key(each) in classed)
+        kept = sorted(each for each in sources if EVERY in classed or keys_of(each) & classed)
         if classes or kept:
             try:
                 found.append(msgspec.convert({"name": name, "classes": classes, "sources": kept}, ColumnNote))

@@ -15,7 +15,7 @@ from comity.attestation.machines.gathering import gather
 from comity.attestation.machines.stricter_policies import columns_withheld
 from comity.attestation.machines.voter import build_case
 from comity.attestation.policy.rules import compile_rules
-from comity.protocol.column_classes import column_key
+from comity.protocol.column_classes import column_key, names_without
 from comity.protocol.editions import Edition, excess
 from comity.protocol.execution import ClassJudgement, ColumnNote, Content, Item, ItemClass
 from comity.protocol.governance import AssetRule, ColumnClass
@@ -93,9 +93,8 @@ def kept(group: ItemClass, judged: ClassJudgement) -> list[str]:
 
 
 def under(case: Any, *policies: Any) -> ClassJudgement:
-    bundles = tuple(
-        CompiledPolicy(bytes(32), each, compile_rules(each.rules), Edition.THIRD) for each in policies
-    )
+    edition = case.governance.edition
+    bundles = tuple(CompiledPolicy(bytes(32), each, compile_rules(each.rules), edition) for each in policies)
     return judge(replace(case, governance=replace(case.governance, bundles=bundles))).classes[0]
 
 
@@ -294,3 +293,53 @@ def test_a_stricter_policy_reaches_the_columns_that_a_class_has_followed(clinic:
     stricter = policy_body(RULES, assets=(entry("a", "outgoing"), *ENTRIES))
     bundles = (CompiledPolicy(bytes(32), stricter, compile_rules(RULES), Edition.THIRD),)
     assert columns_withheld(holdings, replace(holdings.governance(), bundles=bundles), made) == ("name",)
+
+
+def naming(rule: AssetRule, *names: str) -> AssetRule:
+    return msgspec.structs.replace(
+        rule, column_classes=tuple(ColumnClass(name, "personal") for name in names)
+    )
+
+
+MAILS = ("Email", "contact_email", "contactEMail_x", "EMAIL 2", "born", "Born_1")
+OTHERS = ("emails", "email_count", "voicemail", "first_born")
+NAMES = ("*email", "*e_mail", "born")
+
+
+def test_an_entry_classes_columns_by_their_last_words() -> None:
+    clinic = Clinic(naming(entry("export", "outgoing"), *NAMES), edition=Edition.FOURTH)
+    assert clinic.kept("export", (*MAILS, *OTHERS)) == list(OTHERS)
+    (judged,) = clinic.judged(output("export", (), clinic.make("read", has=("contact_email", "days"))))
+    assert judged.outcome.obligations == (WITHOUT,)
+    (classed,) = judged.state.column_classes
+    assert names_without((*MAILS, *OTHERS), classed.keys) == list(OTHERS)
+    # Voters compare the columns of a version with exact keys.
+    assert column_key("contact_email") in classed.key_set()
+
+
+@pytest.mark.parametrize("columns", [(), ("contact_email", "days")], ids=["undeclared", "declared"])
+def test_a_class_by_a_wildcard_follows_the_columns_that_an_input_has(columns: tuple[str, ...]) -> None:
+    clinic = Clinic(naming(entry("people"), *NAMES), edition=Edition.FOURTH)
+    people = clinic.make("people", columns, has=("contact_email", "days"))
+    notes = (ColumnNote("to", sources=("contact_email",)),)
+    asked = ("contact_email", "to", "work_email", "days")
+    assert clinic.kept("out/x", asked, people, column_notes=notes) == ["work_email", "days"]
+
+
+def test_only_its_own_policy_lowers_a_class_by_a_wildcard() -> None:
+    lowered = entry("export", "outgoing", email="plain", days="plain")
+    clinic = Clinic(naming(lowered, *NAMES), edition=Edition.FOURTH)
+    group = output("export", ("email", "days"))
+    assert clinic.kept("out/x", group.columns, clinic.make("export", group.columns)) == ["email", "days"]
+    giving = policy_body(RULES, assets=(naming(entry("export", "outgoing"), *NAMES),))
+    assert kept(group, under(clinic.case(group), policy_body(BASE, assets=(lowered,)), giving)) == ["days"]
+
+
+def test_a_stricter_policy_reaches_the_columns_that_a_wildcard_matches() -> None:
+    clinic = Clinic(edition=Edition.FOURTH)
+    holdings = clinic.world[NORTH].holdings
+    made = holdings.get(clinic.make("a", has=("work_email", "time")))
+    stricter = policy_body(RULES, assets=(naming(entry("a", "outgoing"), *NAMES),))
+    for edition, found in ((Edition.FOURTH, ("work_email",)), (Edition.THIRD, ())):
+        bundles = (CompiledPolicy(bytes(32), stricter, compile_rules(RULES), edition),)
+        assert columns_withheld(holdings, replace(holdings.governance(), bundles=bundles), made) == found

@@ -126,3 +126,23 @@ def test_stores_and_effects() -> None:
     assert found["feed"].store == ["drop", "Bucket", "partner"]
     assert [name for name, each in found.items() if each.published] == ["graph"]
     assert [name for name, each in found.items() if each.external_effect] == ["letters"]
+
+
+def test_steps_that_give_no_table() -> None:
+    @dg.asset
+    def typed() -> None: ...
+
+    @dg.asset
+    def silent(written_out):
+        written_out.to_csv("sent.csv")
+
+    @dg.asset
+    def reported():
+        return dg.MaterializeResult(metadata={"rows": 1})
+
+    @dg.asset
+    def untyped(written_out):
+        return written_out
+
+    found = by_name(written_out, typed, silent, reported, untyped)
+    assert [name for name, each in found.items() if each.tableless] == ["reported", "silent", "typed"]

@@ -7,10 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from comity.attestation.bundles.engine import engine_id
 from comity.attestation.policy.lint import PolicyNames, lint
+from comity.node.coalition.founding import require_readable
 from comity.node.coalition.governance_files import read_policy, read_taxonomy
-from comity.node.coalition.personal_names import personal_columns
+from comity.node.coalition.personal_names import USUAL_NAMES, personal_columns
 from comity.node.coalition.proposed_rules import MadeTable, additions, proposed_files, write_missing
+from comity.protocol.editions import Edition
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import pattern_matches
 
@@ -96,13 +99,9 @@ def test_personal_columns_are_withheld_from_what_leaves(tmp_path: Path) -> None:
         "internal",
     ]
     text = (tmp_path / "policy.toml").read_text()
-    # A new column of a table that stays is written, although nobody has classed it yet.
-    assert [each.pattern for each in names.assets or () if each.columns] == [
-        "*/exports/monthly",
-        "*/feed",
-        "*/shared",
-    ]
-    assert 'email = "personal"  # looks like an e-mail address' in text
+    # A new column is written, although nobody has classed it yet.
+    assert [each.pattern for each in names.assets or () if each.columns] == []
+    assert "# It has email, which looks like an e-mail address." in text
     assert "# It probably leaves the organization: its IO manager copies it for partners." in text
     assert "# All of its columns look personal, so nothing would be left of it." in text
 
@@ -119,25 +118,76 @@ def test_a_store_of_another_service_is_only_named(tmp_path: Path) -> None:
     assert "# Perhaps it leaves the organization: its IO manager drop writes to another service." in text
 
 
-def test_nothing_is_withheld_if_the_columns_are_not_known(tmp_path: Path) -> None:
-    names, withheld = proposed(tmp_path, made("exports", mentioned=("email", "sql")))
-    assert (classed(names, "exports"), withheld) == ("outgoing", {"exports": []})
-    text = (tmp_path / "policy.toml").read_text()
-    assert "# Its code names email, which looks like an e-mail address." in text
-    assert "give it in the first asset" in text
+def test_the_usual_names_look_personal() -> None:
+    assert [name for name in USUAL_NAMES.split() if not personal_columns("t", [name])] == []
 
 
-def test_a_personal_column_is_classed_where_it_begins_and_withheld_where_it_leaves(tmp_path: Path) -> None:
+def own_names(folder: Path) -> dict[str, list[str]]:
+    entries = tomllib.loads((folder / "policy.toml").read_text())["assets"]
+    return {
+        each["pattern"]: each["column_classes"]["personal"] for each in entries if "column_classes" in each
+    }
+
+
+def test_personal_columns_are_named_where_they_leave(tmp_path: Path) -> None:
     names, withheld = proposed(
         tmp_path,
-        made("customers", "id", "email"),
-        made("cleaned", "id", "email", parents=("customers", "outside")),
-        made("staff", "id", "phone"),
-        made("partner_export", mentioned=("id",), parents=("cleaned", "partner_export")),
+        made("customers", "id", "email", "name", "phone"),
+        made("cleaned", "id", "email", "name", "has_email", parents=("customers", "outside")),
+        made("staff", "id", "iban"),
+        made("partner_export", mentioned=("id", "cpf"), parents=("cleaned", "partner_export")),
+        made("blind_export"),
     )
-    assert (classed(names, "partner_export"), withheld["partner_export"]) == ("outgoing", ["email"])
-    assert [each.pattern for each in names.assets or () if each.columns] == ["*/customers"]
-    assert "\nforbid(" in (tmp_path / "policy.cedar").read_text()
+    assert withheld["partner_export"] == ["cpf", "email", "has_email"]
+    assert (classed(names, "blind_export"), withheld["blind_export"]) == ("outgoing", [])
+    assert own_names(tmp_path) == {"*/partner_export": ["cpf"]}
+
+
+def test_a_column_that_sql_may_rename_is_classed_before(tmp_path: Path) -> None:
+    proposed(
+        tmp_path,
+        made("staged", mentioned=("email", "contact"), traced=True),
+        made("other", mentioned=("phone",), traced=True),
+        made("partner_export", parents=("staged",), traced=True),
+    )
+    assert own_names(tmp_path) == {"*/staged": ["email"]}
+
+
+def test_an_export_without_a_table_is_refused_only_for_a_column_in_sight() -> None:
+    exports = [made("a_export", tableless=True, parents=("people",)), made("b_export", tableless=True)]
+    _, (_, refused, unseen) = proposed_files([made("people", "id", "email"), *exports], ())
+    assert refused.is_outgoing
+    assert "a_export is refused" in refused.next_run()
+    assert not unseen.is_outgoing
+    assert "Nothing is dropped from b_export" in unseen.next_run()
+    assert refused.value()["withheld"] == unseen.value()["withheld"] == []
+
+
+def test_an_entry_makes_an_exception_from_the_names_of_its_class(tmp_path: Path) -> None:
+    proposed(tmp_path, made("partner_export"))
+    path = tmp_path / "policy.toml"
+    text, pattern = path.read_text(), 'pattern = "*/partner_export"\n'
+
+    def with_classes(table: str) -> list[set[str]]:
+        path.write_text(text.replace(pattern, f"{pattern}column_classes = {{ {table} }}\n"))
+        return [{column.name for column in each.column_classes} for each in read_policy(path).policy.assets]
+
+    export, others, internal = with_classes('plain = ["*email"], personal = ["notes"]')
+    assert (export - others, others - export, internal) == ({"notes"}, {"*email"}, set())
+    for table, said in (
+        ('plain = ["Email"]', "still personal, because it matches '.email'"),
+        ('personal = ["email*"]', "not a wildcard"),
+        ('personal = ["*"]', "not a wildcard"),
+        ('email = "personal"', "not lists such as"),
+    ):
+        with pytest.raises(ConfigError, match=said):
+            with_classes(table)
+
+
+def test_nodes_that_would_overlook_the_names_get_no_such_policy(tmp_path: Path) -> None:
+    proposed(tmp_path)
+    with pytest.raises(ConfigError, match=r"column_classes.*comity coalition upgrade"):
+        require_readable([read_policy(tmp_path / "policy.toml")], [engine_id(Edition.THIRD)])
 
 
 def test_assets_that_a_project_only_reads_are_not_governed(tmp_path: Path) -> None:
@@ -162,14 +212,14 @@ def test_names_of_a_project_stay_names(tmp_path: Path) -> None:
     assert withheld == {"exports": ["e\nmail", 'phone"']}
     assert classed(names, "daily_x0020_trips") == "internal"
     text = proposed_files([made("a", mentioned=("email\nx", odd), group=odd)], ())[0]["policy.toml"]
-    assert [each["pattern"] for each in tomllib.loads(text)["assets"]] == ["*/a", "*/**"]
+    assert [each["pattern"] for each in tomllib.loads(text)["assets"]] == ["*/a", "*/exports/**", "*/**"]
 
 
 def test_a_project_of_many_assets_fits_into_a_policy(tmp_path: Path) -> None:
     tables = [made(f"t{number}", "email") for number in range(1_100)]
     names, _ = proposed(tmp_path, *tables, read=("outside",))
     assert len(names.assets or ()) == 1_000
-    assert "# 100 more assets have no entry" in (tmp_path / "policy.toml").read_text()
+    assert "# 101 more assets have no entry" in (tmp_path / "policy.toml").read_text()
 
 
 def test_files_that_exist_stay_as_they_are(tmp_path: Path) -> None:
@@ -191,20 +241,33 @@ def test_entries_for_assets_that_came_later(tmp_path: Path) -> None:
     new = [*old, made("monthly", "email", "time", group="exports"), made("more", "time")]
     entries, rule = additions(before, new)
     assert [each["pattern"] for each in tomllib.loads(entries)["assets"]] == ["*/monthly", "*/more"]
-    # The proposed rules had no use for it until an asset left.
-    text, rules = (tmp_path / "policy.toml").read_text(), (tmp_path / "policy.cedar").read_text()
+    text = (tmp_path / "policy.toml").read_text()
     (tmp_path / "policy.toml").write_text(text.replace("[[assets]]", f"{entries}\n[[assets]]", 1))
-    assert additions(read_policy(tmp_path / "policy.toml").policy, new) == ("", rule)
-    (tmp_path / "policy.cedar").write_text(rules + rule)
     after = read_policy(tmp_path / "policy.toml")
-    assert additions(after.policy, new) == ("", "")
-    assert after.problems() == ()
+    assert (rule, additions(after.policy, new), after.problems()) == ("", ("", ""), ())
+
+
+def test_a_policy_that_people_wrote_gets_the_names_and_the_rule(tmp_path: Path) -> None:
+    tables, base = [made("partner_export")], '@id("a") permit(principal, action, resource);\n'
+    (tmp_path / "policy.cedar").write_text(base)
+    (tmp_path / "policy.toml").write_text('rules = "policy.cedar"\n')
+    entries, rule = additions(read_policy(tmp_path / "policy.toml").policy, tables)
+    (tmp_path / "policy.cedar").write_text(base + rule)
+    (tmp_path / "policy.toml").write_text(f'rules = "policy.cedar"\n{entries}')
+    after = read_policy(tmp_path / "policy.toml")
+    assert (additions(after.policy, tables), after.problems()) == (("", ""), ())
+    assert "*email" in [each.name for each in after.policy.assets[0].column_classes]
     assert 'resource.column_class == "personal"' in rule
 
 
 def test_a_wildcard_hides_no_new_export(tmp_path: Path) -> None:
     proposed(tmp_path, made("exports/a", "email", "time"))
     policy = read_policy(tmp_path / "policy.toml").policy
-    entries, rule = additions(policy, [made("exports/b", "phone", "time"), made("plain", "time")])
-    assert [each["pattern"] for each in tomllib.loads(entries)["assets"]] == ["*/exports/b"]
+    tables = [
+        made("b_export", "phone", "time"),
+        made("exports/c", "phone", "time"),
+        made("exports/d", "cpf", "time"),
+    ]
+    entries, rule = additions(policy, [*tables, made("plain", "time")])
+    assert [each["pattern"] for each in tomllib.loads(entries)["assets"]] == ["*/b_export", "*/exports/d"]
     assert rule == ""

@@ -1,0 +1,68 @@
+"""Finds the assets that the scripts of a folder write with `comity.step`. The scripts are read, and never run."""
+
+from __future__ import annotations
+
+import ast
+import os
+from collections.abc import Iterator
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+from comity.node.coalition.proposed_rules import MadeTable
+from comity.protocol.identifiers import AssetId, has_form
+from comity.protocol.spelling import asset_spelled
+
+FOLDERS_MAX: Final = 500
+"""Folders that are searched, the nearest first. Somebody may run the command in the root of a whole disk."""
+FILE_BYTES_MAX: Final = 1_048_576
+"""A larger file was not written by hand."""
+_NAME_CHARS_MAX: Final = 64
+_OTHER_CODE: Final = frozenset({"node_modules", "site-packages", "tests", "venv"})
+
+
+def scripted_tables(folder: Path) -> list[MadeTable]:
+    """The outputs that `with comity.step(...)` names in plain strings, each with the strings of its block."""
+    found = {table.asset: table for path in _scripts(folder) for table in _tables_in(path)}
+    return [found[name] for name in sorted(found) if has_form(f"a.example/{asset_spelled(name)}", AssetId)]
+
+
+def _scripts(folder: Path) -> Iterator[Path]:
+    folders = [folder]
+    for each in islice(folders, FOLDERS_MAX):
+        for _, inside, files in islice(os.walk(each), 1):
+            if "pyvenv.cfg" not in files:
+                folders += (
+                    each / name for name in sorted(inside) if name[0] != "." and name not in _OTHER_CODE
+                )
+                yield from (each / name for name in sorted(files) if name.endswith(".py"))
+
+
+def _tables_in(path: Path) -> Iterator[MadeTable]:
+    try:
+        source = path.read_bytes() if path.is_file() and path.stat().st_size <= FILE_BYTES_MAX else b""
+        nodes = ast.walk(ast.parse(source if b"comity" in source else b""))
+    except (OSError, SyntaxError, ValueError, RecursionError):
+        return
+    for block in (node for node in nodes if isinstance(node, ast.With)):
+        texts = {text for statement in block.body for node in ast.walk(statement) if (text := _text(node))}
+        mentioned = tuple(sorted(text for text in texts if len(text) <= _NAME_CHARS_MAX and " " not in text))
+        for item in block.items:
+            match item.context_expr:
+                case ast.Call(func=ast.Attribute(attr="step") | ast.Name(id="step"), keywords=keywords):
+                    named = {each.arg: _assets(each.value) for each in keywords}
+                    for asset in named.get("outputs", ()):
+                        yield MadeTable(asset, mentioned=mentioned, parents=named.get("inputs", ()))
+                case _:
+                    pass
+
+
+def _assets(listed: ast.expr) -> tuple[str, ...]:
+    """The names in a list of strings and of calls such as `Asset("patients")`."""
+    entries = listed.elts if isinstance(listed, ast.List | ast.Tuple) else []
+    firsts = (each.args[0] if isinstance(each, ast.Call) and each.args else each for each in entries)
+    return tuple(filter(None, map(_text, firsts)))
+
+
+def _text(node: ast.AST) -> str:
+    return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else ""

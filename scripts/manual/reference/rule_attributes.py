@@ -1,0 +1,132 @@
+"""The names that a Cedar rule can use, and the keys of the files around it."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from comity.attestation.policy.annotations import ANNOTATIONS, MODES
+from comity.attestation.policy.lint import LIFTED_BY
+from comity.attestation.policy.obligation_lint import OBLIGATIONS
+from comity.attestation.policy.rules import schema_text
+from comity.node.coalition.governance_files import (
+    AssetEntry,
+    ClassEntry,
+    PolicyFile,
+    PurposeEntry,
+    ReleaseEntry,
+)
+from comity.node.messages.catalogue import Family, page_for
+from comity.protocol.value_obligations import EXAMPLES, VALUE_OBLIGATIONS
+from manual.markdown import table
+
+_INTRODUCTION: Final = """\
+# Rule attributes and policy keys
+
+This page lists the names that a Cedar rule can use, and the keys of `policy.toml` and `taxonomy.toml`. See
+[policies](../policies.md) for the files, the [cookbook](../rules.md) for examples, and the
+[specification](../spec/policy.md) for the exact language."""
+_OWNERS: Final = {"Subject": "principal", "Asset": "resource", "Column": "resource", "Facts": "context"}
+"""The variable through which a rule reads the attributes of each type."""
+_GROUPS: Final = {
+    "min_count": "min_count(column=persons, least=5)",
+    "min_group_rows": "min_group_rows(rows=5), perhaps with column=ward",
+}
+
+
+def page() -> str:
+    """Return the page."""
+    schema = schema_text()
+    actions = re.findall(r'^// (.*)\naction "(\w+)".*resource: \[(\w+)\]', schema, re.MULTILINE)
+    entities = re.findall(r"^// (.*)\nentity (\w+)", schema, re.MULTILINE)
+    obligations = ((code, (EXAMPLES | _GROUPS)[code]) for code in (*VALUE_OBLIGATIONS, *OBLIGATIONS))
+    parts = (
+        _INTRODUCTION,
+        "## Actions",
+        table(
+            ("action", "resource", "meaning"),
+            ((f'`Action::"{a}"`', f"`{on}`", said) for said, a, on in actions),
+        ),
+        "## Entities",
+        table(("entity", "meaning"), ((f"`{name}`", said) for said, name in entities)),
+        "## Attributes",
+        table(("attribute", "belongs to", "type", "meaning"), _attributes(schema)),
+        "## Annotations",
+        table(
+            ("annotation", "required on", "value"),
+            ((f"`@{name}`", *_annotation(name)) for name in ANNOTATIONS),
+        ),
+        "## Needs",
+        "A rule of the mode `defer` has to read the attribute that its need changes. Otherwise it defers for ever.",
+        table(("need", "attribute", "meaning"), map(_need, LIFTED_BY)),
+        "## Obligations",
+        table(
+            ("obligation", "example", "meaning"),
+            (
+                (f"`{code}`", _with_code(example), _meaning(code, "obligation"))
+                for code, example in obligations
+            ),
+        ),
+        "## Keys of the files",
+        *map(_keys, (PolicyFile, AssetEntry, PurposeEntry, ReleaseEntry, ClassEntry)),
+    )
+    return "\n\n".join(parts)
+
+
+def _attributes(schema: str) -> Iterator[tuple[str, ...]]:
+    for kind, body in re.findall(r"^(?:entity|type) (\w+)[^;{]*\{(.*?)^\}", schema, re.MULTILINE | re.DOTALL):
+        for line in body.strip().splitlines():
+            declared, said = line.split("// ")
+            name, of_type = declared.strip(" ,").split(": ")
+            yield (
+                f"`{_OWNERS[kind]}.{name}`",
+                "the step" if kind == "Facts" else f"`{kind}`",
+                f"`{of_type}`",
+                said,
+            )
+
+
+def _annotation(name: str) -> tuple[str, str]:
+    return {
+        "id": ("every rule", "A name that no other rule of the file has."),
+        "mode": ("every `forbid`", f"One of {', '.join(f'`{mode}`' for mode in MODES)}."),
+        "reason": ("every `forbid`", "A code of your choice in lower case. It is recorded as the cause."),
+        "needs": ("`defer`", "The needs that the step waits for, separated by `;`."),
+        "obliges": ("`restrict` on `materialize`", "The obligations for the table, separated by `;`."),
+    }[name]
+
+
+def _need(code: str) -> tuple[str, ...]:
+    found = page_for(code, "need")
+    parameters = ", ".join(f"{name}=..." for name in (found.example if found is not None else ()))
+    return (
+        f"`{code}({parameters})`" if parameters else f"`{code}`",
+        f"`context.{LIFTED_BY[code]}`",
+        _meaning(code, "need"),
+    )
+
+
+def _meaning(code: str, family: Family) -> str:
+    found = page_for(code, family)
+    if found is None:
+        raise LookupError(f"the catalogue of causes lacks the {family} {code}")
+    return found.meaning
+
+
+def _with_code(example: str) -> str:
+    return re.sub(r"\w+\([^)]*\)|\w+=\w+", r"`\g<0>`", example)
+
+
+def _keys(form: type[msgspec.Struct]) -> str:
+    """Return the section for one table of a file. The docstring of its form has to describe every key."""
+    title, attributes = inspect.cleandoc(form.__doc__ or "").split("\n\nAttributes:\n")
+    described = dict(re.findall(r"^    (\w+): (.*(?:\n        .*)*)", attributes, re.MULTILINE))
+    rows = (
+        (f"`{each.name}`", "yes" if each.required else "no", described[each.name])
+        for each in msgspec.structs.fields(form)
+    )
+    return f"### {title.removesuffix('.')}\n\n{table(('key', 'required', 'meaning'), rows)}"
