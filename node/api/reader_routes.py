@@ -242,12 +242,12 @@ async def said(at: In, name: str, partition: str | None = None) -> Response:
 
 
 @routes.get("/why/{name:path}", answer_named("Reasons"))
-async def because(at: In, name: str) -> Response:
-    """The intents behind a run, an asset or an id, with their decisions."""
+async def because(at: In, name: str, column: str = "") -> Response:
+    """The intents behind a run, an asset or an id, with their decisions. `column` names a column of the asset."""
     named = _whole_id(name)
     if named is not None:
         await at.held(named)
-    found = await at.service.call(why, at.core, name)
+    found = await at.service.call(why, at.core, name, column)
     if apart := await at.service.call(undecidable, at.core, at.surroundings.seen()):
         found["undecidable"] = apart
     return json_answer(found)

@@ -28,47 +28,100 @@ Texts = tuple[str, ...]
 
 
 class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
-    """A decision or an answer on one asset of a request, or a copy. docs/audit.md explains each field."""
+    """A row is a decision or an answer on one asset of a request, or a copy for a partner.
+
+    A request has a row for each decision, because the members can be asked again. It has a row for each answer of a
+    person, also if that answer was withdrawn. If no decision followed its newest votes, these have a row, too.
+    A request that was active in the report's period has all of its rows, also earlier and later ones.
+
+    In the CSV, a bar separates the entries of a list. An apostrophe stands before every `=`, `+`, `-` and `@` that a
+    spreadsheet could run as a formula.
+    """
 
     at: str
+    """The time of the decision, the answer or the last vote."""
     outcome: str
+    """One of the outcomes below."""
     asset: str
+    """The output."""
     member: str
+    """The organization that asked."""
     requester: str = ""
+    """The name in the credential under which it asked."""
     requester_kind: str = ""
+    """`person`, `agent` or `automation`."""
     on_behalf_of: Texts = ()
+    """The people and agents who delegated to the requester."""
     purpose: str = ""
+    """The stated purpose."""
     classes: Texts = ()
+    """The classes of the output and its columns, including dropped columns."""
     inputs: Texts = ()
+    """The assets that were read."""
     input_classes: Texts = ()
+    """The classes of the inputs and their columns."""
     owners: Texts = ()
+    """The owners of the data."""
     approved_by: Texts = ()
+    """The people who approved, with their authority classes. A decision names the approvals that it relied on, unless
+    they were withdrawn by then."""
     declined_by: Texts = ()
+    """The people who declined. A decision names every decline before it."""
     votes: Texts = ()
+    """The vote of each member."""
     causes: Texts = ()
+    """The codes in the votes."""
     columns_withheld: Texts = ()
+    """The columns that the permit drops."""
     partitions: int = 0
+    """The number of partitions of the output."""
     partitions_withheld: int = 0
+    """The number of partitions that the permit leaves out."""
     obligations: Texts = ()
+    """The obligations of the permit, such as masks and row filters."""
     rows_withheld: int = 0
+    """The number of rows that obligations removed, while the node still has it in `comity withheld`."""
     versions: Texts = ()
+    """The ids of the versions that were written under this row's permit."""
     rows_made: int | None = 0
+    """The rows of these versions. Empty or `null` if the node does not hold the result, or if its rows were not
+    counted."""
     taken_back: Texts = ()
+    """Later rollbacks or revocations of these versions."""
     recipient: str = ""
+    """The partner that gets a copy; `*` for every member."""
     asked_at: str = ""
+    """The time of the request."""
     realm: str = ""
+    """The environment: production or a preview."""
     run: str = ""
+    """The orchestrator's run."""
     code: str = ""
+    """The digest of the code."""
     epoch: int | None = None
+    """The number of the configuration version whose policies applied."""
     record: str
+    """The id of the intent or the copy."""
     decision: str = ""
+    """The id of the permit or refusal."""
     bundle: str = ""
+    """The number of the row's bundles. A row has no bundle if its lineage needs more than 24 MiB of records, or records
+    that no reachable member holds. An asset that reads its own past reaches that size after a few thousand versions."""
     own_word: str = ""
+    """The part of the row that only one organization vouches for."""
     text: str = ""
+    """The row in plain words. Releases word it differently, so rely on the other columns."""
     # New fields follow here, so that the columns of the CSV keep their places.
     answer: str = ""
+    """The id of a person's answer."""
     found_since: Texts = ()
+    """Findings up to the time of the report, also after the period. They do not change the outcome. `revoked` and
+    `suspended` are about keys, credentials, tickets and approvals. `failed`, `disputed` and `withdrawn` are reports
+    that count. `rolled_back` and `quarantined` say what the writer did with a result or an input. `marked` means
+    tainted. `contradicted` means that an author signed two contradicting records."""
     orchestrator: str = ""
+    """The program that asked, such as `dagster` or `comity-exec`. Programs can share a credential, whatever its
+    name."""
 
 
 def in_words(row: Row) -> str:

@@ -1,8 +1,8 @@
 """Answers of a node about its work: intents, decisions, the node's state, and lineage.
 
 These types describe JSON. The node's views build it, and the client, the commands and the web page read it as it
-comes. The words below each field are also in the OpenAPI document and in docs/json.md. The modules beside this one have
-the answers about versions, reasons and governance, `forms` the requests and answers of a code location.
+comes. The words below each field are also in the OpenAPI document and in docs/reference/json.md. The modules beside
+this one have the answers about versions, reasons and governance, `forms` the requests and answers of a code location.
 
 Digests and ids are lower-case hex, times whole seconds since 1970, and records are in base64.
 """
@@ -82,7 +82,7 @@ class IntentSummary(TypedDict):
     at: int
     """When the intent was signed."""
     realm: str
-    """The realm in which the result counts, such as `production`."""
+    """The environment in which the result counts, such as `production`."""
     standing: IntentStanding
     """The state of the intent."""
     own_vote: str
@@ -105,9 +105,9 @@ class NamedVersion(TypedDict):
     """A version of an asset."""
 
     actuation: str
-    """The id of the version's actuation."""
+    """The id of the version's materialization record."""
     asset: str
-    """The whole asset id; empty if this node does not hold the actuation."""
+    """The whole asset id; empty if this node does not hold the materialization record."""
     partition: str
     """The partition."""
     generation: int
@@ -160,14 +160,14 @@ class PermittedPart(TypedDict):
 
 
 class ConsideredWay(TypedDict):
-    """One way of doing the work, and what the node foresaw of it."""
+    """One execution mode, and what the node foresaw of it."""
 
     way: Way
     """`dry_run`, `sampled`, `isolated` or `staged`."""
     outcome: WayOutcome
     """The outcome that the node foresaw."""
     chosen: bool
-    """Whether the work is done in this way."""
+    """Whether the work is done in this execution mode."""
     causes: list[Term]
     """Why the outcome is less than `execute`."""
     needs: list[Term]
@@ -201,7 +201,7 @@ class ApprovalSummary(Statement):
     not_after: int
     """When the approval ends."""
     realm: str
-    """The realm of the approval."""
+    """The environment of the approval."""
     state: str
     """`counts`, `withdrawn`, `expired`, `of something else` or `does not count`."""
     reason: str
@@ -222,10 +222,10 @@ class DeclinedApproval(Statement):
 
 
 class IntentInput(TypedDict):
-    """An input of an intent. All fields but `held` are missing if this node does not hold the actuation."""
+    """An input of an intent. All fields but `held` are missing if this node does not hold its record."""
 
     held: bool
-    """Whether this node holds the input's actuation."""
+    """Whether this node holds the input's materialization record."""
     asset: NotRequired[str]
     """The whole asset id."""
     partition: NotRequired[str]
@@ -237,7 +237,7 @@ class IntentInput(TypedDict):
     made_at: NotRequired[int]
     """When the input was made."""
     owners: NotRequired[list[str]]
-    """The members that have a say over the input."""
+    """The members that have a consent right over the input."""
     data_classes: NotRequired[list[str]]
     """The data classes of the input."""
     tier: NotRequired[int]
@@ -276,11 +276,11 @@ class PursuedIntent(TypedDict, total=False):
     expires: int
     """Until when the work may begin. Only for an own intent."""
     way: Way
-    """The way in which the work is done: `dry_run`, `sampled`, `isolated` or `staged`. Only for an own intent."""
+    """The execution mode: `dry_run`, `sampled`, `isolated` or `staged`. Only for an own intent."""
     ways: list[ConsideredWay]
-    """The ways that the node considered. Only for an own intent."""
+    """The execution modes that the node considered. Only for an own intent."""
     way_reason: str
-    """Why the node chose this way, as a sentence. Only for an own intent."""
+    """Why the node chose this execution mode, as a sentence. Only for an own intent."""
     asks: int
     """How often the members were asked. Only for an own intent."""
     ask: str
@@ -312,13 +312,14 @@ class IntentDetails(IntentSummary, KnownOfIntent, PursuedIntent):
     statement: NotRequired[AgentStatement]
     """The SQL of an agent, if the intent has its digest and the requester's node gives it."""
     inputs: dict[str, IntentInput]
-    """By the id of its actuation: each input."""
+    """By the id of its materialization record: each input."""
     data_classes: dict[str, list[str]]
     """By asset: the data classes of each output, under the policies in force."""
     digest: str
     """The digest of the intent's body. An approval names it as `shown`."""
     evidence: list[dict[str, Any]]
-    """The measurement of the process that does the work, with `tier`, `freshness` and `lines` as in the working."""
+    """The measurement of the process that does the work, with `tier`, `freshness` and `lines` as in the evaluation
+    trace."""
     approvals: list[ApprovalSummary]
     """The approvals of the intent."""
     record: NotRequired[str]
@@ -401,7 +402,7 @@ class DecisionDetails(DecisionSummary, PermitGovernance):
     ask: str
     """The id of the ask."""
     epoch: str
-    """The id of the epoch in force."""
+    """The id of the configuration version in force."""
     votes: list[CastVote]
     """The votes, by member."""
     votes_missing: list[str]
@@ -508,7 +509,7 @@ class NodeStatus(TypedDict):
     coalition_name: str
     """The name of the coalition."""
     epoch: int
-    """The number of the epoch in force."""
+    """The number of the configuration version in force."""
     engine: str
     """The id of the node's policy engine."""
     engine_accepted: bool

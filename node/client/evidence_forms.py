@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 from comity.node.client.problems import id_in_form
 
@@ -88,3 +88,24 @@ class EvidenceAnswer:
     """The id of the attestation that the node has signed."""
 
     attestation: str
+
+
+class EvidenceCheck(TypedDict):
+    """The result of checking the evidence of a TPM or a confidential machine."""
+
+    kind: str
+    """`tpm2`, `snp`, `snp_vtpm`, `tdx` or `nitro`."""
+    at: int
+    """The time at which the evidence was judged."""
+    tier: int
+    """The highest tier that the evidence can give."""
+    lines: list[dict[str, Any]]
+    """Each check, with `check`, `tier`, `text` and `deciding`. At tier 3 no line is deciding."""
+    platform: str
+    """The digest of the boot registers, as reference values name it. Empty at tier 0."""
+    firmware: str
+    """The version of the firmware. Empty at tier 0, and for `tdx` and `nitro`."""
+    boot: dict[str, str]
+    """The boot registers by name. Empty at tier 0."""
+    hint: str
+    """Advice to add `--at`, if the time may have decided."""

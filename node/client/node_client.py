@@ -390,9 +390,10 @@ class NodeClient:
         path = f"/v1/bundles/{_quoted(target, safe='/')}{_partition_query(partition)}"
         return self._exchange("GET", path, None, bytes_max=BUNDLE_BYTES_MAX)
 
-    def why(self, name: str) -> Reasons:
-        """The intents behind a run, an asset or an id, each with its decision and the work that followed."""
-        return self._json(f"/v1/why/{_quoted(name, safe='/')}")
+    def why(self, name: str, column: str = "") -> Reasons:
+        """The intents behind a run, an asset, a column of an asset or an id, each with its decision and its work."""
+        query = f"?column={_quoted(column)}" if column else ""
+        return self._json(f"/v1/why/{_quoted(name, safe='/')}{query}")
 
     def uses(self, asset: str, since: int = 0, before: int = INT_MAX) -> AssetUses:
         """The uses of an asset in a time, with their purposes, and the copies that partners got."""

@@ -21,13 +21,13 @@ class WorkRecord(TypedDict):
     kind: str
     """`start` or `actuation`."""
     state: str | None
-    """The state of an actuation, such as `promoted` or `staged`; null for a start."""
+    """The state of a materialization record, such as `promoted` or `staged`; null for a start."""
     wrong: WrongVersionDetails | None
     """Why the version is wrong; null if it is not."""
     marks: list[AuthorityMark]
     """Problems that came to light later."""
     discarded: list[Term]
-    """Why a staged result was not promoted."""
+    """Why a staged result was not committed."""
     at: int
     """When the record was signed."""
     asset: str
@@ -49,6 +49,36 @@ class ReasonDecision(DecisionDetails):
     """The number of votes that the decision needed; 0 if this node does not hold the epoch."""
 
 
+class WrittenVersion(TypedDict):
+    """A version that was committed under a permit."""
+
+    actuation: str
+    """The id of the materialization record."""
+    asset: str
+    """The whole asset id."""
+    partition: str
+    """The partition."""
+    partitions: int
+    """The number of partitions of this asset that were committed under the permit."""
+    columns: list[str]
+    """The columns of the table; empty if Comity has not seen them."""
+    columns_withheld: list[str]
+    """The columns that the permit drops."""
+    wrong: WrongVersionDetails | None
+    """Why the version is invalidated or tainted; null if it is not."""
+
+
+class ColumnOrigin(TypedDict):
+    """A class of a column, and the column in which a policy or a definition gave it."""
+
+    data_class: str
+    """The class."""
+    asset: str
+    """The asset in which the class was given; empty if the records do not name it."""
+    column: str
+    """The column of that asset; empty if this node cannot trace it."""
+
+
 class ReasonIntent(TypedDict):
     """An intent, with the decision and the work that followed."""
 
@@ -58,6 +88,12 @@ class ReasonIntent(TypedDict):
     """The decision that was named, or that the version was made under; else the newest. Null if there is none."""
     classes_withheld: list[str]
     """If a column of an asset without declared columns was named: the classes for which the permit withholds it."""
+    column_classes: list[ColumnOrigin]
+    """If a column was named: its classes under the permit."""
+    rule_obligations: list[Term]
+    """The obligations of the rules that the votes of the permit name, as these rules write them."""
+    written: list[WrittenVersion]
+    """For each asset: the version that the question is about, or else the newest under the permit."""
     work: list[WorkRecord]
     """The work under the permit, the oldest first."""
     code_before: str
@@ -82,7 +118,7 @@ class BridgeRefusal(TypedDict):
 
 
 class Reasons(TypedDict):
-    """Why a run, an asset, an intent or its result is as it is."""
+    """The explanation of a run, an asset, an intent or its result."""
 
     what: str
     """`run`, `asset`, or the kind of the record that was named."""
@@ -95,17 +131,17 @@ class Reasons(TypedDict):
     column_stored: bool | None
     """Whether the record of the newest version names this column; null if it names no columns."""
     actuation: str
-    """The id of the asset's newest actuation; empty if there is none."""
+    """The id of the asset's newest materialization record; empty if there is none."""
     generation: int
-    """The generation of this actuation."""
+    """The generation of this materialization record."""
     wrong: WrongVersionDetails | None
-    """Why the version that was made last is wrong; null if it is not."""
+    """Why the version that was written last is invalidated or tainted; null if it is not."""
     marks: list[AuthorityMark]
     """Problems with the newest version that came to light later."""
     governed: bool | None
     """Whether a policy covers the asset; null if the name is not an asset's."""
     observed: bool
-    """Whether the asset is under observation: no policy is enforced for it."""
+    """Whether the asset is in audit mode: no policy is enforced for it."""
     intents: list[ReasonIntent]
     """The newest intents, at most 50: for a run in the order of its steps, otherwise the newest first."""
     intents_more: int
@@ -116,8 +152,14 @@ class Reasons(TypedDict):
     """The refusals of the bridge itself since the newest version, the newest first, at most 3."""
     member: str
     """This node's organization."""
+    realm: str
+    """The environment in which this node's runs work unless they name a credential."""
     now: int
     """The node's time."""
+    answer: NotRequired[str]
+    """Only from the command: the first line of its text for people."""
+    codes: NotRequired[dict[str, Any]]
+    """Only from the command: the texts of each code in the answer, as `comity cause` has them."""
     undecidable: NotRequired[str]
     """Only if the coalition can decide nothing even while all nodes run: the reason, and what helps."""
 
@@ -144,7 +186,7 @@ class VoteComparison(TypedDict):
     engine: str
     """The id of the policy engine that judged."""
     working: str
-    """The digest of the working, as the member signed it."""
+    """The digest of the evaluation trace, as the member signed it."""
     equal: bool | None
     """Whether this node computes the same vote; null if it cannot."""
     differs: list[str]
@@ -152,7 +194,7 @@ class VoteComparison(TypedDict):
 
 
 class MissingRecord(TypedDict):
-    """A record that the working needs."""
+    """A record that the evaluation trace needs."""
 
     record: str
     """The id of the record."""
@@ -339,7 +381,7 @@ class JudgedInput(TypedDict):
     """An input, and whether its lineage is sound. The other fields are missing if it is not."""
 
     actuation: str
-    """The id of the input's actuation."""
+    """The id of the input's materialization record."""
     problem: ReasonedTerm | None
     """The problem with the lineage; null if there is none."""
     asset: NotRequired[str]
@@ -398,7 +440,7 @@ class JudgedClass(JudgementWithoutAdverse):
     inputs: list[JudgedInput]
     """The inputs."""
     transitions: list[AppliedTransition]
-    """The statements by which owners gave up their say, or allowed a lower trust tier."""
+    """The statements by which owners waived their consent right, or allowed a lower trust tier."""
     live: list[str]
     """The members whose vote a permit needs, because they own an input."""
     state: dict[str, Any]
@@ -406,14 +448,14 @@ class JudgedClass(JudgementWithoutAdverse):
 
 
 class ComputedWorking(TypedDict, total=False):
-    """The working of votes. Missing if this node cannot judge again."""
+    """The evaluation trace of votes. Missing if this node cannot judge again."""
 
     epoch: int
-    """The number of the epoch. Missing if this node cannot judge again."""
+    """The number of the configuration version. Missing if this node cannot judge again."""
     engine: str
     """The id of this node's policy engine. Missing if this node cannot judge again."""
     digest: str
-    """The digest of the working. Missing if this node cannot judge again."""
+    """The digest of the evaluation trace. Missing if this node cannot judge again."""
     relied: int
     """The number of records that the ask relies on. Missing if this node cannot judge again."""
     authority: WorkingAuthority
@@ -429,7 +471,7 @@ class ComputedWorking(TypedDict, total=False):
 
 
 class VoteWorking(ComputedWorking):
-    """The working of votes that rest on the same records."""
+    """The evaluation trace of votes that rest on the same records."""
 
     ask: str
     """The id of the ask."""

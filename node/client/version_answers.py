@@ -24,9 +24,9 @@ class VersionGovernance(TypedDict):
     tier: int
     """The trust tier of the process that made the version."""
     realm: str
-    """The realm of the version."""
+    """The environment of the version."""
     owners: list[str]
-    """The members that have a say over the version."""
+    """The members that have a consent right over the version."""
     purpose: str
     """The purpose for which the version was made."""
     weight: int
@@ -43,7 +43,7 @@ class AuthorityMark(TypedDict):
     record: str
     """The id of the record that says so."""
     kind: str
-    """`revocation`, `suspension`, `observation` (an input was found wrong) or `epoch` (policy withholds columns)."""
+    """`revocation`, `suspension`, `observation` (an input was invalidated) or `epoch` (policy withholds columns)."""
     of: str
     """The id of the credential or certificate, the input, or the version itself."""
     of_kind: str
@@ -107,7 +107,7 @@ class ForeignVersion(TypedDict):
     coalition: str
     """The id of the old coalition."""
     actuation: str
-    """The id of the version's actuation there."""
+    """The id of the version's materialization record there."""
 
 
 class CrossedData(TypedDict):
@@ -116,7 +116,7 @@ class CrossedData(TypedDict):
     origin: str
     """The name that the writer has given these data in this coalition."""
     owners: list[str]
-    """The organizations that have a say over the data, by the writer's word."""
+    """The organizations that have a consent right over the data, by the writer's word."""
     data_classes: list[str]
     """The data classes, by the writer's word."""
     actuations: list[str]
@@ -124,7 +124,7 @@ class CrossedData(TypedDict):
 
 
 class KnownOfVersion(TypedDict, total=False):
-    """Facts of other records than the actuation. They are missing if this node does not hold the record."""
+    """Facts from other records than that of the version. They are missing if this node does not hold the record."""
 
     foreign: ForeignVersion
     """The same content in the coalition that this one succeeds, if the organization has named it."""
@@ -152,7 +152,7 @@ class MadeVersion(KnownOfVersion, PermittedAs):
     """A version in a lineage."""
 
     actuation: str
-    """The id of the version's actuation."""
+    """The id of the version's materialization record."""
     asset: str
     """The whole asset id."""
     partition: str
@@ -184,7 +184,7 @@ class MadeVersion(KnownOfVersion, PermittedAs):
     permit: str
     """The id of the permit."""
     inputs: list[str]
-    """The ids of the actuations of its inputs."""
+    """The ids of the materialization records of its inputs."""
 
 
 @final
@@ -192,7 +192,7 @@ class Lineage(TypedDict):
     """A version and the versions that it was made from."""
 
     target: str
-    """The id of the version's actuation."""
+    """The id of the version's materialization record."""
     asset: str
     """The whole asset id."""
     partition: str
@@ -204,7 +204,7 @@ class Lineage(TypedDict):
     left_out: int
     """How many more versions there are, or how many more of those that the reader chose."""
     missing: list[str]
-    """The ids of actuations that this node does not hold."""
+    """The ids of materialization records that this node does not hold."""
     complete: bool
     """Whether `actuations` has every version that the target was made from."""
 
@@ -215,11 +215,11 @@ class PartitionVersion(TypedDict):
     partition: str
     """The partition."""
     actuation: str
-    """The id of the version's actuation."""
+    """The id of the version's materialization record."""
     generation: int
     """The generation."""
     made_at: int
-    """When the version was made; 0 if this node does not hold the actuation."""
+    """When the version was made; 0 if this node does not hold the materialization record."""
 
 
 @final
@@ -275,7 +275,7 @@ class VersionReports(TypedDict):
     """A version, and the reports for and against it."""
 
     actuation: str
-    """The id of the version's actuation."""
+    """The id of the version's materialization record."""
     asset: str
     """The whole asset id."""
     partition: str
@@ -292,16 +292,16 @@ class StandingVersion(TypedDict):
     """The version that is used instead."""
 
     actuation: str
-    """The id of the version's actuation."""
+    """The id of the version's materialization record."""
     generation: int
     """The generation."""
 
 
 class WrongVersionDetails(TypedDict):
-    """A version that was found wrong."""
+    """A version that was invalidated."""
 
     actuation: str
-    """The id of the version's actuation."""
+    """The id of the version's materialization record."""
     asset: str
     """The whole asset id."""
     partition: str
@@ -409,7 +409,7 @@ class PartnerCopy(TypedDict):
     generation: int
     """The generation of the version."""
     actuation: str
-    """The id of the version's actuation."""
+    """The id of the version's materialization record."""
 
 
 class AssetUses(TypedDict):
@@ -447,7 +447,7 @@ class MadeFrom(TypedDict):
     last: int
     """When the newest of these versions was made."""
     actuation: str
-    """The id of that version's actuation."""
+    """The id of that version's materialization record."""
     copied_to: list[str]
     """The members that got copies of these versions; `*` stands for every member."""
 
@@ -492,9 +492,9 @@ class ExecOutput(TypedDict):
     """The result: `promoted`, `kept_apart`, `taken_away`, `discarded`, `not_made`, `not_recorded`, `unanswered`,
     `not_in_place` or `ungoverned`."""
     actuation: str
-    """The id of the output's actuation; empty if there is none."""
+    """The id of the output's materialization record; empty if there is none."""
     causes: list[Term]
-    """Why the output was not promoted."""
+    """Why the output was not committed."""
     columns_withheld: list[str]
     """The columns that the command wrote and Comity left out."""
     rows_withheld: int
@@ -525,6 +525,6 @@ class ExecReport(TypedDict):
     votes: dict[str, str]
     """By member: the mode of its vote, `silent`, or the code that says why it gave no vote."""
     inputs: dict[str, str]
-    """By name: the id of the actuation that vouches for each input."""
+    """By name: the id of the materialization record that vouches for each input."""
     outputs: dict[str, ExecOutput]
     """By name: the outputs."""

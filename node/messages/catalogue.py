@@ -1,7 +1,7 @@
 """Every stable code with its texts, read from causes.json, and the search for a code.
 
-`comity cause`, `comity why`, the messages of the local API, the people's page, docs/causes.md and the tables of
-docs/spec/causes.md are made from that file.
+`comity cause`, `comity why`, the messages of the local API, the people's page, docs/reference/causes.md and the
+tables of docs/spec/causes.md are made from that file.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ FAMILIES: Final[Mapping[Family, str]] = {
     "policy fault": "why a voter could not evaluate a policy and did not vote",
     "verification": "why a record or a bundle is not genuine",
     "node": "why the local node does not do what a program asked",
-    "bridge": "why the bridge stopped a step of Dagster",
+    "bridge": "why Comity stopped a step beside the data",
 }
 """The question that the codes of a family answer."""
 NEAR_MAX: Final = 3

@@ -17,10 +17,10 @@ _TYPES: Final[Mapping[str, str]] = {
     "bool": "true or false",
     "bytes": "bytes in base64",
     "float": "a number",
-    "int": "a whole number",
+    "int": "an integer",
     "null": "nothing",
     "object": "an object with fields",
-    "str": "text",
+    "str": "a string",
 }
 _NAMES: Final = ("asset", "step", "name", "code", "run")
 """Fields by which people know an entry of a list, the best first."""

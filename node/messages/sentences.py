@@ -18,17 +18,17 @@ from comity.protocol.value_obligations import VALUE_OBLIGATIONS, in_words
 Parameters = Mapping[str, ParameterForm]
 
 STANDINGS: Final = {
-    "seen": "a partner's; whether it is decided is not known here",
+    "seen": "it is a partner's, and no decision is known here",
     "asking": "the members are being asked",
-    "deferred": "something named below is missing",
-    "held": "too few members have voted; it goes on by itself",
+    "deferred": "something is missing, such as an approval",
+    "held": "too few members have voted; it continues by itself",
     "permitted": "decided by a quorum",
-    "stopped": "but nothing begins under it: what it rested on was taken back since, or something speaks against it."
+    "stopped": "but no work can start under it: a record that it depends on was withdrawn, or one counts against it."
     " It is asked for again when its step runs again",
     "refused": "decided; it is not carried out",
-    "expired": "open for too long, or from before this node was restored, and over",
-    "withdrawn": "taken back undecided by its own organization",
-    "unasked": "something is not here yet without which nobody can be asked; its run is held",
+    "expired": "it was open for too long, or is from before this node was restored",
+    "withdrawn": "its own organization ended it before a decision",
+    "unasked": "the members cannot be asked until something arrives; its run is held",
 }
 """The meaning of each standing. `stopped` is a permit under which nothing can begin any more."""
 

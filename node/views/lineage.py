@@ -99,9 +99,9 @@ def lineage(core: Core, target: bytes, choose: Choice | None = None) -> Lineage:
     """
     first = core.holdings.get(target)
     if not is_a(first, Actuation):
-        what = f"no actuation {target.hex()[:16]} is held here"
+        what = f"no materialization record {target.hex()[:16]} is held here"
         if first is not None:
-            what = f"{target.hex()[:16]} is of kind {first.header.kind}, and only an actuation has a lineage"
+            what = f"{target.hex()[:16]} is of kind {first.header.kind}, and only a version has a lineage"
         raise Refused("not_found", what, 404)
     versions: list[VerifiedRecord[Actuation]] = []
     missing: list[str] = []

@@ -166,8 +166,8 @@ def _own(core: Core, seen: Mapping[str, Seen]) -> MemberProblem:
     here = seen.get(own.node)
     if here is not None and here.fault is not None:
         return MemberProblem(
-            f"another node runs with the identity of this one, {own.node}, perhaps from a copy of this home. Stop one"
-            " of them at once: they contradict each other. A second node needs a home of its own",
+            f"another node runs with the identity of this one, {own.node}, perhaps from a copy of its directory."
+            " Stop one of them at once: they contradict each other. A second node needs a directory of its own",
             "comity node init --node NAME HOME",
         )
     if ends is not None and is_renewed:
@@ -177,12 +177,13 @@ def _own(core: Core, seen: Mapping[str, Seen]) -> MemberProblem:
         )
     if has_newer:
         return MemberProblem(
-            f"the organization has certified a newer key for {own.node}. If this home has the new key, restart the"
-            " node. If the node was restored elsewhere, stop this one for good: the two contradict each other"
+            f"the organization has certified a newer key for {own.node}. If this node directory has the new key,"
+            " restart the node. If the node was restored elsewhere, stop this one for good: the two contradict each"
+            " other"
         )
     if (until := core.choosing.silent_until()) is not None:
         return MemberProblem(
-            "the clock of this node was ahead, so it takes part in no ballot on the next epoch until "
+            "the clock of this node was ahead, so it takes part in no ballot on the next configuration version until "
             f"{date_of(min(until, LAST_DATE))}"
         )
     return MemberProblem()
@@ -220,7 +221,7 @@ def _of_connection(member: str, faults: Mapping[str, PeerFault]) -> MemberProble
             return MemberProblem(
                 f"{node} answers, and ends the connection. If another node runs with the identity of this one, stop it."
                 f" Otherwise {member} lacks the certificate of this node, and has to join with the newest coalition"
-                " file of this home",
+                " file of this node",
                 JOIN,
             )
     return MemberProblem()

@@ -293,7 +293,7 @@ def governed_form(core: Core) -> GovernedForm:
     """
     found = governed(core)
     if found is None:
-        raise Refused("governance_missing", "the taxonomy or policies of the epoch have not arrived yet", 503)
+        raise Refused("governance_missing", "the taxonomy or policies in force have not arrived yet", 503)
     return GovernedForm(**found, observed=list(core.observed().patterns))
 
 

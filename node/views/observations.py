@@ -260,9 +260,12 @@ def _to_adopt(core: Core, asset: str, seen: Seen) -> tuple[str, str]:
     if core.observed().covers(asset):
         return f"enforce {named} first: {_SAME_STEP}", f"comity observe end {word(named)}"
     if asset in seen.beside:
-        return f"run it together with {named}, as before: {named} gets lineage when it is made again", ""
+        return (
+            f"run it together with {named}, as before: {named} gets lineage when it is materialized again",
+            "",
+        )
     return (
-        f"make {named} again, or bring its data into lineage if they exist",
+        f"materialize {named} again, or bring its existing data into lineage",
         f"comity adopt {word(named)} --file FILE",
     )
 

@@ -275,8 +275,8 @@ class _Found:
         removed = max((at for intent, at in self._unasked.items() if intent not in self._requests), default=0)
         if removed >= max(1, self._period.since):
             yield (
-                f"Requests until {date_of(removed)} were removed by `comity node prune`. Steps of that time that made"
-                " nothing are not listed."
+                f"Requests until {date_of(removed)} were removed by `comity node prune`. Steps of that time that"
+                " wrote nothing are not listed."
             )
         partners = sorted({_partner(row["to"]) for row in copies})
         if partners:
@@ -458,12 +458,12 @@ def _unrecorded(core: Core, asset: str, period: Period) -> Iterator[str]:
     readers = [named_here(core, each) for each in _readers(core, asset, period)]
     until = max((row.updated for row in core.store.observations("")), default=0)
     if readers:
-        yield f"Steps under observation read {name} and made {first_of(readers)}. No record says who ran them."
+        yield f"Steps in audit mode read {name} and wrote {first_of(readers)}. No record says who ran them."
     elif observed.covers(asset):
-        yield f"{name} is under observation. No record says who read it."
+        yield f"{name} is in audit mode. No record says who read it."
     elif observed.patterns:
-        yield f"Steps that make only assets under observation leave no record: {observed.words()}."
+        yield f"Steps that write only assets in audit mode leave no record: {observed.words()}."
     elif until >= max(1, period.since):
-        yield f"Assets were under observation until {date_of(until)}. Steps that made only such assets left no record."
+        yield f"Assets were in audit mode until {date_of(until)}. Steps that wrote only such assets left no record."
     if governance is not None and not governance.governs(asset):
-        yield f"No policy covers {name}. Steps that make only assets without a policy leave no record."
+        yield f"No policy covers {name}. Steps that write only assets without a policy leave no record."

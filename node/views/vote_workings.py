@@ -4,7 +4,7 @@ The judgement is a pure function of the records that a vote names, and the store
 not stored. It is computed when somebody asks for it, and compared with the signed vote. These are functions of the
 core, and run in its thread.
 
-The reasons, and how long this is possible: docs/adr/0019-the-working-is-computed-again.md.
+The reasons, and how long this is possible: docs/spec/rationale.md.
 """
 
 from __future__ import annotations

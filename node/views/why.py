@@ -16,7 +16,14 @@ from graphlib import TopologicalSorter
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.attestation.judgement.claims import permitted_classes
+from comity.attestation.judgement.case import Governance
+from comity.attestation.judgement.claims import (
+    PermittedClass,
+    causes_in,
+    item_filled,
+    outcomes_on,
+    permitted_classes,
+)
 from comity.node.client.forms import RefusalForm
 from comity.node.client.plain_values import plain_term
 from comity.node.client.problems import Refused, first_of
@@ -31,10 +38,11 @@ from comity.node.facts.standings import newest_decision
 from comity.node.facts.targets import ID_DIGITS_MIN, is_whole_id, named_by_id, partitions_listed, slots_of
 from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.facts.versions import run_behind, said_outdated, verdicts_on
-from comity.node.messages.terms import cause_form
+from comity.node.messages.terms import cause_form, obligation_form
 from comity.node.store.head_names import filed_as
 from comity.node.store.rows import Head
 from comity.node.views import node_state as views
+from comity.node.views.column_origins import column_origins
 from comity.node.views.listings import newest_stored
 from comity.node.views.releases import copies_lacking
 from comity.node.views.waiting_list import unasked
@@ -43,17 +51,19 @@ from comity.protocol.column_classes import column_key
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation, Intent, Permit, Start
 from comity.protocol.records import decoded
-from comity.protocol.spelling import column_spelled
+from comity.protocol.spelling import column_as_written, column_spelled
 from comity.protocol.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
 
 if TYPE_CHECKING:
     from comity.node.client.answers import Term
     from comity.node.client.reason_answers import (
         BridgeRefusal,
+        ColumnOrigin,
         ReasonDecision,
         ReasonIntent,
         Reasons,
         WorkRecord,
+        WrittenVersion,
     )
     from comity.node.client.version_answers import AuthorityMark, WrongVersionDetails
 
@@ -102,20 +112,25 @@ class Asked:
         return self.kind == "asset" and not self.intents and self.head is None and self.made is None
 
 
-def why(core: Core, name: str) -> Reasons:
+def why(core: Core, name: str, column: str = "") -> Reasons:
     """Why a run, an asset, an intent or its result is as it is.
 
     Args:
         name: one of these, or for a run or an id its beginning: a run; an asset, perhaps with `.COLUMN` and
             `@PARTITION`; the id of an intent, a decision, a vote, an ask, a start or an actuation. An own asset needs
             no member.
+        column: a column of the asset. `name` is then an asset, and all of its dots belong to it.
 
     Raises:
         Refused: `not_found`, with the nearest names; `partition_missing`; `form_invalid`.
     """
     if not name or len(name.encode(errors="surrogatepass")) > NAME_BYTES_MAX:
         raise Refused("form_invalid", f"a name has to have 1 to {NAME_BYTES_MAX} bytes", 422)
-    asked = _by_id(core, name) or _by_name(core, name)
+    if column:
+        asked = _by_asset(core, name)
+        asked = asked and replace(asked, column=column)
+    else:
+        asked = _by_id(core, name) or _by_name(core, name)
     if asked is None or _is_of_others(core, asked):
         raise _not_found(core, name)
     shown = asked.intents[:INTENTS_MAX]
@@ -142,6 +157,7 @@ def why(core: Core, name: str) -> Reasons:
         "unasked": unasked(core, [asked.held] if asked.held is not None else []),
         "refused": _refused(core, asked),
         "member": core.identity.member,
+        "realm": usual_realm(core),
         "now": core.clock.now(),
     }
 
@@ -367,7 +383,7 @@ def _not_found(core: Core, name: str) -> Refused:
     if _is_run_id(name):
         hint = "if the run was refused before it could ask, it has no intent. Its log and its tags say why"
         if core.observed().patterns:
-            hint = f"a run under observation has none, see `comity observe report`; {hint}"
+            hint = f"a run in audit mode has none, see `comity observe report`; {hint}"
         return Refused("not_found", f"no intent of run {name} is known here", 404, hint)
     stored = newest_stored(core, ("intent",), NEAR_AMONG_MAX)
     newest = [intent.body for record in stored if (intent := decoded(record, Intent)) is not None]
@@ -382,7 +398,7 @@ def _not_found(core: Core, name: str) -> Refused:
     near = difflib.get_close_matches(name.partition("@")[0], sorted(names), n=NEAR_MAX)
     hint = f"similar names: {', '.join(near)}" if near else "comity intent list shows what this node knows"
     return Refused(
-        "not_found", f"no run, asset or id {name!r:.120} is known here, and no policy speaks of it", 404, hint
+        "not_found", f"no run, asset or id {name!r:.120} is known here, and no policy covers it", 404, hint
     )
 
 
@@ -403,19 +419,88 @@ def _decision_meant(core: Core, subject: Asked, intent: VerifiedRecord[Intent]) 
     return newest_decision(core, intent)
 
 
+def _outputs_meant(subject: Asked, intent: Intent, permit: Permit) -> list[PermittedClass]:
+    """The claims of a permit for the asset and the partition whose column was named."""
+    return [
+        each
+        for each in (permitted_classes(intent, permit.claims) if subject.column else ())
+        if each.group.asset == subject.name
+        and (not subject.partition or each.group.index_of(subject.partition) is not None)
+    ]
+
+
 def _classes_withheld(subject: Asked, intent: Intent, permit: Permit) -> list[str]:
     """The classes for which a permit withholds the column from an asset that declares no columns."""
-    if not subject.column:
+    meant, column = _outputs_meant(subject, intent, permit), column_spelled(subject.column)
+    return sorted({name for each in meant for name in each.classes_withholding(column)})
+
+
+def _governance_of(core: Core, permit: Permit) -> Governance | None:
+    """The policies under which a permit was given; None if this node does not hold them."""
+    epoch = core.holdings.epochs.get(permit.epoch)
+    if epoch is None:
+        return None
+    is_current = epoch.id == core.holdings.epoch.id
+    return core.holdings.governance() if is_current else core.holdings.governance_at(epoch)
+
+
+def _column_classes(core: Core, subject: Asked, intent: Intent, permit: Permit) -> list[ColumnOrigin]:
+    """The classes of the column that was named."""
+    meant = _outputs_meant(subject, intent, permit)
+    governance = _governance_of(core, permit) if meant else None
+    if governance is None:
         return []
-    classes = (each for each in permitted_classes(intent, permit.claims) if each.group.asset == subject.name)
-    meant = (
-        each
-        for each in classes
-        if not subject.partition or each.group.index_of(subject.partition) is not None
-    )
-    return sorted(
-        {name for each in meant for name in each.classes_withholding(column_spelled(subject.column))}
-    )
+    column, declared = column_spelled(subject.column), meant[0].group.columns
+    alike = (name for name in declared if column_key(name) == column_key(column))
+    column = column if column in declared else next(alike, column)
+    return column_origins(core, governance, intent, permit, meant[0], column)
+
+
+def _rule_obligations(core: Core, permit: Permit) -> list[Term]:
+    """The obligations of the rules that the votes name. An obligation in a permit does not name its rule."""
+    claims = [claim for claim in permit.claims if claim.obligations]
+    governance = _governance_of(core, permit) if claims else None
+    if governance is None:
+        return []
+    votes = [core.holdings.get(vote) for vote in permit.votes]
+    named = {cause.rule for claim in claims for cause in causes_in(outcomes_on(claim.index, votes).values())}
+    rules = [rule for bundle in governance.bundles for rule in bundle.rules.rules if rule.id in named]
+    return [
+        plain_term(replace(obligation_form(each), rule=rule.id))
+        for rule in rules
+        for each in rule.effects.obliges
+    ]
+
+
+def _written(
+    core: Core, subject: Asked, intent: Intent, permit: VerifiedRecord[Permit]
+) -> list[WrittenVersion]:
+    """For each asset of a permit: the version that the question is about, or else the newest."""
+    named = {head.actuation.hex() for head in (subject.head, subject.made) if head} | {subject.name}
+    by_asset: defaultdict[str, list[VerifiedRecord[Actuation]]] = defaultdict(list)
+    for record in core.holdings.about(permit.id):
+        if is_a(record, Actuation) and (record.member, record.header.outcome) == (permit.member, "promoted"):
+            by_asset[record.body.asset].append(record)
+    rows: list[WrittenVersion] = []
+    for asset, versions in by_asset.items():
+        meant = [each for each in versions if subject.partition in (None, each.body.partition)]
+        if not meant or (subject.kind == "asset" and asset != subject.name):
+            continue
+        made = max(meant, key=lambda each: (each.id.hex() in named, each.header.at, each.body.partition))
+        read = item_filled(made.body, intent, permit.body)
+        withheld = read.columns_withheld(core.holdings.get) if read is not None else []
+        rows.append(
+            {
+                "actuation": made.id.hex(),
+                "asset": asset,
+                "partition": made.body.partition,
+                "partitions": len({each.body.partition for each in versions}),
+                "columns": list(map(column_as_written, made.body.content.columns)),
+                "columns_withheld": list(map(column_as_written, withheld)),
+                "wrong": wrong_version(core, made),
+            }
+        )
+    return rows
 
 
 def _told(
@@ -423,16 +508,18 @@ def _told(
 ) -> ReasonIntent:
     """One intent, with its decision and the work that followed."""
     decided = _decision_meant(core, subject, record)
+    permit = decided if is_a(decided, Permit) else None
     asked = views.intent(core, record.id)
     # `comity record show` has the signed record, for a verifier.
     del asked["record"]
     return {
         "intent": asked,
         "decision": _decision(core, decided) if decided is not None else None,
-        "work": _work(core, decided) if is_a(decided, Permit) else [],
-        "classes_withheld": _classes_withheld(subject, record.body, decided.body)
-        if is_a(decided, Permit)
-        else [],
+        "work": _work(core, permit) if permit else [],
+        "written": _written(core, subject, record.body, permit) if permit else [],
+        "classes_withheld": _classes_withheld(subject, record.body, permit.body) if permit else [],
+        "column_classes": _column_classes(core, subject, record.body, permit.body) if permit else [],
+        "rule_obligations": _rule_obligations(core, permit.body) if permit else [],
         "code_before": code_before,
         "codes": codes,
     }

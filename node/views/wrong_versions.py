@@ -150,7 +150,7 @@ def _cause(core: Core, made: Made, row: VersionReport) -> TermForm:
         return TermForm(
             "input_marked",
             {"member": member, "input": source},
-            message=f"{member} reports that its input was found wrong later: {source}",
+            message=f"{member} reports that its input was invalidated later: {source}",
         )
     code = f"{row['kind']}_{row['outcome']}"
     if row["kind"] == "verification":
@@ -193,20 +193,20 @@ def _message(made: Made, state: WrongState, stands: StandingVersion | None) -> s
         case "rolled_back":
             return f"{made.member} rolled it back{instead}"
         case "quarantined":
-            return f"{made.member} has put it into quarantine, and nobody may use it{instead}"
+            return f"{made.member} has quarantined it, and nobody may use it{instead}"
         case "barred":
             return f"nobody may use it{instead}"
         case "marked":
-            return f"it may be used if the rules allow marked data{instead}"
+            return f"it may be used if the rules allow tainted data{instead}"
 
 
 def _deed(core: Core, made: Made, state: WrongState, stands: StandingVersion | None) -> str:
     if stands is not None and stands["generation"] > made.body.generation:
         return "A newer version replaces it. Nothing is left to do."
     if made.member != core.identity.member:
-        return f"Wait until {made.member} has made it again. Then run the steps that read it here."
+        return f"Wait until {made.member} has materialized it again. Then run the steps that read it here."
     if state == "marked":
-        return "Wait until the input has been made again. Then run the step again."
+        return "Wait until the input has been materialized again. Then run the step again."
     if state == "barred":
         return "Correct the error and run the step again. Or ask for the report to be withdrawn."
-    return "Correct the error and run the step again. That makes the next version."
+    return "Correct the error and run the step again. That writes the next version."

@@ -144,7 +144,7 @@ def test_without_rules_the_project_runs_as_before_and_the_node_notes_it(
     assert run(project).success
     assert sorted(each.name for each in (project / "production").iterdir()) == ["counted", "released", "sent"]
     assert f"comity policy template {project}/comity" in capfd.readouterr().err
-    assert "local.test/released is under observation" in comity("why", "released").output
+    assert "local.test/released is in audit mode" in comity("why", "released").output
     advised = comity("observe", "report").output
     assert "comity policy template comity --dagster ." in advised
     assert "comity observe end" not in advised

@@ -28,9 +28,9 @@ from typing import Any, Final, Literal, TypeAlias
 
 import trio
 
+import comity
 from api_calls import solo
 from command_line import commands
-from json_page import PAGE, fields_said
 from unix_session import unix_session
 
 Surface: TypeAlias = dict[str, dict[str, set[str]]]
@@ -242,9 +242,23 @@ async def api_document(place: Path) -> Any:
 # What `--json` prints
 
 
+def _json_page() -> str:
+    """The page on `--json` in the checkout whose code runs. Early releases have it directly in `docs`."""
+    docs = Path(comity.__file__).parents[2] / "docs"
+    page = next(each for each in (docs / "reference" / "json.md", docs / "json.md") if each.exists())
+    return page.read_text(encoding="utf-8")
+
+
+def fields_said(command: str) -> set[str]:
+    """The fields in the table of a command."""
+    section = _json_page().partition(f"## `comity {command}`\n")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\| (`[^|]+) \|", section, re.MULTILINE)
+    return {name for row in rows for name in re.findall(r"`(\w+)`", row)}
+
+
 def json_surface() -> Surface:
-    """The fields that `docs/json.md` names. Tests of that page compare it with the commands."""
-    commands = re.findall(r"^## `comity (.+)`$", PAGE.read_text(encoding="utf-8"), re.MULTILINE)
+    """The fields that the page on `--json` names. Tests of that page compare it with the commands."""
+    commands = re.findall(r"^## `comity (.+)`$", _json_page(), re.MULTILINE)
     return {
         f"comity {each} --json": {f"-> {field}": set() for field in fields_said(each)} for each in commands
     }

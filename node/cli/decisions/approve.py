@@ -40,7 +40,7 @@ HoursOption = Annotated[
 @command(
     app,
     "approve",
-    "comity approve INTENT --key dpo.pem --credential CREDENTIAL --home HOME",
+    "comity approve INTENT --key dpo.pem --credential CREDENTIAL --home DIR",
     "comity approve INTENT --key dpo.pem --credential CREDENTIAL --decline 'no birth dates for this purpose'",
     "comity approve INTENT --key dpo.pem --credential CREDENTIAL --withdraw",
 )
@@ -65,14 +65,14 @@ def approve(
     out: OutOption = None,
     passphrase_file: PassphraseOption = None,
 ) -> None:
-    """Approve an intent with your own key, or decline it with a reason, or withdraw your answer.
+    """Approve or decline an intent with your own key.
 
-    The command fetches the intent from the local node and shows it. Your signature is bound to what is shown. The
+    The command fetches the intent from the local node and shows it. Your signature covers exactly what is shown. The
     node sends it to the author of the intent. An approval of your own intent, or of an intent of your delegates, does
     not count.
 
     If you decline, nothing is decided: the requester is told the reason, and somebody else may still approve. If you
-    withdraw an approval, past decisions stand, but a permit that needed the approval cannot be started any more.
+    withdraw an approval, past decisions stay valid, but a permit that needed the approval cannot be started any more.
     """
     from comity.node.signing.asking import approval_notes, shown_intent
 

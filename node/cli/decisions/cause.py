@@ -25,7 +25,7 @@ def cause(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Explain a code: what it means, who can fix it, and with which command.
+    """Explain a code: its meaning, who can fix it, and how.
 
     The command needs no node and no network. If a code belongs to a policy's own rule, ask the author of the policy,
     or see comity coalition show --full.

@@ -17,7 +17,7 @@ from comity.node.cli.terminal.output import Console, show, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import minute
 
-app = new_app("decision", "List and show decisions: permits and refusals, with every vote.")
+app = new_app("decision", "List and show permits and refusals, with every vote.")
 
 
 @command(
@@ -28,7 +28,7 @@ app = new_app("decision", "List and show decisions: permits and refusals, with e
     in_each=True,
 )
 def list_decisions(at: Lister) -> None:
-    """List the newest permits and refusals that the local node holds: its own, and partners' that reached it.
+    """List the newest permits and refusals that the local node holds.
 
     A partner's decision reaches this node together with its output, if that output is read here. Other decisions of
     partners do not.
@@ -77,13 +77,13 @@ def show_decision(
         bool,
         flag(
             "--working",
-            "Judge every vote again, and show how it came about: credentials, evidence, approvals, weights, "
+            "Judge every vote again, and show its evaluation trace: credentials, evidence, approvals, weights, "
             "rules, inputs and adverse records. Also works for an intent without a decision, and for one "
             "vote.",
         ),
     ] = False,
 ) -> None:
-    """Show one decision, with every vote that carries it and the reasons of each.
+    """Show one decision, with its votes and their reasons.
 
     With --working the status is 1 if a vote differs from what is judged here, or cannot be judged again.
     """

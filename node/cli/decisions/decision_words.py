@@ -10,6 +10,7 @@ from comity.node.cli.terminal.words import slot_of, when
 
 if TYPE_CHECKING:
     from comity.node.client.answers import CastVote, DecisionDetails, Term
+    from comity.node.client.forms import TermForm
     from comity.node.messages.catalogue import CausePage, Family
 
 
@@ -23,9 +24,18 @@ def say_decision(out: Console, said: DecisionDetails) -> None:
 
 
 def say_decided(
-    out: Console, decided: DecisionDetails, asked: Any, quorum: int = 0, *, has_failed: bool = False
+    out: Console,
+    decided: DecisionDetails,
+    asked: Any,
+    quorum: int = 0,
+    *,
+    has_failed: bool = False,
+    full: bool = True,
 ) -> None:
-    """Print a decision with its votes, and each cause once, with the members whose votes name it."""
+    """Print a decision with its votes, and each cause once, with the members whose votes name it.
+
+    Without `full`, the explanations of a policy's own rules and of obligations are left out.
+    """
     voters = ", ".join(
         f"{vote['member']} {_lowest(vote)}"
         for vote in sorted(decided["votes"], key=lambda vote: vote["member"])
@@ -51,8 +61,14 @@ def say_decided(
             said.setdefault(key, (because(group, cause), cause, set()))[2].add(member)
     for begins, term, members in said.values():
         whose = "" if len(members) == len(decided["votes"]) else f" (said by {', '.join(sorted(members))})"
-        say_term(out, begins, term, whose, ("cause",), asked)
+        if full or not term["rule"] or decided["outcome"] == "refuse":
+            say_term(out, begins, term, whose, ("cause",), asked)
+        else:
+            out.print(_term_line(begins, term, whose))
     for obligation in _obligations(decided):
+        if not full:
+            out.print(_term_line("under the obligation:", obligation, ""))
+            continue
         # An obligation usually asks nothing of anybody. After a failure that would be wrong advice.
         say_term(
             out, "under the obligation:", obligation, "", ("obligation",), asked, is_advised=not has_failed
@@ -71,6 +87,21 @@ def _lowest(vote: CastVote) -> str:
     return min((str(group["mode"]) for group in vote["classes"]), key=MODES.index)
 
 
+def _form(term: Any) -> TermForm:
+    from comity.node.client.forms import TermForm
+
+    return TermForm(term["code"], term.get("parameters", {}), term.get("rule", ""), term.get("message", ""))
+
+
+def _term_line(begins: str, term: Any, whose: str) -> str:
+    from comity.node.messages.sentences import spelled, with_columns
+
+    form = _form(term)
+    words = spelled(form)
+    code = f" [{form.code}]" if form.message else ""
+    return f"  {begins} {words}{code}{with_columns(form).removeprefix(words)}{whose}"
+
+
 def say_term(
     out: Console,
     begins: str,
@@ -82,17 +113,13 @@ def say_term(
     is_advised: bool = True,
 ) -> None:
     """Print a cause or a need of an intent with its code, its meaning, and, if advised, who can fix it, and how."""
-    from comity.node.client.forms import TermForm
     from comity.node.messages.catalogue import page_for
     from comity.node.messages.remedies import completed
-    from comity.node.messages.sentences import deed_for, spelled, with_columns
+    from comity.node.messages.sentences import deed_for
     from comity.node.messages.terms import ROWS_BY_MISSING
 
-    form = TermForm(term["code"], term.get("parameters", {}), term.get("rule", ""), term.get("message", ""))
-    words = spelled(form)
-    code = f" [{form.code}]" if form.message else ""
-    columns = with_columns(form).removeprefix(words)
-    out.print(f"  {begins} {words}{code}{columns}{whose}")
+    form = _form(term)
+    out.print(_term_line(begins, term, whose))
     # The author of a policy may give a rule any reason, even one of Comity's own codes.
     page = page_for(form.code, *families) if not form.rule or form.code == ROWS_BY_MISSING else None
     if page is not None and _lifts_nothing(page, asked):

@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 
 TIER_MAX: Final = 3
 _MODES: Final = {
-    "execute": "may be made",
-    "restrict": "may be made in part",
+    "execute": "may be written",
+    "restrict": "may be written in part",
     "defer": "has to wait",
-    "refuse": "may not be made",
+    "refuse": "may not be written",
 }
 _RECOGNISED: Final = {
     2: "Reference values recognise the code and its packages",
@@ -56,7 +56,9 @@ def _say_working(out: Console, said: Any) -> None:
         out.print(f"This node cannot judge again how {names} voted: {problem['message'] or problem['code']}.")
         for gone in said["missing"]:
             why = (
-                "was erased here" if gone["why"] == "erased" else "is not held here, nor by a member in reach"
+                "was erased here"
+                if gone["why"] == "erased"
+                else "is not held here, nor by a reachable member"
             )
             out.print(f"  The record {short(gone['record'])} {why}.")
         return
@@ -182,7 +184,7 @@ def _say_class(out: Console, said: JudgedClass) -> None:
         _say_input(out, read)
     for step in said["transitions"]:
         gives = (
-            "releases its say over it"
+            "waives its consent right"
             if step["type"] == "release"
             else f"allows trust tier {step['tier_to']}"
         )
@@ -195,7 +197,7 @@ def _say_class(out: Console, said: JudgedClass) -> None:
         return
     state = said["state"]
     out.print(
-        f"    The result belongs to {', '.join(state['owners'])}. It has trust tier {state['tier']}, the realm"
+        f"    The result belongs to {', '.join(state['owners'])}. It has trust tier {state['tier']}, the environment"
         f" {state['realm']} and {', '.join(state['data_classes']) or 'no'} as its data class."
     )
 

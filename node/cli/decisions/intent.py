@@ -66,7 +66,7 @@ ReversibleOption = Annotated[
     bool | None,
     typer.Option(
         "--reversible/--irreversible",
-        help="Assume that the store of the outputs can restore the version before, or that it cannot. Default: "
+        help="Assume that the store of the outputs can restore the previous version, or that it cannot. Default: "
         "it can.",
         show_default=False,
     ),
@@ -85,10 +85,10 @@ IsolatesOption = Annotated[
 @command(
     app,
     "explain",
-    "comity intent explain --asset released --input patients --purpose survival_study",
+    "comity intent explain --asset partner_export --input patients --purpose research",
     "comity intent explain --asset report --partition 2026-01 --input orders@2026-01-01 --input orders@2026-01-02",
     "comity intent explain --step step.json --json",
-    "comity intent explain --asset released --input patients --policy site/policy.toml",
+    "comity intent explain --asset partner_export --input patients --policy site/policy.toml",
 )
 def explain(
     at: Here,
@@ -113,7 +113,7 @@ def explain(
     policy: DraftPoliciesOption = None,
     taxonomy: DraftTaxonomyOption = None,
 ) -> None:
-    """Tell how a step would be decided now, and which smallest sets of needs would lift a deferral.
+    """Show how a step would be decided now, and what it still needs.
 
     This is a dry run: nothing is filed, stored or sent. Status 1 if the step would not run.
 
@@ -121,7 +121,7 @@ def explain(
     manager which keeps versions stores its outputs. For a step from a file it assumes what the file says.
 
     With --policy the node judges by these policies instead of those in force, before anybody has signed them. Inputs
-    that were not made yet are then assumed, with the classes that these policies give them.
+    that were not written yet are then assumed, with the classes that these policies give them.
     """
     from comity.node.signing.asking import StepWords, step_form
     from comity.node.signing.known_names import wanted_purpose_warnings
@@ -185,7 +185,7 @@ def _misnamed(hand: Hand, words: StepWords, drafts: Iterable[Path], *, near_only
     app, "list", "comity intent list", "comity intent list --outcome refused --since 2026-01-31", in_each=True
 )
 def list_intents(at: Lister) -> None:
-    """List the newest intents that the local node holds, its own and partners', with their standing.
+    """List the newest intents of this node and its partners.
 
     A partner's intent is [bold]seen[/bold] until a decision on it reaches this node. Until then the list shows how
     this organization voted. If all intents of the list are your own, it has no column for the member.
@@ -211,7 +211,7 @@ def list_intents(at: Lister) -> None:
 
 @command(app, "show", "comity intent show INTENT")
 def show_intent(at: Here, intent: IntentArgument) -> None:
-    """Show one intent: what is asked for, where it stands, who voted how, and what is missing."""
+    """Show one intent: its request, state, votes and needs."""
     hand = at.hand()
     value = hand.reader().intent(hand.id_of(intent, "intent"))
     show(value, at.as_json, lambda out: say_intent(out, value))
@@ -222,8 +222,7 @@ def withdraw(at: Here, intent: IntentArgument) -> None:
     """Withdraw an undecided intent of the local node.
 
     Nobody is asked for votes or approvals any more, here or at the partners, and existing approvals no longer have an
-    effect. A run that is held for the intent ends as canceled. If somebody wants the same again, it is asked for
-    anew.
+    effect. A run that is held for the intent ends as canceled. A later run asks again.
     """
     from comity.node.client import WithdrawalForm
 

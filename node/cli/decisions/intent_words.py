@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 FORESEEN: Final = {
     "execute": "would be permitted",
     "restrict": "would be permitted in part",
-    "confirm": "would wait for a person's word",
+    "confirm": "would wait for a person's confirmation",
     "defer": "would be deferred",
     "refuse": "would be refused",
 }
@@ -99,7 +99,7 @@ def say_explained(out: Console, answer: ExplainAnswer, *, store_supposed: bool =
 
     out.print(f"It would be decided: {answer.outcome}")
     if answer.outcome == "ungoverned":
-        out.print("  No policy covers it: it is written without a decision, and makes no lineage.")
+        out.print("  No policy covers it: it is written without a decision, and gets no lineage.")
     if answer.tier:
         out.print(
             f"  assuming a context of tier {answer.tier}"
@@ -108,7 +108,7 @@ def say_explained(out: Console, answer: ExplainAnswer, *, store_supposed: bool =
     if store_supposed and answer.outcome != "ungoverned":
         out.print("  assuming a store that keeps versions, and results apart (--irreversible, --not-apart)")
     if answer.inputs_supposed:
-        out.print(f"  assuming that these inputs are made first: {', '.join(answer.inputs_supposed)}")
+        out.print(f"  assuming that these inputs are written first: {', '.join(answer.inputs_supposed)}")
     ways = [plain_way(way) for way in answer.ways]
     say_ways(out, {"way": answer.way, "way_reason": answer.way_reason, "ways": ways})
     _say_outputs(out, answer.outputs, "  ")
@@ -148,7 +148,7 @@ def say_ways(out: Console, said: PursuedIntent) -> None:
     ways = said.get("ways")
     if not ways:
         return
-    out.print(f"  in the way {said.get('way')}: {said.get('way_reason')}")
+    out.print(f"  in the execution mode {said.get('way')}: {said.get('way_reason')}")
     for each in ways:
         why = "; ".join(term(cause) for cause in each["causes"])
         out.print(f"    {each['way']}: {FORESEEN[each['outcome']]}" + (f": {why}" if why else ""))
@@ -252,11 +252,11 @@ def _say_statement(out: Console, said: IntentDetails) -> None:
 def _say_class(out: Console, group: Any, said: IntentDetails) -> None:
     """Print one output asset with everything that is asked for it. Nothing is left out."""
     classed = ", ".join(said["data_classes"].get(group["asset"], ())) or "no data class"
-    back = "can be taken back" if group["reversible"] else "cannot be taken back"
+    back = "can be undone" if group["reversible"] else "cannot be undone"
     if group["external_effect"]:
-        back = "has an effect outside that cannot be taken back"
+        back = "has an effect outside that cannot be undone"
     media = f", as {named(group['media_type'])}" if group["media_type"] else ""
-    out.print(f"  makes {group['asset']} ({classed}){media}; {back}")
+    out.print(f"  writes {group['asset']} ({classed}){media}; {back}")
     for item in group["items"]:
         partition = f"partition {named(item['partition'])}, " if item["partition"] else ""
         before = f" after {short(item['previous'])}" if item.get("previous") else ""

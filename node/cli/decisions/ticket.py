@@ -30,7 +30,7 @@ app = new_app()
 @command(
     app,
     "ticket",
-    "comity ticket --key op.pem --credential CREDENTIAL --run RUN --job study --asset released",
+    "comity ticket --key op.pem --credential CREDENTIAL --run RUN --job study --asset partner_export",
     "comity ticket --key agent.pem --credential credential.bin --run RUN --job study --asset 'drafts/**'"
     " --out t.bin",
 )
@@ -41,11 +41,13 @@ def ticket(
     job: Annotated[str, option("NAME", "The job of the run.")],
     asset: Annotated[
         list[str],
-        option("PATTERN", "An asset that the run may make: `released`, `drafts/**`. May be repeated."),
+        option("PATTERN", "An asset that the run may write: `partner_export`, `drafts/**`. May be repeated."),
     ],
     out: Annotated[
         Path | None,
-        option("FILE", "The file to write the ticket to. Without it, the held run goes on with it.", "--out"),
+        option(
+            "FILE", "The file to write the ticket to. Without it, the held run continues with it.", "--out"
+        ),
     ] = None,
     run: Annotated[
         str,
@@ -57,7 +59,7 @@ def ticket(
     ] = "",
     partition: Annotated[
         list[str] | None,
-        option("KEY", "A partition that the run may make; without it, any. May be repeated."),
+        option("KEY", "A partition that the run may write; without it, any. May be repeated."),
     ] = None,
     purpose: Annotated[str, option("NAME", "Its only purpose; without it, any.")] = "",
     minutes: Annotated[int, number(1, 10_080, "Minutes that it is valid for, including any wait.")] = 10_080,
@@ -65,9 +67,9 @@ def ticket(
     force: ForceOption = False,
     passphrase_file: PassphraseOption = None,
 ) -> None:
-    """Sign a launch ticket: a statement by a person or an agent, with its own key, that it wants this run.
+    """Sign a launch ticket for a run with your own key.
 
-    If the run is held because nobody has asked for it, you need no file: the run goes on under your credential.
+    If the run is held because nobody has asked for it, you need no file: the run continues under your credential.
 
     With --out, a code location submits the ticket with the steps of the run. If you also give the credential as a file,
     the command needs no node.

@@ -14,11 +14,11 @@ app = new_app()
 
 @command(app, "waiting", "comity waiting", "comity waiting --json", in_each=True)
 def waiting(at: Lister) -> None:
-    """List what waits, for what, and what you can do about it.
+    """List the intents that wait, and what each of them needs.
 
     The list has this node's own intents. It also has partners' intents that this organization's own vote deferred for
     an approval which its people may give, and steps whose results partners get as soon as somebody agrees. After the
-    list come the proposals of another epoch that this organization has not signed.
+    list come the proposals of a new configuration version (epoch) that this organization has not signed.
     """
     hand = at.hand()
     page = page_of(at, "waiting")

@@ -1,32 +1,43 @@
-"""`comity why`: the reasons for a state, and who can fix it. `why_subject` has the decisions about one person."""
+"""`comity why`: the reasons for a state, and who can fix it.
+
+`why_answer` has the first line, and `why_subject` the decisions about one person.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.node.cli.decisions.cause import plain_page
 from comity.node.cli.decisions.decision_words import say_decided, say_term
 from comity.node.cli.decisions.decision_workings import say_lines
 from comity.node.cli.decisions.intent_words import (
-    MODES,
     VOTES,
     because_open,
     declared_for,
     say_ways,
     slots_of,
 )
+from comity.node.cli.decisions.why_answer import first_line
+from comity.node.cli.decisions.why_verdicts import (
+    causes_of_classes,
+    failures_of,
+    intents_meant,
+    is_of_copy,
+    listed_in,
+    of_asset,
+)
 from comity.node.cli.terminal.commands import command, new_app
-from comity.node.cli.terminal.options import Here, argument, option
+from comity.node.cli.terminal.options import Here, argument, flag, option
 from comity.node.cli.terminal.output import Console, show
-from comity.node.cli.terminal.words import short, term, when
+from comity.node.cli.terminal.words import short, slot_of, term, when
 from comity.node.messages.escaping import named, visible, word
-from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import column_as_written
+from comity.protocol.errors import ComityError, ConfigError
+from comity.protocol.value_obligations import columns_of
 
 if TYPE_CHECKING:
     from comity.node.client.answers import ApprovalSummary, IntentDetails, VoteCause, WaitingSummary
-    from comity.node.client.forms import ModeForm
     from comity.node.client.reason_answers import BridgeRefusal, ReasonIntent, Reasons
     from comity.node.client.version_answers import WrongVersionDetails
     from comity.node.messages.catalogue import CausePage, Family
@@ -43,11 +54,19 @@ _UNRECOGNISED: Final = {
 STANDINGS_OPEN: Final = frozenset({"asking", "deferred", "held"})
 
 FOUND_WRONG: Final = {
-    "barred": "was found wrong",
-    "marked": "was made from something that was found wrong",
-    "quarantined": "was found wrong",
-    "rolled_back": "was found wrong",
+    "barred": "was invalidated",
+    "marked": "is tainted, because an input was invalidated",
+    "quarantined": "was invalidated",
+    "rolled_back": "was invalidated",
 }
+
+_STATES: Final = {
+    "promoted": "committed",
+    "marked": "tainted",
+    "barred": "invalidated",
+    "rolled_back": "rolled back",
+}
+"""The states of a result whose names in records are not the words for people."""
 
 _RESTRICTED: Final = "input_restricted"
 """The code of a step whose own function failed. The bridge did not refuse it."""
@@ -58,13 +77,12 @@ _OF_DISCARDS: Final[tuple[Family, ...]] = ("bridge", "cause", "node")
 @command(
     app,
     "why",
-    "comity why released",
-    "comity why released.birth_date",
-    "comity why clinic-north.example/orders@2026-01-02",
+    "comity why partner_export",
+    "comity why partner_export --column email",
+    "comity why clinic.example/orders@2026-01-02",
     "comity why 7d0ad2f4-3f6b-4b1e-9d5c-2f2f6d1f9a10",
-    "comity why INTENT --json",
+    "comity why INTENT --full",
     "comity why --subject 4711",
-    in_each=True,
 )
 def why(
     at: Here,
@@ -73,8 +91,12 @@ def why(
         argument(
             "WHAT",
             "A run; an asset, if needed with .COLUMN or @PARTITION; or the id of an intent, a decision, a vote, a "
-            "start or an actuation, or at least its first 6 digits.",
+            "start or a materialization record, or at least its first 6 digits.",
         ),
+    ] = "",
+    column: Annotated[
+        str,
+        option("NAME", "Explain this column of the asset: what became of it, by which rule, and its class."),
     ] = "",
     subject: Annotated[
         str | None,
@@ -83,29 +105,91 @@ def why(
             "List the automated decisions about this person instead. WHAT is then an asset, or left out.",
         ),
     ] = None,
+    full: Annotated[
+        bool, flag("--full", "Add the details: ids of records, trust tiers, starts, and older requests.")
+    ] = False,
 ) -> None:
-    """Explain a run, an asset or an intent: what was wanted, by whom, who voted what, and what is missing.
+    """Explain what became of an asset, a column, a run or an intent.
 
-    Each cause has its code, its meaning, who can fix it, and the command for that. For an asset the command explains
-    the decision behind its newest actuation, or why there is none. For a run it explains the intent of each step.
+    The first line is the answer, also if several coalitions decide. The lines below it say who asked, who voted what,
+    and what is missing. Each cause has its code, its meaning, who can fix it, and the command for that.
+
+    For an asset the command explains the newest request and the current version. It also repeats the newest failures
+    that your code location has reported since the node started. For a run it explains the intent of each step.
 
     With [bold]--subject[/bold] it searches the assets whose metadata comity/subject names a column. The status is 1 if
     an index is missing or was changed.
     """
     from comity.node.views.why import NAME_BYTES_MAX
 
-    if len(what) > NAME_BYTES_MAX:
+    if max(len(what), len(column)) > NAME_BYTES_MAX:
         raise ConfigError(f"a name has to have 1 to {NAME_BYTES_MAX} bytes")
-    if subject is not None:
-        from comity.node.cli.decisions.why_subject import about_subject
-
-        about_subject(at, subject, what)
-        return
-    if not what:
+    if column and (subject is not None or not what):
+        raise ConfigError("--column needs an asset, and does not go with --subject")
+    if not what and subject is None:
         raise ConfigError("name a run, an asset or an id; or a person, with --subject")
-    found = at.hand().reader().why(what)
-    value = found | {"codes": {code: list(map(plain_page, listed)) for code, listed in _explained(found)}}
-    show(value, at.as_json, lambda out: _say_why(out, found))
+    if not at.as_json and not at.coalition and at.hand().home.undecided is not None:
+        _why_in_each(at, what, column, subject, full=full)
+    elif subject is not None:
+        _about_subject(at, subject, what)
+    else:
+        found = _ask(at, what, column)
+        codes = {code: list(map(plain_page, listed)) for code, listed in _explained(found)}
+        answer = first_line([found])
+        show(
+            found | {"answer": answer, "codes": codes},
+            at.as_json,
+            lambda out: _say_why(out, found, full=full),
+        )
+
+
+def _about_subject(at: Here, subject: str, what: str) -> None:
+    from comity.node.cli.decisions.why_subject import about_subject
+
+    about_subject(at, subject, what)
+
+
+def _ask(at: Here, what: str, column: str) -> Reasons:
+    found = at.hand().reader().why(what, column)
+    if column and not found["column"]:
+        raise ConfigError(f"the node runs an earlier release. Restart it, or ask for {what}.{column}")
+    return found
+
+
+def _why_in_each(at: Here, what: str, column: str, subject: str | None, *, full: bool) -> None:
+    """Print one answer for all coalitions of the node, and then the part of each."""
+    from comity.node.cli.terminal.each_coalition import run_in_each
+    from comity.node.client import NotFoundError
+    from comity.node.client.coalition_choice import label, present
+    from comity.node.coalition.memberships import belongings
+
+    home, out = at.hand().home, Console()
+    if subject is not None:
+        run_in_each(home, lambda one: _about_subject(replace(at, coalition=one), subject, what))
+        return
+    every = list(belongings(home).values())
+    answers: dict[str, Reasons] = {}
+    silent: list[str] = []
+    for each in present(every):
+        one = each.coalition or each.name
+        try:
+            answers[one] = _ask(replace(at, coalition=one), what, column)
+        except NotFoundError:
+            continue
+        except ComityError:
+            # The part of this coalition reports the error.
+            silent.append(f" The coalition {label(each, every)} gave no answer.")
+    said = first_line(list(answers.values())) if answers else ""
+    if said:
+        out.print(said + "".join(silent))
+
+    def say_part(one: str) -> None:
+        here = replace(at, coalition=one)
+        # Commands in the text name the coalition of the home that was opened last.
+        here.hand()
+        _say_why(out, answers.get(one) or _ask(here, what, column), full=full, said=said)
+
+    run_in_each(home, say_part)
 
 
 def _explained(found: Reasons) -> Iterable[tuple[str, tuple[CausePage, ...]]]:
@@ -127,23 +211,24 @@ def _explained(found: Reasons) -> Iterable[tuple[str, tuple[CausePage, ...]]]:
     return [(code, pages()[code]) for code in sorted(codes) if code in pages()]
 
 
-def _say_why(out: Console, found: Reasons) -> None:
+def _say_why(out: Console, found: Reasons, *, full: bool, said: str = "") -> None:
+    """Print the answer of one coalition. Its first line is left out if it was `said` for all coalitions."""
     from comity.node.messages.catalogue import page_for
 
+    if (answer := first_line([found])) != said:
+        out.print(answer)
     if "undecidable" in found:
         out.print(f"No decision is possible: {found['undecidable']}.")
+    told, is_current = found["intents"], "realm" in found
     if found["what"] == "asset":
-        _say_asset(out, found)
-        if found.get("column"):
-            # The newest version comes from an older intent if newer ones made nothing.
-            intents = [_of_asset(each, found["name"]) for each in found["intents"]]
-            made = [e for e in intents if any(row["record"] == found["actuation"] for row in e["work"])]
-            for each in (made or intents)[:1]:
-                _say_column(out, found, each)
-    elif found["what"] == "run":
-        held = ", and it is held" if found["unasked"] else ""
-        out.print(f"Run {named(found['name'])}: {_counted(found)} known here{held}.")
-    elif found["what"] != "intent":
+        meant = intents_meant(found) if is_current else []
+        told = meant if meant and not full else [of_asset(each, found["name"]) for each in told]
+        if found.get("column") and meant and not found["observed"]:
+            _say_column(out, found, meant[-1])
+        _say_asset(out, found, full=full)
+    elif full and found["what"] == "run":
+        out.print(f"Run {named(found['name'])}: {_counted(found)} known here.")
+    elif full and found["what"] != "intent":
         out.print(f"{found['what'].replace('_', ' ').capitalize()} {found['name']}: the intent behind it.")
     for refusal in found["refused"]:
         out.print(f"{_said_by_bridge(refusal)} at {when(refusal['at'])}, in run {named(refusal['run'])}:")
@@ -155,15 +240,15 @@ def _say_why(out: Console, found: Reasons) -> None:
             out.print(f"    comity cause {word(code)}")
     for step in found["unasked"]:
         _say_unasked(out, step)
-    for each in found["intents"]:
-        _say_told(out, each, found)
+    for each in told:
+        _say_told(out, each, found, full=full)
     if found["intents_more"]:
-        out.print(f"{found['intents_more']} older intents of it are not shown.")
+        out.print(f"{found['intents_more']} older intents are not shown.")
 
 
 def _said_by_bridge(refusal: BridgeRefusal) -> str:
     """Return what happened without a decision of the members."""
-    if any(code.startswith("copy_") for code in refusal["codes"]):
+    if is_of_copy(refusal):
         return "A copy for partners was withheld"
     if not refusal["step"]:
         return "Refused before its first step"
@@ -179,113 +264,80 @@ def _say_unasked(out: Console, each: WaitingSummary) -> None:
     """Print a step of a held run for which nobody could be asked yet."""
     from comity.node.messages.sentences import STANDINGS
 
-    out.print(f"Step {named(each['step'])} of it: {each['standing']}, {STANDINGS[each['standing']]}")
+    out.print(f"Step {named(each['step'])}: {each['standing']}, {STANDINGS[each['standing']]}")
     out.print(f"  wanted: {slots_of(each['assets'])}, since {when(each['at'])}")
     for cause in each["causes"]:
         say_term(out, "because", cause, "", ("node", "cause"), each)
 
 
-def _say_asset(out: Console, found: Reasons) -> None:
-    slot = found["name"] + (f"@{found['partition']}" if found["partition"] else "")
+def _say_asset(out: Console, found: Reasons, *, full: bool) -> None:
+    slot = slot_of(found["name"], found["partition"] or "")
     if found["observed"]:
-        out.print(f"{slot} is under observation: its steps run as before, and what they make has no lineage.")
-        out.print(f"  comity observe report --asset {word(found['name'])}")
-    if found["actuation"]:
+        out.print("  Its steps run as before. This report shows what the rules would do:")
+        out.print(f"    comity observe report --asset {word(found['name'])}")
+    if full and found["actuation"]:
         out.print(
-            f"{slot}: the newest promoted actuation known here is {short(found['actuation'])}, generation"
+            f"{slot}: the newest committed version known here is {short(found['actuation'])}, generation"
             f" {found['generation']}."
         )
-        for mark in found["marks"]:
-            out.print(f"  marked: {mark['message']}")
-        _say_wrong(out, found["wrong"], found["actuation"])
+    for mark in found["marks"]:
+        out.print(f"  tainted: {mark['message']}")
+    _say_wrong(out, found["wrong"], found["actuation"])
+    if found["actuation"] or found["wrong"] is not None or found["observed"]:
         return
-    if found["wrong"] is not None:
-        out.print(f"{slot}: no valid version of it is known here.")
-        _say_wrong(out, found["wrong"], "")
-        return
-    if found["observed"]:
-        return
-    out.print(f"This node has no record of how {slot} was made.")
-    path = found["name"].partition("/")[2]
-    own = found["name"].startswith(f"{found['member']}/")
     if not found["governed"] and found["intents"]:
         out.print(f"  {_classed_by_inputs(found)}")
-    elif not found["governed"]:
-        out.print("  No policy in force covers it: it is written without a decision, and makes no lineage.")
-    elif not found["intents"] and own:
-        out.print("  No request to make it is known here. This dry run shows what would be decided:")
-        out.print(f"    comity intent explain --asset {word(path + slot.removeprefix(found['name']))}")
-    elif not found["intents"]:
+    elif not found["governed"] or found["intents"]:
+        return
+    elif found["name"].startswith(f"{found['member']}/"):
+        out.print("  This dry run shows what would be decided:")
+        path = found["name"].partition("/")[2] + (f"@{found['partition']}" if found["partition"] else "")
+        out.print(f"    comity intent explain --asset {word(path)}")
+    else:
         out.print(
-            "  If it was made, its writer's node holds it. It reaches this node when a step here reads it."
+            "  Its writer's node may hold a version. This node gets the records when a step here reads it."
         )
         out.print("    comity node status")
 
 
 def _say_column(out: Console, found: Reasons, each: ReasonIntent) -> None:
-    """Say whether an asset may have a column. The intent and its decision are narrowed to this asset."""
-    decided = each["decision"]
+    """Say the classes of a column, and what its first line leaves open. The intent is narrowed to the asset."""
+    decided, column = each["decision"], found["column"].casefold()
     if decided is None or not decided["outputs"]:
         return
-    of_partition = [output for output in decided["outputs"] if output["partition"] == found["partition"]]
-    output = (of_partition or decided["outputs"])[0]
-    declared = declared_for(each["intent"], output)
-    alike = (name for name in declared if name.casefold() == found["column"].casefold())
-    column = found["column"] if found["column"] in declared else next(alike, found["column"])
+    for origin in each["column_classes"]:
+        source = f"the column {named(origin['column'])} of " if origin["column"] else ""
+        whence = f", from {source}{origin['asset'] or 'an input'}" if origin["asset"] != found["name"] else ""
+        out.print(f"  It has the class {origin['data_class']}{whence or ', which is given in this asset'}.")
+    outputs = [one for one in decided["outputs"] if one["partition"] == found["partition"]]
+    output = (outputs or decided["outputs"])[0]
+    declared = {name.casefold(): name for name in declared_for(each["intent"], output)}
+    if not each["column_classes"] and (found["column_stored"] or column in declared):
+        out.print("  The records give it no class other than plain.")
+    for obligation in output["obligations"]:
+        if column in (name.casefold() for name in columns_of(obligation["parameters"])):
+            out.print(f"  under the obligation: {term(obligation)}")
     causes = [cause for vote in decided["votes"] for group in vote["classes"] for cause in group["causes"]]
-    # A node of an earlier release does not say the classes.
-    name, classes = named(column), each.get("classes_withheld")
-    is_made = any(row["record"] == found["actuation"] for row in each["work"])
-    # Only a record that names the columns of a version says what the table has.
-    is_seen = is_made and found.get("column_stored") is not None
-    withheld = f"Column {name} is withheld" if is_seen else f"The permit withholds column {name}"
-    if classes:
-        out.print(f"{withheld}. It has the class {', '.join(classes)}:")
+    if each["classes_withheld"] and not causes_of_classes(causes, each["classes_withheld"]):
         # This cause names no class.
-        uncovered = [one for one in causes if one["code"] == "no_authority"]
-        about_class = [one for one in causes if set(classes) & set(_listed(one, "column_classes"))]
-        _say_causes(out, about_class, uncovered)
-    elif column in declared and column not in output["columns"]:
-        out.print(f"{withheld}:")
+        _say_perhaps(out, [one for one in causes if one["code"] == "no_authority"])
+    elif column in declared and declared[column] not in {
+        *output["columns"],
+        *(name for one in causes for name in listed_in(one, "columns")),
+    }:
         # A cause names only as many columns as fit.
-        cut = [one for one in causes if one["parameters"].get("columns_more")]
-        _say_causes(out, [one for one in causes if column in _listed(one, "columns")], cut)
-    elif declared and column not in declared:
-        done = "written" if is_seen else "permitted"
-        out.print(f"Column {name} is not {done}: neither the definition of the asset nor a policy names it.")
-    elif "classes_withheld" not in each and not declared and not output["all_columns"]:
-        out.print(f"The node does not say whether column {name} is withheld. Restart it with this release.")
-    else:
-        about = (
-            one
-            for one in output["obligations"]
-            if str(one["parameters"].get("column")).casefold() == column.casefold()
-        )
-        obliged = "; ".join(map(term, about))
-        out.print(f"Column {name} is permitted" + (f", with an obligation: {obliged}" if obliged else "."))
-        if is_seen and found["column_stored"]:
-            out.print("  The newest version has it.")
-        elif is_seen:
-            out.print("  The newest version does not have it: an input lacks it, or the step left it out.")
-    if not is_made:
-        out.print("  No version counts under this permit, so nobody has checked the table.")
-    elif not is_seen:
-        out.print("  Comity has not seen the columns of this version.")
+        _say_perhaps(out, [one for one in causes if one["parameters"].get("columns_more")])
 
 
-def _say_causes(out: Console, causes: Sequence[VoteCause], perhaps: Sequence[VoteCause] = ()) -> None:
-    """Say the causes that name a column, or else those that may be about it."""
-    for said in dict.fromkeys(map(term, causes or perhaps)):
-        out.print(f"  because {said}" if causes else f"  perhaps because {said}")
-    if not causes and not perhaps:
+def _say_perhaps(out: Console, causes: Sequence[VoteCause]) -> None:
+    """Say the causes that may be about a dropped column which no cause names."""
+    for said in dict.fromkeys(map(term, causes)):
+        out.print(f"  perhaps because {said}")
+    if not causes:
         out.print(
             "  No vote in this coalition names it. If another coalition decides on the asset, too, that one has"
-            " withheld it: ask without --coalition."
+            " dropped it."
         )
-
-
-def _listed(cause: VoteCause, parameter: str) -> list[str]:
-    return [column_as_written(name) for name in str(cause["parameters"].get(parameter, "")).split(",")]
 
 
 def _classed_by_inputs(found: Reasons) -> str:
@@ -301,7 +353,7 @@ def _say_wrong(out: Console, wrong: WrongVersionDetails | None, stands: str) -> 
     """Print the state of a version that was found wrong, the reasons, and what to do."""
     if wrong is None:
         return
-    which = "It" if wrong["actuation"] == stands else f"Generation {wrong['generation']}, made last,"
+    which = "It" if wrong["actuation"] == stands else f"Generation {wrong['generation']}, written last,"
     out.print(f"  {which} {FOUND_WRONG[wrong['state']]}: {wrong['message']}")
     _say_why_wrong(out, wrong, "    ")
 
@@ -314,21 +366,18 @@ def _say_why_wrong(out: Console, wrong: WrongVersionDetails, indent: str) -> Non
         out.print(f"{indent}  {line}")
 
 
-def _say_told(out: Console, each: ReasonIntent, found: Reasons) -> None:
+def _say_told(out: Console, each: ReasonIntent, found: Reasons, *, full: bool) -> None:
     """Print one intent: what was wanted, its standing, the reasons, and the work under it."""
     from comity.node.messages.sentences import STANDINGS
 
-    if found["what"] == "asset":
-        each = _of_asset(each, found["name"])
     asked, decided = each["intent"], each["decision"]
     standing = asked["standing"]
     of_permit = standing == "permitted" and decided is not None and not asked["stopped"]
     words = STANDINGS.get("stopped" if asked["stopped"] else standing, "")
     meaning = came_of(each, found["now"]) if of_permit else words
-    out.print(
-        f"Intent {short(asked['intent'])} of {asked['member']}: {standing}"
-        + (f", {meaning}" if meaning else "")
-    )
+    # People pass on the id of an intent that still waits.
+    number = f" {short(asked['intent'])}" if full or asked["open"] else ""
+    out.print(f"Intent{number} of {asked['member']}: {standing}" + (f", {meaning}" if meaning else ""))
     wanted = slots_of(asked["assets"], found["name"] if found["what"] == "asset" else "")
     step = f", step {named(asked['step'])}" if asked["step"] else ""
     out.print(f"  wanted: {wanted}, for {asked['purpose']}, in {asked['realm']}")
@@ -336,55 +385,19 @@ def _say_told(out: Console, each: ReasonIntent, found: Reasons) -> None:
     if newer := asked.get("replaced_by"):
         out.print(f"  it was replaced: its run has asked anew, and intent {short(newer)} counts now")
     _say_code(out, each)
-    say_ways(out, asked)
+    if full or asked.get("way", "staged") != "staged":
+        say_ways(out, asked)
     _say_approvals(out, asked["approvals"])
-    has_failed = _has_failed(each, found["refused"])
+    has_failed = bool(failures_of(each, found["refused"]))
     if decided is not None and standing in STANDINGS_OPEN and not asked["stopped"] and not each["work"]:
         out.print(f"  an earlier decision, of {when(decided['t'])}, no longer counts: it was asked for again")
     elif decided is not None:
-        say_decided(out, decided, asked, decided["quorum"], has_failed=has_failed)
+        say_decided(out, decided, asked, decided["quorum"], has_failed=has_failed, full=full)
     if decided is None or standing in STANDINGS_OPEN:
         _say_open(out, asked)
-    _say_evidence(out, asked)
-    _say_work(out, each, found, has_failed=has_failed)
-
-
-def _has_failed(each: ReasonIntent, refused: Iterable[BridgeRefusal]) -> bool:
-    """Whether it is known why the newest work for an intent failed. The answer names the reason."""
-    if each["work"] and each["work"][-1]["discarded"]:
-        return True
-    runs = {each["intent"]["run"], *(row["run"] for row in each["work"])}
-    last = max((row["at"] for row in each["work"]), default=each["intent"]["at"])
-    # The step of a graph has the graph's name before its own.
-    step = f"{each['intent']['step']}."
-    return any(
-        said["run"] in runs
-        and said["at"] >= last
-        and f"{said['step']}.".startswith(step)
-        and not any(code.startswith("copy_") for code in said["codes"])
-        for said in refused
-    )
-
-
-def _of_asset(each: ReasonIntent, asset: str) -> ReasonIntent:
-    """An intent as if it had asked for one asset only: its part of the decision, and the work for it."""
-    asked, decided = each["intent"], each["decision"]
-    places = [i for i, group in enumerate(asked["body"]["classes"]) if group["asset"] == asset]
-    if decided is None or not places:
-        return each
-    outputs = [output for output in decided["outputs"] if output["asset"] == asset]
-    modes: list[ModeForm] = [output["mode"] for output in outputs]
-    part = decided.copy()
-    part["outcome"] = min(modes, key=MODES.index) if modes else "refuse"
-    part["outputs"] = outputs
-    part["kind"] = decided["kind"] if outputs else "refusal"
-    part["votes"] = [{**vote, "classes": [vote["classes"][i] for i in places]} for vote in decided["votes"]]
-    return {
-        **each,
-        "intent": asked if outputs else {**asked, "standing": "refused"},
-        "decision": part,
-        "work": [row for row in each["work"] if row["asset"] == asset],
-    }
+    _say_evidence(out, asked, full=full)
+    _say_work(out, each, found, full=full)
+    _say_unfinished(out, each, found, has_failed=has_failed)
 
 
 def _say_code(out: Console, each: ReasonIntent) -> None:
@@ -413,16 +426,16 @@ def _say_approvals(out: Console, approvals: Iterable[ApprovalSummary]) -> None:
 
 def came_of(each: ReasonIntent, now: int) -> str:
     """Say whether a permit was used until `now`, in seconds since 1970: made, begun, over, or still to be used."""
-    for kind, done in (("actuation", "made"), ("start", "begun")):
+    for kind, done in (("actuation", "written"), ("start", "started")):
         # Outputs that were staged and not promoted do not count as made.
         rows = [row for row in each["work"] if row["kind"] == kind and row["state"] != "staged"]
         if rows:
             part = " in part" if kind == "actuation" and _is_unfinished(each) else ""
             run = f" by run {named(rows[-1]['run'])}" if rows[-1]["run"] else ""
-            gone = "; what was staged was discarded" if each["work"][-1]["discarded"] else ""
+            gone = "; the staged result was discarded" if each["work"][-1]["discarded"] else ""
             return f"and {done}{part} {when(rows[-1]['at'])}{run}{gone}"
     expires = each["decision"]["expires"] if each["decision"] is not None else 0
-    return f"but over since {when(expires)}" if now >= expires else f"may be begun until {when(expires)}"
+    return f"but expired since {when(expires)}" if now >= expires else f"may start until {when(expires)}"
 
 
 def _is_unfinished(each: ReasonIntent) -> bool:
@@ -454,17 +467,19 @@ def _say_open(out: Console, asked: IntentDetails) -> None:
             _say_higher_tier(out, asked)
 
 
-def _say_evidence(out: Console, asked: IntentDetails) -> None:
-    """Print the tier of the evidence. Its checks follow if a device gave it, or if a tier or freshness is missing."""
+def _say_evidence(out: Console, asked: IntentDetails, *, full: bool) -> None:
+    """Print the tier of the evidence with its checks, if a device gave it, or if a tier or freshness is missing."""
     terms = {term["code"] for term in (*asked.get("needs", ()), *asked.get("causes", ()))}
     is_lacking = bool(terms & {"tier", "fresh", "trust_slope"})
     if is_lacking and not asked["evidence"]:
         out.print("  evidence: none, tier 0. `comity exec` measures only a command that is its own Python")
     for each in (each for each in asked["evidence"] if "lines" in each):
+        shows_all = is_lacking or each["type"] != "software"
+        if not shows_all and not full:
+            continue
         out.print(
             f"  evidence: {each['type']}, tier {each['tier']}{', fresh' * (each['freshness'] == 'fresh')}"
         )
-        shows_all = is_lacking or each["type"] != "software"
         say_lines(out, [line for line in each["lines"] if shows_all or line["check"] == "image"])
 
 
@@ -483,27 +498,32 @@ def _say_higher_tier(out: Console, asked: IntentDetails) -> None:
             out.print(f"        comity reference publish --from-intent {asked['intent']}")
 
 
-def _say_work(out: Console, each: ReasonIntent, found: Reasons, *, has_failed: bool) -> None:
-    """Print which work began under the permit, and which versions were made."""
+def _say_work(out: Console, each: ReasonIntent, found: Reasons, *, full: bool) -> None:
+    """Print the work under a permit. Without `full`, print only results that were discarded or have a problem."""
     for row in each["work"]:
         last = f"...{row['last']}" if row["last"] else ""
         at = f"@{row['partition']}{last}" if row["partition"] else ""
         newest = ", the newest" if row["record"] == found["actuation"] else ""
+        is_told = found["wrong"] == row["wrong"] and (row["record"] == found["actuation"] or not row["marks"])
+        if not full and not row["discarded"] and (is_told or not (row["wrong"] or row["marks"])):
+            continue
         if row["kind"] == "start":
             out.print(f"  started: {row['asset']}{at}, attempt {row['attempt']}, {when(row['at'])}")
         else:
-            out.print(
-                f"  {str(row['state']).replace('_', ' ')}: {row['asset']}{at}, {short(row['record'])},"
-                f" {when(row['at'])}{newest}"
-            )
+            state, record = str(row["state"]), f", {short(row['record'])}" if full else ""
+            out.print(f"  {_STATES.get(state, state)}: {row['asset']}{at}{record}, {when(row['at'])}{newest}")
             for cause in row["discarded"]:
                 say_term(out, "  discarded, because", cause, "", _OF_DISCARDS, each["intent"])
             # The marks of the version that the answer begins with are printed there.
             for mark in row["marks"] if row["record"] != found["actuation"] else ():
-                out.print(f"    marked: {mark['message']}")
+                out.print(f"    tainted: {mark['message']}")
             if row["wrong"] is not None and found["wrong"] != row["wrong"]:
                 out.print(f"    {row['wrong']['message']}")
                 _say_why_wrong(out, row["wrong"], "    ")
+
+
+def _say_unfinished(out: Console, each: ReasonIntent, found: Reasons, *, has_failed: bool) -> None:
+    """Say if a permit has no recorded start, or a start has no recorded result."""
     if _is_unfinished(each) and not each["intent"]["stopped"]:
         out.print(
             "  no result is recorded: the step failed, for the reason above"
@@ -518,7 +538,7 @@ def _say_work(out: Console, each: ReasonIntent, found: Reasons, *, has_failed: b
         return
     over = found["now"] >= decided["expires"]
     out.print(
-        "  nothing was begun under this permit that is known here"
+        "  no start under this permit is known here"
         + (
             "; it has ended, and the step asks again when it runs"
             if over

@@ -22,13 +22,13 @@ INPUTS_SHOWN_MAX: Final = 10
 
 _STATES: Final = {
     "replaced": "was replaced",
-    "rolled_back": "was found wrong and rolled back",
-    "quarantined": "was found wrong and quarantined",
+    "rolled_back": "was invalidated and rolled back",
+    "quarantined": "was invalidated and quarantined",
 }
 _PROBLEMS: Final = {
     "missing": "its index is missing or cannot be read",
     "changed": "its index was changed",
-    "key_missing": "the home lacks the secret that its index was made with",
+    "key_missing": "the node directory lacks the secret that its index was made with",
 }
 
 
@@ -79,7 +79,7 @@ def _say(out: Console, report: SubjectReport) -> None:
     searched = counted(report["searched"], "version")
     out.print(f"Searched {searched}, and found a decision about this subject in {len(report['decisions'])}.")
     if report["unchecked"]:
-        out.print("The answer is incomplete. Restore subjects/ and keys/data.secret of the node's home.")
+        out.print("The answer is incomplete. Restore subjects/ and keys/data.secret in the node directory.")
 
 
 def _say_decision(out: Console, made: SubjectDecision) -> None:

@@ -61,9 +61,9 @@ def audit(
     since: Since = "",
     until: Until = "",
     data_class: Annotated[
-        Several, option("CLASS", "A class of data or columns, made or read.", "--class")
+        Several, option("CLASS", "A class of data or columns that were written or read.", "--class")
     ] = None,
-    asset: Annotated[Several, option("PATTERN", "Assets that were made, read or copied.")] = None,
+    asset: Annotated[Several, option("PATTERN", "Assets that were written, read or copied.")] = None,
     purpose: Annotated[Several, option("NAME", "The purpose that a request states.")] = None,
     person: Annotated[Several, option("NAME", "Somebody who asked, delegated, approved or declined.")] = None,
     agent: Annotated[Several, option("NAME", "An agent that asked, such as agent/a1.")] = None,
@@ -73,14 +73,20 @@ def audit(
     outcome: Annotated[
         Several, option("WORD", "Such as restrict, refuse, approved, declined or copied.")
     ] = None,
-    template: Annotated[Several, option("NAME", "The demands of one law, such as gdpr-30 or hipaa.")] = None,
+    template: Annotated[
+        Several,
+        option(
+            "NAME",
+            "Add the demands of one law, such as gdpr-30 or hipaa, beside the records that answer them.",
+        ),
+    ] = None,
     names: Names = False,
     no_bundles: Annotated[bool, flag("--no-bundles", "Leave out the proofs, which name people.")] = False,
 ) -> None:
-    """Write a report for an auditor: a page, all decisions as tables, the policies, and the bundles that prove them.
+    """Write a signed report from the audit log.
 
-    You can repeat each condition, and a row then needs one of its values. The command reads the store. If the node
-    runs, it also asks the other members for their votes, and names the intents that are missing here.
+    A row has to meet every condition. If you repeat a condition, one of its values is enough. The command reads the
+    store. If the node runs, it also asks the other members for their votes, and names the intents missing here.
     """
     from comity.node.audit.folder import new_folder
     from comity.node.audit.page import Audit
@@ -127,7 +133,9 @@ def _say_written(out: Path, report: Audit, unproved: int, *, as_json: bool) -> N
         console.print(f"Wrote {out}: {rows_in_words(report.totals)}.", f"Read {out / PAGE}.")
         say_coverage(console, report.coverage)
         if unproved:
-            console.print(f"No bundle proves {counted(unproved, 'row')}. docs/audit.md names the reasons.")
+            console.print(
+                f"No bundle proves {counted(unproved, 'row')}. docs/reference/report.md names the reasons."
+            )
         if not report.question.names and any(name.startswith("bundles/") for name in report.files):
             console.print(
                 "Page and tables name no people. The bundles hold their names, and the reasons that they wrote."

@@ -42,7 +42,7 @@ WRONG_MAX: Final = 20
 """Versions further back whose problems are printed."""
 
 
-app = new_app("lineage", "Show where data comes from, and export the bundle that proves it.")
+app = new_app("lineage", "Show the lineage of data, and export the bundle that proves it.")
 LEFT_OUT_MAX: Final = 20
 """Versions without a statement that are named to people. `--json` lists all."""
 
@@ -54,12 +54,13 @@ class Format(StrEnum):
     PROV = "prov"
 
 
-@command(app, "show", "comity lineage show released", "comity lineage show clinic-north.example/released")
+@command(app, "show", "comity lineage show released", "comity lineage show clinic.example/partner_export")
 def show_lineage(at: Lister, name: VersionArgument, partition: VersionPartitionOption = None) -> None:
-    """Show the actuations behind an asset: who made what, by whose votes, and what governs it.
+    """Show the versions behind an asset, with their writers and permits.
 
-    If the asset has several partitions and you name none, the command lists them. If you choose versions, such as with
-    --asset or --limit, it lists them in a table, the newest first.
+    The command shows the nearest 200 versions, and counts the others by asset. If the asset has several partitions and
+    you name none, it lists them. If you choose versions, such as with --asset or --limit, it lists them in a table,
+    the newest first.
     """
     from comity.node.client.selections import Listed, Selection
 
@@ -146,7 +147,7 @@ def say_lineage(out: Console, said: Lineage) -> None:
     if far:
         _say_far(out, far, len(near))
     if said["missing"]:
-        out.print(f"Not held here, nor by a member in reach: {counted(len(said['missing']), 'ancestor')}.")
+        out.print(f"Not held here, nor by a reachable member: {counted(len(said['missing']), 'ancestor')}.")
     if said["left_out"]:
         out.print(f"Left out: {counted(said['left_out'], 'version')}, further back than these.")
 
@@ -158,13 +159,13 @@ def _say_version(out: Console, each: MadeVersion, indent: str) -> None:
     state = each.get("governance", {})
     sizes = [counted(count, noun) for count, noun in ((each["rows"], "row"), (each["size"], "byte")) if count]
     content = ", ".join([*sizes, f"digest {short(each['digest'])}"]) if sizes else "without content"
-    verb = "adopted" if each.get("adopted") else "made"
+    verb = "adopted" if each.get("adopted") else "written"
     out.print(
         f"{indent}  {verb} {when(each['made_at'])} by {each.get('requester', each['member'])}: "
-        f"{content if each['bound'] else 'not bound, the record names no content'}"
+        f"{content if each['bound'] else 'without a content hash'}"
     )
     if each.get("adopted") and "foreign" not in each:
-        out.print(f"{indent}  the data existed before, and their origin is not known")
+        out.print(f"{indent}  the data existed before, and its origin is not known")
     voters = ", ".join(each.get("voters", [])) or "unknown"
     out.print(f"{indent}  {each.get('mode', 'permitted')}: permit {short(each['permit'])} by {voters}")
     if withheld := each.get("columns_withheld"):
@@ -197,7 +198,7 @@ def _say_wrong(out: Console, each: MadeVersion, indent: str) -> None:
     if each.get("against"):
         out.print(f"{indent}{each['state']}: may not be used, {', '.join(each['against'])}")
     for mark in each.get("marks", ()):
-        out.print(f"{indent}marked: {mark['message']}")
+        out.print(f"{indent}tainted: {mark['message']}")
 
 
 def _say_far(out: Console, far: list[MadeVersion], near: int) -> None:
@@ -209,13 +210,13 @@ def _say_far(out: Console, far: list[MadeVersion], near: int) -> None:
     for each in far:
         by_asset.setdefault(each["asset"], []).append(each["made_at"])
     for asset, made in sorted(by_asset.items()):
-        out.print(f"  {asset}: {len(made)}, made {when(min(made))} to {when(max(made))}")
+        out.print(f"  {asset}: {len(made)}, written {when(min(made))} to {when(max(made))}")
     wrong = [each for each in far if each.get("against") or each.get("marks")]
     for each in wrong[:WRONG_MAX]:
         out.print(f"  {each['asset']}  {short(each['actuation'])}")
         _say_wrong(out, each, "    ")
     if len(wrong) > WRONG_MAX:
-        out.print(f"  {len(wrong) - WRONG_MAX} more were found wrong or are marked.")
+        out.print(f"  {len(wrong) - WRONG_MAX} more are invalidated or tainted.")
 
 
 @command(
@@ -231,7 +232,8 @@ def export(
     name: Annotated[
         str,
         argument(
-            "ASSET", "An asset; or the id of an actuation, a permit, a refusal or a proof of misbehaviour."
+            "ASSET",
+            "An asset; or the id of a materialization record, a permit, a refusal or a proof of misbehaviour.",
         ),
     ],
     out: Annotated[Path, option("FILE", "The file to write.", "--out")],
@@ -241,13 +243,14 @@ def export(
         Format, option("FORMAT", "Write a bundle, or its records as dsse, in-toto or prov.", "--format")
     ] = Format.BUNDLE,
 ) -> None:
-    """Write a bundle with which anybody can verify an asset: all that it depends on, and nothing else.
+    """Write a bundle with which anybody can verify an asset.
 
-    The node fetches from partners' nodes what it does not hold. Send the bundle on its own, and send the roots file
-    through a different channel. If the asset has several partitions, name one.
+    The bundle has every record that the asset depends on, and nothing else. The node fetches missing records from
+    partners. Send the bundle on its own, and send the roots file through a different channel. If the asset has several
+    partitions, name one.
 
     Other tools read the other formats. dsse has the records as envelopes in JSON. in-toto has SLSA provenance of the
-    files that your organization made, signed with the node's key. prov has the lineage as W3C PROV in JSON-LD.
+    files that your organization wrote, signed with the node's key. prov has the lineage as W3C PROV in JSON-LD.
     """
     from comity.node.home.owner_files import PUBLIC, write_file
     from comity.protocol.bundle import decode_bundle
@@ -332,16 +335,16 @@ def _reason(version: dict[str, str]) -> str:
     return f"{named(version['name'])} ({short(version['actuation'])}) is left out: {version['why']}"
 
 
-@command(app, "carry", "comity lineage carry OLD-HOME --home NEW-HOME")
+@command(app, "carry", "comity lineage carry OLD-DIR --home NEW-DIR")
 def carry(
     at: Signer,
-    old: Annotated[Path, argument("OLD-HOME", "The home of this organization in the old coalition.")],
+    old: Annotated[Path, argument("OLD-DIR", "This organization's node directory in the old coalition.")],
 ) -> None:
-    """Carry the lineage of an old coalition into its successor, as foreign.
+    """Carry the lineage of an old coalition into its successor.
 
     First bring the data into the new coalition with `comity adopt`. This command then signs a note at each version
     whose content the old coalition has recorded. `comity lineage show` names the old version. To prove its lineage,
-    export a bundle from the old home, and verify it with the old roots.
+    export a bundle from the old node directory, and verify it with the old roots.
     """
     from comity.node.home.home import Home
     from comity.node.maintenance.foreign_lineage import carried

@@ -40,9 +40,15 @@ def usage(
     ] = None,
     names: Names = False,
 ) -> None:
-    """Count governed materializations by member, credential and asset, or compare a partner's count with your own.
+    """Count governed materializations, or check a partner's count.
 
-    A node holds all versions of its own organization, and those of partners that it has needed.
+    The count is by member, credential and asset. A node holds all versions of its own organization, and those of
+    partners that it has needed. With --out the command signs the count, and writes usage.csv, usage.jsonl with the ids
+    of all versions, and a statement.
+
+    The payer checks that folder with --compare. A line is disputed if the payer's records contradict it. If the payer
+    holds only the request of a version, it can confirm that the work was requested and not refused. It cannot confirm
+    that the work was done, or its rows and bytes.
     """
     from comity.node.audit.folder import new_folder
     from comity.node.audit.sources import sources
@@ -69,7 +75,7 @@ def usage(
             for e in lines
         )
         heads = ("MEMBER", "HOLDER", "CREDENTIAL", "ASSET", "MADE", "ROWS", "BYTES")
-        table(console, heads, cells, "Nothing was made in this time.")
+        table(console, heads, cells, "Nothing was written in this period.")
         if out is not None:
             console.print(f"Signed {out}. The payer compares it: comity usage --compare {word(out)}")
 

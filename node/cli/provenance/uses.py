@@ -27,7 +27,7 @@ app = new_app()
     app,
     "uses",
     "comity uses patients --since 2026-01-31",
-    "comity uses clinic-north.example/released --json",
+    "comity uses clinic.example/partner_export --json",
     "comity uses patients --made",
     in_each=True,
 )
@@ -46,11 +46,13 @@ def uses(
         flag("--made", "List the assets that were made from it instead, directly or through several steps."),
     ] = False,
 ) -> None:
-    """Show who has used an asset and for what, and which copies partners got.
+    """Show the uses of an asset, and the copies that partners got.
 
-    Each line is one person, agent or automation that made one asset for one purpose. The answer comes from the records
-    of the local node, and ends with what they cannot tell. If somebody reads the data without Comity, there is no
-    record.
+    Each line is one person, agent or automation that wrote one asset for one purpose. A step counts if it could read
+    the data: an own step that has started, or a partner's step that was permitted.
+
+    The answer comes from the records of the local node, and ends with what they cannot tell. Steps in audit mode and
+    ungoverned steps leave no record. Neither does anybody who reads the data without Comity.
     """
     begin, end = seconds_of("--since", since), seconds_of("--before", before) or INT_MAX
     hand = at.hand()
@@ -86,7 +88,7 @@ def _say_uses(out: Console, said: AssetUses, own: str) -> None:
         out.print(f"{said['uses_more']} more are left out: choose a shorter time with --since and --before.")
     if any(each["without_result"] for each in said["uses"]):
         out.print(
-            "Without a result: an own step has made nothing, or a partner's result has not reached this node."
+            "Without a result: an own step has written nothing, or a partner's result has not reached this node."
         )
     _say_copies(out, said)
     _say_unknown(out, said["unknown"])

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from comity.node.client import NodeClient, TermForm
     from comity.node.client.version_answers import VersionReport
 
-app = new_app("verification", "Report whether a version of an asset is right, and list such reports.")
+app = new_app("verification", "Confirm or invalidate a version of an asset, and list such reports.")
 
 CHUNK_BYTES: Final = 1_048_576
 TABLES: Final = ("application/vnd.comity.table.v1", "application/vnd.comity.table.v2")
@@ -38,9 +38,9 @@ TABLES: Final = ("application/vnd.comity.table.v1", "application/vnd.comity.tabl
 @command(
     app,
     "publish",
-    "comity verification publish released --failed --check row_count_wrong",
-    "comity verification publish clinic-north.example/released --file released.parquet",
-    "comity verification publish ACTUATION --passed --check reviewed_by_hand",
+    "comity verification publish partner_export --failed --check row_count_wrong",
+    "comity verification publish clinic.example/partner_export --file partner_export.parquet",
+    "comity verification publish VERSION --passed --check reviewed_by_hand",
 )
 def publish(
     at: Here,
@@ -61,14 +61,15 @@ def publish(
     ] = None,
     partition: VersionPartitionOption = None,
 ) -> None:
-    """Report in the organization's name whether a version is right. The node signs, and every member learns of it.
+    """Confirm or invalidate a version in the organization's name.
 
-    With --file the bytes are compared with the record. If they are equal, that is reported. If they differ, that is
-    reported only with --failed, because the file may belong to another version.
+    The node signs the report, and every member learns of it. With --file the bytes are compared with the record. If
+    they are equal, that is reported. If they differ, the status is 1. A difference is reported only with --failed,
+    because the file may belong to another version.
 
     A failed verification counts if it comes from the writer, an owner, or an observer that a policy names. Then
-    nobody may use the version any more, its writer's node withdraws it, and what was made from it is marked. A failed
-    verification by another member is kept, and has no effect.
+    nobody may use the version any more, its writer's node rolls it back or quarantines it, and the versions that
+    were made from it are tainted. A failed verification by another member is kept, and has no effect.
     """
     from comity.node.client import TermForm, VerificationForm
 
@@ -95,11 +96,10 @@ def publish(
             out.print(f"  {each.code}" + (f": {each.message}" if each.message else ""))
         if said.outcome == "failed":
             out.print(
-                "  it counts: nobody may use the version, and its writer's node takes it back"
+                "  it counts: nobody may use the version, and its writer's node rolls it back or quarantines it"
                 if said.counts
                 else (
-                    "  it does not count: only the writer, an owner or an observer of the policy may speak "
-                    "against it"
+                    "  it does not count: only the writer, an owner or an observer of the policy may invalidate it"
                 )
             )
 
@@ -137,9 +137,7 @@ def _compared(reader: NodeClient, name: str, partition: str | None, file: Path) 
             "compared with a file"
         )
     if not made["bound"]:
-        raise ConfigError(
-            f"{made['asset']} is not bound: its record names no content, so no file can be compared"
-        )
+        raise ConfigError(f"{made['asset']} has no content hash, so no file can be compared")
     if (made["digest"], made["size"]) == (digest, size):
         return found["target"], []
     message = (
@@ -164,7 +162,7 @@ def _digest_of(file: Path) -> tuple[str, int]:
 
 @command(app, "list", "comity verification list released", "comity verification list released --json")
 def list_said(at: Here, name: VersionArgument, partition: VersionPartitionOption = None) -> None:
-    """List the reports for and against a version: who made them, and whether they count."""
+    """List the reports on a version, and whether each of them counts."""
     said = at.hand().reader().said_of_version(name, partition)
 
     def say(out: Console) -> None:
@@ -201,14 +199,12 @@ def _looked_at(said: VersionReport) -> str:
 @command(app, "withdraw", "comity verification withdraw RECORD")
 def withdraw(
     at: Here,
-    record: Annotated[
-        str, argument("RECORD", "The verification or observation: its id, or at least the first 6 digits.")
-    ],
+    record: Annotated[str, argument("RECORD", "The report: its id, or at least the first 6 digits.")],
 ) -> None:
     """Withdraw a report of this node about a version.
 
-    If the writer's node has taken the version back because of the report, that stays so, and what was made from the
-    version stays marked. Otherwise the effects of the report end.
+    A rollback or a quarantine that the report has caused stays, and the versions that were made from the version stay
+    tainted. If the writer's node has not acted yet, all effects of the report end.
     """
     from comity.node.client import WithdrawalForm
 

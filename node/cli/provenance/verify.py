@@ -50,14 +50,14 @@ def verify(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Verify a bundle or a report with the roots alone. You need no node and no network, and need not trust us.
+    """Verify a bundle or a report, without a node or a network.
 
     [bold]signed[/bold]: every signature, chain, certificate and content rule is right. [bold]re-judged[/bold]: in
     addition every vote was judged again, and the result was equal to the byte. Status 1 if anything is wrong; the
     error names the record and the reason.
 
-    The bundle may end before the epoch that the roots pin. Then you need the roots of an earlier epoch, which every
-    member has: `comity coalition roots --epoch N`.
+    The bundle may end before the configuration version (epoch) that the roots pin. Then you need earlier roots, which
+    every member has: `comity coalition roots --epoch N`.
     """
     from comity.attestation.bundles.roots import parse_roots, require_fingerprint
     from comity.node.home.owner_files import read_file
@@ -65,7 +65,7 @@ def verify(
     path = roots or bundle / "roots.toml"
     if roots is None and not path.exists():
         raise typer.BadParameter(
-            f"{bundle} is no folder of a report: name the roots of a bundle with --roots FILE"
+            f"{bundle} is not the folder of a report: name the roots of a bundle with --roots FILE"
         )
     # The limit is that of a bundle, so that the parser of roots can say that a longer file has none.
     pinned = parse_roots(read_file(path, BUNDLE_BYTES_MAX)[0], str(path))
@@ -166,7 +166,7 @@ def _say_report(out: Console, report: Report, pinned: Roots, found: str) -> None
             signed = ", and the attested context has signed it" * (
                 target["tier"] > "1" and target["outcome"] == "promoted"
             )
-            out.print(f"  It was made at trust tier {target['tier']}{signed}.")
+            out.print(f"  It was written at trust tier {target['tier']}{signed}.")
         if target.get("accused"):
             out.print(f"  It shows that {target['accused']} contradicted itself: {target['rule']}.")
     for asset in report.crossed_into:

@@ -24,12 +24,12 @@ def withheld(
     at: Here,
     asset: Annotated[str, argument("ASSET[@PARTITION]", "Only this asset, or this partition of it.")] = "",
 ) -> None:
-    """List the rows that obligations of the policy left out of your own tables, with their values.
+    """List the rows that row filters left out of your own tables.
 
     Only the node that wrote a table knows them, and no partner can ask for them. The node keeps the values for 30
     days, or for [bold]withheld_days[/bold] in its settings. Then it keeps only the number of rows. The rows of dbt
-    models are counted without their values. A command of [bold]comity exec[/bold] leaves rows out by itself, so they
-    are not listed.
+    models are counted without their values. If a command under [bold]comity exec[/bold] leaves rows out by itself,
+    they are not listed.
     """
     from comity.node.signing.known_names import known_names
 

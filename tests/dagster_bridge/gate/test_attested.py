@@ -180,7 +180,7 @@ def test_a_confidential_machine_signs_its_output_and_a_stranger_verifies_it(
     ]
 
     said = comity("verify", here.place / "hard.bundle", "--roots", here.place / "roots").output
-    assert "made at trust tier 3, and the attested context has signed it" in said
+    assert "written at trust tier 3, and the attested context has signed it" in said
 
     # Another process cannot write under the permit of the attested one.
     client = PatientClient(north.bridge, 0.0)

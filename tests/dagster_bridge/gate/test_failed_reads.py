@@ -58,6 +58,7 @@ async def test_a_step_that_fails_after_restricted_reads_says_what_was_withheld(p
 
         why = functools.partial(comity, "why", result.run_id, "--home", house.home.path)
         text = (await trio.to_thread.run_sync(why)).output
+        assert "plain/mean failed after it was permitted: " in text
         assert "Failed in your code location at " in text
         assert (
             "step plain__mean ended with KeyError after it had read restricted data. released lacks" in text

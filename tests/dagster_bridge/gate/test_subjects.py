@@ -42,6 +42,7 @@ from comity.node.maintenance.backup import unpack_backup, write_backup
 from comity.node.views import indexed_versions
 from command_line import comity
 from dagster_runs import failure, stripped
+from example_project import definitions
 from houses import street
 from released_pipeline import Pipeline
 from serving_workers import serving
@@ -50,7 +51,7 @@ from world import COLUMNS, NORTH
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
-PAGE = Path(__file__).parents[3] / "docs" / "subjects.md"
+PAGE = Path(__file__).parents[3] / "docs" / "audit.md"
 SOMEBODY = "patient-4711-x"
 in_thread = trio.to_thread.run_sync
 
@@ -111,22 +112,34 @@ def test_one_subject_has_one_text() -> None:
 
 async def test_the_page_is_typed_as_it_stands(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def typed(command: str) -> str:
-        if command.startswith("comity "):
-            return comity(*shlex.split(command)[1:], "--home", "node").output
-        assert command == "dagster asset materialize -f definitions.py --select '*'"
-        result = Pipeline(Path("definitions.py"), place, "node").run("visits", "model", "triage")
-        return "RUN_SUCCESS" if result.success else "RUN_FAILURE"
+        if "FINGERPRINT" in command:
+            shown = comity("coalition", "show", "--json", "--home", "node").json
+            command = command.replace("FINGERPRINT", shown["fingerprint"])
+        words = shlex.split(command)[1:]
+        return comity(*words, *(() if words[0] == "verify" else ("--home", "node"))).output
+
+    def materialize() -> bool:
+        return (
+            Pipeline(Path("definitions.py"), place, "node")
+            .run("patients", "partner_export", "triage")
+            .success
+        )
 
     monkeypatch.chdir(place)
-    project, *commands = steps_of(PAGE.read_text())
-    assert isinstance(project, Written)
-    (place / project.name).write_text(project.text)
+    steps = list(steps_of(PAGE.read_text()))
+    (added,) = (each.text for each in steps if isinstance(each, Written))
+    project = definitions().replace(
+        "defs = dg.Definitions(assets=[", f"{added}\n\ndefs = dg.Definitions(assets=[triage, "
+    )
+    (place / "definitions.py").write_text(project)
+    commands = [each for each in steps if not isinstance(each, Written)]
     await in_thread(typed, "comity init clinic.example")
     async with street() as here:
         await here.start(Home(place / "node"))
+        assert await in_thread(materialize)
         for each in commands:
             each.require_shown(await in_thread(typed, each.command))
-    assert len(commands) == 3
+    assert len(commands) == 9
 
 
 async def test_every_store_indexes_the_rows_that_it_keeps(place: Path) -> None:

@@ -286,7 +286,7 @@ def test_a_template_counts_known_fields_and_says_what_is_not_answered(name) -> N
 
 
 def test_the_page_for_auditors_explains_every_field_outcome_and_template() -> None:
-    page = (Path(__file__).parents[3] / "docs/audit.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/report.md").read_text()
     assert [
         each for each in (*Row.__struct_fields__, *OUTCOMES, *templates()) if f"`{each}`" not in page
     ] == []

@@ -126,7 +126,7 @@ async def test_an_explanation_supposes_a_store_that_keeps_versions(place: Path) 
         under = ("--credential", apart.id.hex())
         words = ("intent", "explain", "--asset", "plain/a", "--purpose", "care", *under)
         text = (await run(house, *words)).output
-        assert "in the way dry_run: it is the only way that serves the purpose" in text
+        assert "in the execution mode dry_run: it is the only way that serves the purpose" in text
         assert "assuming a store that keeps versions, and results apart (--irreversible, --not-apart)" in text
         refused = await run(house, *words, "--not-apart", status=1)
         assert "this step cannot work in any of these execution modes" in refused.errors
@@ -239,7 +239,7 @@ async def test_an_approval_shows_all_of_what_it_signs(place: Path) -> None:
         for part in (
             f"from {NORTH}/patients, generation 1",
             f"owners {NORTH}; classes health; tier 1",
-            f"makes {NORTH}/pooled (pooled)",
+            f"writes {NORTH}/pooled (pooled)",
             "no columns are declared",
             "needs an approval by somebody who holds data-protection-officer",
             "the rule dpo says approval_missing",

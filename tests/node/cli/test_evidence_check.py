@@ -14,8 +14,8 @@ from comity.attestation.evidence.verdict import Given, platform_of
 from comity.attestation.evidence.verifying import verify
 from comity.protocol.encoding import encode
 from command_line import comity
-from json_page import fields_said
 from made_tpm import ROOT, MadeTpm, sized
+from surface import fields_said
 
 NONCE, T, AT = bytes(range(32)), 1_767_225_600, "2026-01-01"
 QUOTED = MadeTpm().quote(NONCE)

@@ -1,4 +1,4 @@
-"""`docs/json.md`: its tables are those of the types, and the commands print what the types say."""
+"""`docs/reference/json.md`: its tables are those of the types, and the commands print what the types say."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from api_calls import equip, make, solo, step, submit
 from comity.node.client.answers import IntentStanding
 from command_line import comity
 from houses import RunningHouse
-from json_page import PAGE, PRINTED, fields_said, page_text
+from manual.reference.json import PRINTED, page
+from surface import fields_said
 
 
-def test_the_tables_are_made_from_the_types() -> None:
-    written = PAGE.read_text(encoding="utf-8")
-    # To write them: PYTHONPATH=tests/support .venv/bin/python -P -m json_page --write
-    assert written == page_text(written)
-    assert page_text(written.replace("| `standing` | text |", "| `stands` | text |")) == written
-    standings = written.partition("| standing | meaning |")[2].partition("\n## ")[0]
-    assert set(re.findall(r"^\| `(\w+)` \|", standings, re.MULTILINE)) == set(get_args(IntentStanding))
+def test_the_page_has_every_standing_and_the_fields_of_every_command() -> None:
+    standings = page().partition("## States of an intent")[2].partition("\n## ")[0]
+    assert set(re.findall(r"^\| `(\w+)` \|", standings, re.MULTILINE)) == {
+        "standing",
+        *get_args(IntentStanding),
+    }
     assert all(fields_said(command) for command in PRINTED)
 
 
@@ -39,6 +39,7 @@ async def test_the_commands_print_what_the_types_say(place: Path) -> None:
         for command, *words in (
             ("intent list",),
             ("waiting",),
+            ("why", "plain/a"),
             ("intent show", made.intent),
             ("decision show", made.permit),
             ("node status",),

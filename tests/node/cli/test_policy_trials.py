@@ -66,7 +66,7 @@ async def test_a_step_is_explained_under_a_policy_that_nobody_signed(place: Path
         draft(place, RULES.replace('contains("health")', 'contains("other")'))
         explained = await said(house, *explain, "--policy", policy)
         restricted = explained.output
-        assert "assuming that these inputs are made first: clinic-north.example/patients" in restricted
+        assert "assuming that these inputs are written first: clinic-north.example/patients" in restricted
         assert (
             "leave out groups of fewer than 10 rows by month; it counts the rows of the table" in restricted
         )

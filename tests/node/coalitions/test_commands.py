@@ -144,7 +144,13 @@ def test_why_gives_no_cause_that_is_about_other_columns(here: Studies) -> None:
         here.found(name, [north], policy({"*/released": f"out\ncolumns = {{ {listed} }}"}), NOTHING_PERSONAL)
     north.make("released", columns=["email", "ward", "days"])
     said = north.says("why", "released.email", "--coalition", "study").partition("Intent")[0]
-    assert ("another coalition" in said, "because" in said) == (True, False)
+    assert ("another coalition" in said, "because" in said, "[" in said) == (True, False, False)
+    # Each coalition drops one column. One line above their parts has both.
+    first, second, *_ = north.says("why", "released").splitlines()
+    assert first.startswith(f"{NORTH}/released was written without the columns email, ward: the rule ")
+    assert second == "== home =="
+    said = north.says("why", "released", "--column", "email")
+    assert said.startswith(f"The column email of {NORTH}/released was dropped: the rule ")
 
 
 def test_a_backup_brings_back_every_coalition(here: Studies) -> None:

@@ -342,7 +342,9 @@ def test_a_member_whose_clock_was_ahead_says_until_when_others_cannot_wait_for_i
     assert set(town.numbers().values()) == {0}
     until = town.cores[SOUTH].choosing.silent_until()
     assert until is not None
-    assert said_of_itself(town, SOUTH).endswith(f"no ballot on the next epoch until {date_of(until)}")
+    assert said_of_itself(town, SOUTH).endswith(
+        f"no ballot on the next configuration version until {date_of(until)}"
+    )
     assert said_of_itself(town, NORTH) == ""
     # A thief of a node's key can claim a ballot that no date can name.
     town.cores[BOARD].admit(lies(town, BOARD, "prepare", town.world.genesis.id, [2**60]))

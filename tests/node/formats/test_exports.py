@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
-import re
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,9 @@ from in_toto_attestation.predicates.provenance.v1.provenance_pb2 import Provenan
 from in_toto_attestation.v1 import statement_pb2
 from in_toto_attestation.v1.statement import Statement
 from prov import model as prov
+from securesystemslib.dsse import Envelope
 from securesystemslib.exceptions import VerificationError
+from securesystemslib.signer import SSlibKey
 from structlog.testing import capture_logs
 
 from api_calls import equip, step, submit
@@ -32,15 +33,16 @@ from houses import RunningHouse, found, inhabited, short_folder
 from world import NORTH, SOUTH
 
 pytestmark = pytest.mark.xdist_group("formats")
-PAGE = Path(__file__).parents[3] / "docs/formats.md"
 TABLE = "application/vnd.comity.table.v1"
 
 
 def verified(text: str, keys: list[dict[str, str]]) -> list[Any]:
-    """The envelopes of a file, by the function that the page shows."""
-    names: dict[str, Any] = {}
-    exec(re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[0], names)  # noqa: S102  our own page
-    return list(names["verified"](text.splitlines(), keys))
+    """The envelopes of a file, each verified by `securesystemslib` with one of the keys."""
+    trusted = [SSlibKey(key["id"], "ed25519", "ed25519", {"public": key["public"]}) for key in keys]
+    envelopes = [Envelope.from_dict(json.loads(line)) for line in text.splitlines()]
+    for envelope in envelopes:
+        envelope.verify(trusted, 1)
+    return envelopes
 
 
 def sha256(text: str) -> str:

@@ -245,7 +245,7 @@ async def test_partners_are_asked_for_no_approval_of_what_was_withdrawn(place: P
         # Nor does anybody tell them how to approve it.
         for house in (north, south):
             said = await trio.to_thread.run_sync(partial(comity, "why", "run-1", "--home", house.home.path))
-            assert ": withdrawn, taken back undecided" in said.output
+            assert ": withdrawn, its own organization ended it" in said.output
             assert "comity approve" not in said.output
             assert "comity waiting" not in said.output
             missed = "was missing: an approval by somebody who holds data-protection-officer [approval]\n"
@@ -286,7 +286,9 @@ async def test_a_run_that_lacks_an_input_is_shown_until_it_goes_on(place: Path) 
         assert said.output.startswith("clinic-north.example/plain/a: unasked since ")
         assert "\n  run run-1, step plain/a\n" in said.output
         told = await trio.to_thread.run_sync(lambda: comity("why", "run-1", "--home", house.home.path))
-        assert "Run run-1: no intents are known here, and it is held." in told.output
+        assert told.output.startswith(
+            f"Run run-1: {NORTH}/plain/a is waiting, and the members cannot be asked"
+        )
         assert "this node has no record of how clinic-north.example/patients was made" in told.output
         assert (await standing(house, "run-1")).standing == "waits"
         await make(house, await submit(house, step("patients", purpose="survival_study", run="x")), b"p")

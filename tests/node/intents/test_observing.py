@@ -114,7 +114,7 @@ async def test_uses_under_observation_are_known_after_its_end(
 
     assert "read plain/staff and made plain/shifts." in unknown("plain/staff")
     assert "read dishes and made menu." in unknown("dishes")
-    assert "Assets were under observation until 20" in unknown("plain/shifts")
+    assert "Assets were in audit mode until 20" in unknown("plain/shifts")
     assert "observation" not in unknown("plain/shifts", ended + 1)
 
 
@@ -149,7 +149,7 @@ async def test_what_an_asset_is_made_from_is_enforced_first(autojump_clock: trio
     seen.observe(Observed((EVERYTHING, f"!{NORTH}/plain/a")))
     # The run that makes `plain/b` also makes its input, so nobody has to adopt the data of before.
     assert seen.said("advice", "command")[0] == (
-        "run it together with plain/a, as before: plain/a gets lineage when it is made again",
+        "run it together with plain/a, as before: plain/a gets lineage when it is materialized again",
         "",
     )
     seen.note(form("plain/b", "plain/a", run="run-3"))

@@ -103,7 +103,7 @@ def test_who_used_a_version_stays_known_and_so_do_copies(past: Past) -> None:
     (use,), (copy,), (removed, _) = answer["uses"], answer["copies"], answer["unknown"]
     assert (use["who"], use["steps"]) == (f"spiffe://{NORTH}/automation/main", VERSIONS)
     assert (copy["to"], copy["generation"]) == (SOUTH, 2)
-    assert "Steps of that time that made nothing are not listed" in removed
+    assert "Steps of that time that wrote nothing are not listed" in removed
 
 
 def kinds(past: Past) -> dict[str, int]:

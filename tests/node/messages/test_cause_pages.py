@@ -12,12 +12,13 @@ import pytest
 import typer.main
 from typer.testing import CliRunner
 
-from cause_documents import IN_TEXT, MET, PAGE, SPEC, TITLES, page_text, spec_text
 from comity.node.cli.app import app
 from comity.node.messages import catalogue as cause_pages
 from comity.node.messages.catalogue import FAMILIES, CausePage, near, page_for, pages
 from comity.node.messages.sentences import example_of
 from command_line import comity, problem_of
+from manual.reference import causes
+from manual.reference.causes import IN_TEXT, MET, SPEC, TITLES, spec_text, specification
 
 WORDS_MAX = 25
 
@@ -27,10 +28,8 @@ def every_page() -> list[CausePage]:
 
 
 def test_the_docs_are_made_from_the_texts() -> None:
-    """`scripts/causes --write` writes them. tests/test_spec.py compares the tables with the codes in the code."""
-    assert PAGE.read_text(encoding="utf-8") == page_text()
-    written = SPEC.read_text(encoding="utf-8")
-    assert written == spec_text(written)
+    """`scripts/docs --write` writes them. tests/test_spec.py compares the tables with the codes in the code."""
+    assert SPEC.read_text(encoding="utf-8") == specification()
     assert set(TITLES) == set(FAMILIES)
 
 
@@ -45,7 +44,7 @@ def test_a_changed_table_is_found() -> None:
 def test_every_code_has_an_anchor_and_rules_name_the_others() -> None:
     """Messages and pages of earlier releases link to the anchors."""
     met = [code for codes in MET.values() for code in codes]
-    written = PAGE.read_text(encoding="utf-8")
+    written = causes.page()
     assert re.findall(r"^### `(.+)`$", written, re.MULTILINE) == met + sorted({*pages()} - {*met})
     prose = re.sub(r"^\|.*$", "", SPEC.read_text(encoding="utf-8"), flags=re.MULTILINE)
     assert [code for code in IN_TEXT - {"input"} if f"`{code}" not in prose] == []
@@ -101,6 +100,9 @@ def test_texts_are_in_plain_words() -> None:
     for page in every_page():
         for sentence in re.split(r"(?<=[.:;]) ", f"{page.meaning} {page.how}"):
             assert len(sentence.split()) <= WORDS_MAX, (page.code, sentence)
+            assert not re.search(r"\b(promoted|actuation|extent|bound|realm|epoch)s?\b(?!`)", sentence), (
+                page.code
+            )
             assert not re.match(r"(What|Who|Whoever|Where|Of|That)\b", sentence), (page.code, sentence)
 
 

@@ -40,10 +40,10 @@ class Form(msgspec.Struct, forbid_unknown_fields=True):
         (
             StepForm,
             STEP | {"outputs": [{"asset": "a"}, {"asset": "released", "columns": ["x", 3]}]},
-            "entry 2 of columns in entry 2 of outputs (released): a whole number is given, and text is needed",
+            "entry 2 of columns in entry 2 of outputs (released): an integer is given, and a string is needed",
         ),
         (StepForm, STEP | {"outputs": [{}]}, "entry 1 of outputs: the field asset is missing"),
-        (StepForm, STEP | {"outputs": 3}, "outputs: a whole number is given, and a list is needed"),
+        (StepForm, STEP | {"outputs": 3}, "outputs: an integer is given, and a list is needed"),
         (StepForm, [], "a list is given, and an object with fields is needed"),
         (Form, {"mode": "alive"}, "mode: alive is not one of the values that it can have"),
         (Form, {"days": 0}, "days: it is less than 1"),
@@ -51,7 +51,7 @@ class Form(msgspec.Struct, forbid_unknown_fields=True):
         (Form, {"names": ["a", ""]}, "entry 2 of names: it is empty"),
         (Form, {"names": ["A"]}, "entry 1 of names: it has characters that are not allowed there"),
         (Form, {"names": ["a", "b", "c"]}, "names: it has more than 2 entries"),
-        (Form, {"sizes": {"a": "b"}}, "an entry of sizes: text is given, and a number is needed"),
+        (Form, {"sizes": {"a": "b"}}, "an entry of sizes: a string is given, and a number is needed"),
         (Form, {"day": 1}, "there is no field day"),
     ],
 )
@@ -74,9 +74,7 @@ async def test_a_request_is_refused_in_these_words() -> None:
         return json.dumps(STEP | {"outputs": [{"asset": "released", "columns": 3}]}).encode()
 
     request = SimpleNamespace(headers={"content-type": "application/json"}, body=body)
-    with pytest.raises(
-        Refused, match=r"^columns in entry 1 of outputs \(released\): a whole number is given"
-    ):
+    with pytest.raises(Refused, match=r"^columns in entry 1 of outputs \(released\): an integer is given"):
         await operations._body(request, StepForm)
 
 

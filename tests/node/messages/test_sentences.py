@@ -73,7 +73,8 @@ def test_a_rule_that_cannot_be_carried_out_says_so_in_no_other_words() -> None:
 
 def test_a_sentence_is_filled_or_left_out() -> None:
     assert (
-        cause_sentence("not_a_member", {"member": "a.example"}) == "a.example is not a member in this epoch"
+        cause_sentence("not_a_member", {"member": "a.example"})
+        == "a.example is not a member in this configuration version"
     )
     assert cause_sentence("not_a_member", {}) == ""
     assert cause_sentence("of_some_policy", {"x": 1}) == ""

@@ -334,8 +334,8 @@ async def test_a_permit_is_not_started_on_an_approval_that_was_withdrawn(place: 
             text = await trio.to_thread.run_sync(
                 lambda: comity("why", asked.intent, "--home", north.home.path).output
             )
-            assert "permitted, but nothing begins under it" in text
-            assert "may be begun until" not in text
+            assert "permitted, but no work can start under it" in text
+            assert "may start until" not in text
             assert "it holds until" not in text
             # Whoever took it back by mistake gives it again, and the step goes on when it is asked for again.
             await screen.do(lambda page: look_at(page, asked.intent))

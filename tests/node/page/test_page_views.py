@@ -285,11 +285,11 @@ async def test_what_was_found_wrong_is_told_with_what_to_do(place: Path, at: Bro
 
             def marked(page: Page) -> str:
                 page.evaluate("location.hash = '#/why/plain/b'")
-                page.locator("li", has_text="its input was found wrong later").first.wait_for()
+                page.locator("li", has_text="its input was invalidated later").first.wait_for()
                 assert page.evaluate(CONTRAST) == []
                 return page.locator("main").inner_text()
 
-            assert "what was made stands" in await screen.do(marked)
+            assert "the version stays valid" in await screen.do(marked)
             assert screen.errors == []
 
 

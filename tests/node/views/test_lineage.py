@@ -49,5 +49,5 @@ def test_adopted_data_have_no_known_origin(*, adopted: bool) -> None:
     with out.capture() as said:
         say_lineage(out, lineage)
     text = said.get()
-    assert ("  adopted 20" in text, "  made 20" in text) == (adopted, not adopted)
-    assert ("their origin is not known" in text) == adopted
+    assert ("  adopted 20" in text, "  written 20" in text) == (adopted, not adopted)
+    assert ("its origin is not known" in text) == adopted

@@ -68,7 +68,7 @@ async def test_a_lineage_of_thousands_is_shown_in_few_lines(autojump_clock: trio
         assert f"These are the nearest {cli_lineage.NEAR_MAX} versions. {far} more are further back" in text
         assert f"  {NORTH}/plain/a: {far}, made " in text
         assert f"Left out: {GENERATIONS - ancestry.ANCESTORS_MAX} versions, further back than these." in text
-        assert "not in reach" not in text
+        assert "reachable member" not in text
         assert "not held here" not in text
         # Of a short one every version is shown, and nothing is said of more.
         text = text_of(north.core, made[cli_lineage.NEAR_MAX - 1])

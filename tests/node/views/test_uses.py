@@ -148,20 +148,20 @@ async def test_the_answer_names_what_no_record_tells(
         assert said(uses(north.core, "plain/a", EVER))["unknown"] == []
         monkeypatch.setattr(north.core, "observed", lambda: Observed((f"{NORTH}/plain/**",)))
         (observed,) = said(uses(north.core, "plain/a", EVER))["unknown"]
-        assert observed == "plain/a is under observation. No record says who read it."
+        assert observed == "plain/a is in audit mode. No record says who read it."
         for asset, source in (("plain/x", "plain/raw"), ("plain/y", "plain/a")):
             seen = Seen("execute", TermForm(""), inputs=[f"{NORTH}/{source}"])
             row = Observation(f"{NORTH}/{asset}", seen.reason, msgspec.json.encode(seen), START)
             north.core.store.save_observation(row)
         (observed,) = said(uses(north.core, "plain/a", EVER))["unknown"]
-        assert observed.startswith("Steps under observation read plain/a and made plain/y.")
+        assert observed.startswith("Steps in audit mode read plain/a and wrote plain/y.")
         # No version of this asset was ever made under a decision.
         assert who(north, "plain/raw") == []
         (observed,) = said(uses(north.core, "plain/a", Period(START + 1)))["unknown"]
-        assert observed == "plain/a is under observation. No record says who read it."
+        assert observed == "plain/a is in audit mode. No record says who read it."
         monkeypatch.setattr(north.core, "observed", lambda: Observed((f"{NORTH}/other/**",)))
         (elsewhere,) = said(uses(north.core, "plain/b", EVER))["unknown"]
-        assert "Steps that make only assets under observation leave no record" in elsewhere
+        assert "Steps that write only assets in audit mode leave no record" in elsewhere
         assert len(who(north, "plain/a")) == 1
 
 

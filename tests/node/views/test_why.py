@@ -13,7 +13,8 @@ from rich.console import Console
 
 from api_calls import WAYS_FOR_CARE, equip, found_wrong, make, released, solo, step, submit
 from comity.node.cli.decisions.decision_words import say_term
-from comity.node.cli.decisions.why import _has_failed, came_of
+from comity.node.cli.decisions.why import came_of
+from comity.node.cli.decisions.why_verdicts import failures_of
 from comity.node.cli.terminal.words import when
 from comity.node.client import (
     CheckForm,
@@ -72,12 +73,12 @@ async def test_an_asset_names_the_decision_behind_its_newest_actuation(place: Pa
         assert each["decision"]["outcome"] == "restrict"
         assert [row["kind"] for row in each["work"]] == ["start", "actuation"]
         assert each["work"][1]["record"] == said["actuation"]
-        text = (await asked(house, f"{NORTH}/released")).output
-        assert f"newest promoted actuation known here is {said['actuation'][:16]}, generation 1" in text
+        text = (await asked(house, f"{NORTH}/released", "--full")).output
+        assert f"newest committed version known here is {said['actuation'][:16]}, generation 1" in text
         assert "decided: restrict, " in text
         assert f"by one vote where 1 decide: {NORTH} restrict" in text
-        assert f"promoted: {NORTH}/released, {said['actuation'][:16]}" in text
-        assert f": permitted, and made {when(each['work'][1]['at'])} by run run-1" in text
+        assert f"committed: {NORTH}/released, {said['actuation'][:16]}" in text
+        assert f": permitted, and written {when(each['work'][1]['at'])} by run run-1" in text
         assert "a rule of the policy; its text: comity coalition show --full" in text
 
 
@@ -130,13 +131,12 @@ async def test_a_column_that_is_missing_names_its_rule(place: Path) -> None:
         assert "; withheld: inst, age, meal_cal\n" in text
         for what in ("released.inst", f"{NORTH}/released.inst"):
             text = (await asked(house, what)).output
-            assert (
-                "Column inst is withheld:\n  because Nobody is to be recognised. [quasi-identifiers]\nIntent"
-                in text
+            assert text.startswith(
+                f"The column inst of {NORTH}/released was dropped: Nobody is to be recognised. [quasi-identifiers]\n"
             )
-        assert "Column time is permitted" in (await asked(house, "released.time")).output
-        assert "Column other is not written" in (await asked(house, "released.other")).output
-        assert "Column inst is permitted." in (await asked(house, "patients.inst")).output
+        assert "released was kept" in (await asked(house, "released.time")).output
+        assert "has no column other: neither the definition" in (await asked(house, "released.other")).output
+        assert "the permit has no rule against it." in (await asked(house, "patients.inst")).output
         # Nothing is known of the asset before the dot, so the dot belongs to the name of the asset.
         assert (await told(house, "plain/a.inst"))["column"] == ""
 
@@ -150,7 +150,7 @@ async def test_a_run_has_the_intent_of_each_step(place: Path) -> None:
             said = await told(house, named)
             assert (said["what"], said["name"]) == ("run", run)
             assert {each["intent"]["step"] for each in said["intents"]} == steps
-        assert "Run run-1: 2 intents are known here." in (await asked(house, "run-1")).output
+        assert "Run run-1: 2 intents are known here." in (await asked(house, "run-1", "--full")).output
 
 
 async def test_every_record_of_a_decision_leads_to_its_intent(place: Path) -> None:
@@ -201,7 +201,7 @@ async def test_what_is_missing_stands_beside_its_code_and_what_to_do(place: Path
         assert said["intents"][0]["decision"] is None
         assert said["codes"]["tier"][0]["who"]
         text = (await asked(house, answer.intent)).output
-        assert ": deferred, something named below is missing" in text
+        assert ": deferred, something is missing" in text
         assert "missing: an execution context of tier 1 or above [tier]" in text
         assert "Run the step through `govern(defs)`" in text
         assert "wanted: clinic-north.example/guarded" in text
@@ -232,7 +232,7 @@ async def test_a_refusal_says_each_cause_with_what_mends_it(place: Path) -> None
         answer = await submit(house, step("patients", purpose="survival_study"))
         assert answer.outcome == "refuse"
         text = (await asked(house, "patients")).output
-        assert "This node has no record of how" in text
+        assert text.startswith(f"{NORTH}/patients was refused: the credential of ")
         assert "decided: refuse" in text
         assert "its assets do not include clinic-north.example/patients [credential_bound]" in text
         assert "Who can fix it: the issuer of the credential" in text
@@ -254,16 +254,16 @@ async def test_a_permit_that_nothing_was_made_under(place: Path) -> None:
         answer = await submit(house, step("patients", purpose="survival_study"))
         assert answer.outcome == "execute"
         text = (await asked(house, "patients")).output
-        assert "nothing was begun under this permit that is known here; it holds until" in text
+        assert "no start under this permit is known here; it holds until" in text
         (each,) = (await told(house, "patients"))["intents"]
         expires = each["decision"]["expires"]
-        assert f": permitted, may be begun until {when(expires)}" in text
-        assert came_of(each, expires) == f"but over since {when(expires)}"
+        assert f": permitted, may start until {when(expires)}" in text
+        assert came_of(each, expires) == f"but expired since {when(expires)}"
         await house.ask(lambda client: client.start(StartForm(answer.intent, "patients")))
-        text = (await asked(house, "patients")).output
+        text = (await asked(house, "patients", "--full")).output
         assert "started: clinic-north.example/patients, attempt 1" in text
-        assert "nothing was begun" not in text
-        assert ": permitted, and begun " in text
+        assert "no start under" not in text
+        assert ": permitted, and started " in text
         assert "no result is recorded yet; if the run has ended, correct the error in its log" in text
         await make(house, answer, b"a")
         assert "no result" not in (await asked(house, "patients")).output
@@ -275,12 +275,16 @@ async def test_a_step_that_failed_is_told_only_what_mends_it(place: Path) -> Non
         answer = await submit(house, step("released", "patients", purpose="survival_study"))
         begin = StartForm(answer.intent, "released")
         started = await house.ask(partial(NodeClient.start, form=begin))
-        assert "Do nothing: the bridge leaves" in (await asked(house, "released")).output
+        assert "Do nothing: Comity leaves" in (await asked(house, "released", "--full")).output
         words = "the permit asks for min_group_rows of 'inst', and the table has no such column"
         form = RefusalForm("run-1", "released", ["released"], words, ["obligation_column_missing"])
         await house.ask(partial(NodeClient.refused, form=form))
         for what in ("released", "run-1", answer.intent):
-            text = (await asked(house, what)).output
+            text = (await asked(house, what, "--full")).output
+            assert (
+                f"The step for {NORTH}/released failed after it was permitted: {words}."
+                in text.splitlines()[0]
+            )
             assert (
                 f"  {words}\n    Who can fix it: the author of the asset; or the author of the policy."
                 in text
@@ -289,12 +293,12 @@ async def test_a_step_that_failed_is_told_only_what_mends_it(place: Path) -> Non
             assert "Do nothing" not in text
             assert "run the step again" not in text
         (each,) = (await told(house, answer.intent))["intents"]
-        assert not _has_failed(each, [])
+        assert not failures_of(each, [])
         why = [TermForm("check_failed")]
         gone = DiscardForm(answer.intent, started.start, "released", DIGEST, 1, "text/csv", why)
         await house.ask(partial(NodeClient.discard, form=gone))
         (each,) = (await told(house, answer.intent))["intents"]
-        assert _has_failed(each, [])
+        assert failures_of(each, [])
 
 
 async def test_a_step_that_made_one_of_two_tables_is_not_said_to_be_done(place: Path) -> None:
@@ -304,9 +308,9 @@ async def test_a_step_that_made_one_of_two_tables_is_not_said_to_be_done(place: 
         first, second = (replace(answer, outputs=[output]) for output in answer.outputs)
         await house.ask(lambda client: client.start(StartForm(answer.intent, second.outputs[0].asset)))
         await make(house, first, b"a")
-        assert ": permitted, and made in part " in (await asked(house, answer.intent)).output
+        assert ": permitted, and written in part " in (await asked(house, answer.intent)).output
         await make(house, second, b"b")
-        assert ": permitted, and made 2" in (await asked(house, answer.intent)).output
+        assert ": permitted, and written 2" in (await asked(house, answer.intent)).output
 
 
 @pytest.mark.slow
@@ -320,6 +324,7 @@ async def test_without_a_quorum_it_says_who_is_silent(place: Path) -> None:
                 await house.ask(lambda client: client.step(answer.intent, 1.0))
         assert said["intents"][0]["intent"]["standing"] == "held"
         text = (await asked(house, answer.intent)).output
+        assert text.startswith(f"{NORTH}/patients is not decided yet, because too few members have voted")
         assert f"{SOUTH}: silent" in text
         assert "[no_quorum]" in text
         assert "comity node status" in text
@@ -340,8 +345,8 @@ async def test_a_partner_says_what_it_knows_of_anothers_intent(place: Path) -> N
 async def test_votes_that_are_not_held_are_counted(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ask = NodeClient.why
 
-    def lacking(client: NodeClient, name: str) -> Any:
-        found = ask(client, name)
+    def lacking(client: NodeClient, name: str, column: str) -> Any:
+        found = ask(client, name, column)
         found["intents"][0]["decision"]["votes_missing"] = [DIGEST, DIGEST]
         return found
 
@@ -381,7 +386,7 @@ async def make_partition(house: RunningHouse, intent: str, key: str) -> None:
 async def test_an_asset_that_nobody_asked_for_says_how_to_try(place: Path) -> None:
     async with solo(place) as house:
         text = (await asked(house, "released")).output
-        assert "No request to make it is known here" in text
+        assert "is governed, but this node knows no request for it" in text
         assert "comity intent explain --asset released\n" in text
         of_day = (await asked(house, "released@2026-01-31")).output
         assert "comity intent explain --asset released@2026-01-31\n" in of_day
@@ -416,10 +421,10 @@ async def test_a_version_that_was_found_wrong_says_so_and_what_to_do(place: Path
             2,
             "rolled_back",
         )
-        text = (await asked(house, "plain/a")).output
+        text = (await asked(house, "plain/a", "--full")).output
         assert "generation 1." in text
         assert (
-            f"Generation 2, made last, was found wrong: {NORTH} rolled it back; generation 1 is used instead"
+            f"Generation 2, written last, was invalidated: {NORTH} rolled it back; generation 1 is used instead"
             in text
         )
         assert (
@@ -430,8 +435,8 @@ async def test_a_version_that_was_found_wrong_says_so_and_what_to_do(place: Path
         assert f"rolled back: {NORTH}/plain/a, {said['wrong']['actuation'][:16]}" in text
         text = (await asked(house, said["wrong"]["actuation"])).output
         assert "Correct the error and run the step again" in text
-        text = (await asked(house, first.intent)).output
-        assert "in the way staged: it is the least harmful way that would be permitted" in text
+        text = (await asked(house, first.intent, "--full")).output
+        assert "in the execution mode staged: it is the least harmful way that would be permitted" in text
         assert "dry_run: would be refused: the credential of" in text
 
 
@@ -441,7 +446,7 @@ async def test_a_marked_version_is_told_as_lineage_tells_it(place: Path) -> None
         await make(house, await submit(house, step("plain/a")), b"a")
         answer = await submit(house, step("plain/b", "plain/a", run="run-2"))
         await make(house, answer, b"b")
-        assert "marked" not in (await asked(house, "plain/b")).output
+        assert "tainted" not in (await asked(house, "plain/b")).output
         failed = VerificationForm("plain/a", "failed", checks=[TermForm("row_count_wrong")])
         await house.ask(lambda client: client.verify_version(failed), "operator")
         credential = (await told(house, "plain/b"))["intents"][0]["intent"]["body"]["credential"]
@@ -452,7 +457,7 @@ async def test_a_marked_version_is_told_as_lineage_tells_it(place: Path) -> None
                 pass
         show = partial(comity, "lineage", "show", "plain/b", "--home", house.home.path)
         shown = (await trio.to_thread.run_sync(show)).output.split(f"{NORTH}/plain/a ")[0]
-        marks = {line.strip() for line in shown.splitlines() if "marked: " in line}
+        marks = {line.strip() for line in shown.splitlines() if "tainted: " in line}
         assert len(marks) == 2
         for what in ("plain/b", "run-2", answer.intent):
             lines = [line.strip() for line in (await asked(house, what)).output.splitlines()]
@@ -495,4 +500,4 @@ async def test_an_asset_that_no_policy_names_has_the_class_of_its_input(place: P
         await submit(house, step("copied", "released"))
         text = (await asked(house, "copied")).output
         assert f"No policy names it. It is classed released because its input {NORTH}/released is." in text
-        assert "without a decision" not in text
+        assert "is not governed" not in text

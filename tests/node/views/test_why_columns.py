@@ -31,7 +31,7 @@ POLICY = policy_body(RULES, assets=ASSETS, purposes=(Purpose("care"),))
 
 
 async def why(house: RunningHouse, what: str) -> str:
-    said = await trio.to_thread.run_sync(lambda: comity("why", what, "--home", house.home.path))
+    said = await trio.to_thread.run_sync(lambda: comity("why", what, "--full", "--home", house.home.path))
     return " ".join(said.output.split())
 
 
@@ -43,12 +43,15 @@ async def test_an_undeclared_column_is_withheld_or_permitted(place: Path) -> Non
     async with solo(place, policy=POLICY) as house:
         await make(house, await submit(house, step("patients", purpose="care")), b"patients")
         await make(house, await submit(house, step("export", "patients", purpose="care")), b"export")
-        assert (
-            "The permit withholds column Name. It has the class personal: because a rule forbids such columns in"
-            " this asset (class personal, from clinic-north.example/patients) [personal-stays]"
-        ) in await why(house, "export.Name")
-        assert "Column days is permitted. Comity has not seen the columns" in await why(house, "export.days")
-        assert "Column days is permitted. The newest version has it." in await why(house, "patients.Days")
+        assert (await why(house, "export.Name")).startswith(
+            "The permit for clinic-north.example/export drops the column Name: a rule forbids such columns in this"
+            " asset [personal-stays] Comity has not seen the columns of this version. It has the class personal,"
+            " from the column name of clinic-north.example/patients."
+        )
+        assert "no rule against it. Comity has not seen the columns" in await why(house, "export.days")
+        assert "The column Days of clinic-north.example/patients was kept." in await why(
+            house, "patients.Days"
+        )
 
 
 async def test_a_request_is_found_behind_many_newer_ones(place: Path) -> None:

@@ -32,7 +32,7 @@ async def test_the_command_shows_the_working(place: Path) -> None:
             "Nobody measured the process that does the work: trust tier 0.",
             "Nobody has approved it.",
             "Nothing counts against it.",
-            f"{NORTH}/released may be made in part, with the columns time, status, ",
+            f"{NORTH}/released may be written in part, with the columns time, status, ",
             "Its weight is 0.6, and 0 is needed: 0.6 because the requester holds data-steward.",
             "because the rule quasi-identifiers says ",
             f"It is made from {NORTH}/patients, generation 1",

@@ -1,20 +1,15 @@
-"""docs/causes.md and the tables of docs/spec/causes.md, as node/messages/causes.json says them.
-
-`scripts/causes` compares them with the files, or writes the files.
-"""
+"""The codes with their texts, and the tables of docs/spec/causes.md, from node/messages/causes.json."""
 
 from __future__ import annotations
 
-import sys
 import textwrap
-from collections.abc import Iterator
-from pathlib import Path
+from collections.abc import Iterator, Sequence
 
 from comity.node.messages.catalogue import FAMILIES, CausePage, Family, pages
 from comity.node.messages.sentences import example_of
+from manual import DOCS
 
-DOCS = Path(__file__).parents[2] / "docs"
-PAGE, SPEC = DOCS / "causes.md", DOCS / "spec" / "causes.md"
+SPEC = DOCS / "spec" / "causes.md"
 TITLES: dict[Family, str] = {
     "cause": "Causes",
     "need": "Needs",
@@ -48,48 +43,42 @@ MET: dict[str, tuple[str, ...]] = {
     ),
     "The node does not answer": ("node_not_running", "token_wrong"),
 }
-"""The codes that people meet most, by what they notice. docs/causes.md explains these first, and with examples."""
+"""The codes that people meet most, by what they notice. The page explains these first, and with examples."""
 SHOWN = {
     "clock": "gave no vote: clinic-south.example (clock)",
     "context_drifted": 'comity/causes: [{"code": "context_drifted"}]',
     "node_not_running": '{"error": {"code": "node_not_running", "message": "no Comity node listens on ..."}}',
 }
-"""Where users see a code that has no sentence of its own."""
+"""The output in which users see a code that has no sentence of its own."""
 EFFECTS = {
     "refuses": " The outcome is *refuse*.",
     "defers": " The outcome is *defer*: the intent can still be permitted.",
     "explains": " This changes no outcome.",
 }
 NOBODY = ("nobody has to", "nobody, for this intent or record", "depends on the fault")
-"""Those of `who` that name nobody: docs/causes.md leaves them out of its short entries."""
+"""Those of `who` that name nobody: the page leaves them out of its short entries."""
 IN_TEXT = {"approval", "input", "min_group_rows", "tier"}
 """Needs and obligations that rules of policies name, or only a node: docs/spec/causes.md explains them outside of its
 tables, or under the local node."""
 HEAD = """\
-<!-- Written by scripts/causes from node/messages/causes.json: change the texts there. -->
-
-# What each code means
+# Error and cause codes
 
 Comity gives a code when it refuses, defers or cannot do something. `comity why` shows the codes of a run, an asset or
-an intent. `comity cause CODE` explains a code without a network, with examples, commands and related codes.
+an intent, and `comity cause CODE` explains one without a network.
 
-The codes that people meet most come first. [All other codes](#all-other-codes) follow by letter. Codes that are not on
-this page belong to rules of a policy: see `comity coalition show --full`. Programs find the parameters of each code in
-[spec/causes.md](spec/causes.md).
+The most common codes come first, and [all other codes](#all-other-codes) follow in alphabetical order. A code that is
+not on this page belongs to a rule of your policy. [The specification](../spec/causes.md) lists the parameters.
 """
 OTHERS = """\
 ## All other codes
 
-Each entry says what happened, then who can fix it, and how. If an entry names nobody, nothing has to be fixed, or only
-a new run or record helps. A cause of a decision refuses the intent, unless its entry says otherwise.
-`comity cause CODE` adds an example and the commands.
-
-If a code has several meanings, the first words tell them apart:
+Each entry says what happened, who can fix it, and how. A cause of a decision refuses the intent, unless its entry says
+otherwise. If a code has several meanings, the first words tell them apart:
 """
 
 
-def page_text() -> str:
-    """docs/causes.md: the codes that people meet, then all others in short. Every code has a heading of its own."""
+def page() -> str:
+    """Return the page: the most common codes, then all others in short. Every code has a heading of its own."""
     parts = [HEAD]
     for title, codes in MET.items():
         parts += [f"## {title}\n", *(part for code in codes for part in _explained(code))]
@@ -100,6 +89,11 @@ def page_text() -> str:
         if code not in met:
             parts += [f"### `{code}`\n", *(_short(page, several=len(listed) > 1) for page in listed)]
     return "\n".join(parts)
+
+
+def specification() -> str:
+    """Return docs/spec/causes.md as the code has it now."""
+    return spec_text(SPEC.read_text(encoding="utf-8"))
 
 
 def spec_text(text: str) -> str:
@@ -116,7 +110,7 @@ def spec_text(text: str) -> str:
 
 
 def of_family(family: Family) -> list[CausePage]:
-    """What is said of each code of a family, by code."""
+    """The texts of each code of a family, by code."""
     return [page for listed in pages().values() for page in listed if page.family == family]
 
 
@@ -126,13 +120,17 @@ def _explained(code: str) -> Iterator[str]:
     yield f"### `{code}`\n"
     yield _filled(page.meaning + EFFECTS.get(page.effect, ""))
     if shown := example_of(page) or tuple(SHOWN[each] for each in SHOWN if each == code):
-        yield "".join(f"    {line}\n" for line in shown)
-    yield _filled(f"**Who can fix it:** {page.who}. {page.how}")
+        yield _block("text", shown)
+    yield _filled(f"**Fixed by:** {page.who}. {page.how}")
     if page.commands:
-        yield "".join(f"    {command}\n" for command in page.commands)
+        yield _block("sh", page.commands)
     if page.related:
         yield _filled("Related: " + ", ".join(f"[`{each}`](#{each})" for each in page.related) + ".")
     yield from (_short(other, several=True) for other in others)
+
+
+def _block(language: str, lines: Sequence[str]) -> str:
+    return "\n".join((f"```{language}", *lines, "```\n"))
 
 
 def _short(page: CausePage, *, several: bool) -> str:
@@ -161,16 +159,3 @@ def _table(family: Family) -> Iterator[str]:
 def _filled(text: str) -> str:
     """A paragraph with lines as long as those of other pages."""
     return textwrap.fill(text, 116, break_long_words=False, break_on_hyphens=False) + "\n"
-
-
-def main() -> None:
-    """Compare, or with `--write` write. Ends with 1 if something differs."""
-    for path, text in ((PAGE, page_text()), (SPEC, spec_text(SPEC.read_text(encoding="utf-8")))):
-        if "--write" in sys.argv[1:]:
-            path.write_text(text, encoding="utf-8")
-        elif not path.exists() or path.read_text(encoding="utf-8") != text:
-            sys.exit(f"{path} differs from node/messages/causes.json: run scripts/causes --write")
-
-
-if __name__ == "__main__":
-    main()

@@ -1,0 +1,362 @@
+"""Reads a node's answer to `comity why`: the state of each asset, and what its permit does to columns and rows."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from enum import IntEnum, auto
+from typing import TYPE_CHECKING, Final
+
+from comity.node.cli.decisions.intent_words import MODES, because, declared_for
+from comity.node.cli.terminal.words import slot_of, term
+from comity.protocol.spelling import column_as_written
+from comity.protocol.value_obligations import COARSER, CONDITIONS, FIXED, PSEUDONYM, columns_of
+
+if TYPE_CHECKING:
+    from comity.node.client.answers import IntentDetails, PermittedPart, Term, VoteCause
+    from comity.node.client.forms import ModeForm
+    from comity.node.client.reason_answers import BridgeRefusal, ReasonIntent, Reasons, WrittenVersion
+
+DROPPED: Final = "dropped"
+_REPLACED: Final = {FIXED: "masked", PSEUDONYM: "pseudonymized", COARSER: "generalized"}
+_ROW_FILTERS: Final = frozenset({*CONDITIONS, "min_count", "min_group_rows"})
+_FOLLOWED: Final = re.compile(r" \(class [^()]*\)\Z")
+"""The end of a cause's sentence that names classes and their origin. The lines below the first have it."""
+
+
+class State(IntEnum):
+    """The state of an asset, from the worst on."""
+
+    REFUSED = auto()
+    FAILED = auto()
+    STOPPED = auto()
+    INVALIDATED = auto()
+    DEFERRED = auto()
+    HELD = auto()
+    UNASKED = auto()
+    ASKING = auto()
+    SEEN = auto()
+    BARRED = auto()
+    EXPIRED = auto()
+    WITHDRAWN = auto()
+    LAPSED = auto()
+    PERMITTED = auto()
+    BEGUN = auto()
+    TAINTED = auto()
+    WRITTEN = auto()
+    RECORDED = auto()
+    AUDITED = auto()
+    UNKNOWN = auto()
+    UNGOVERNED = auto()
+
+
+_UNDECIDED: Final = {
+    each.name.lower(): each
+    for each in (State.DEFERRED, State.HELD, State.ASKING, State.SEEN, State.EXPIRED, State.WITHDRAWN)
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Effect:
+    """One thing that a permit does to a table. Without a column, `fate` is the end of a sentence about the table."""
+
+    fate: str
+    column: str
+    reasons: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The state of one asset in one coalition.
+
+    Attributes:
+        label: the asset for people, with its partition.
+        at, run, step: when and by whom it was requested.
+        declared: the columns that the request declares.
+        columns: the columns that the record of the write names.
+        notes: further sentences.
+    """
+
+    asset: str
+    label: str
+    state: State
+    at: int = 0
+    run: str = ""
+    step: str = ""
+    reasons: tuple[str, ...] = ()
+    effects: tuple[Effect, ...] = ()
+    declared: tuple[str, ...] = ()
+    columns: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+
+
+def joined(verdicts: Iterable[Verdict]) -> Verdict:
+    """Join the verdicts of coalitions on the newest request. The worst state counts, and every restriction."""
+    every = list(verdicts)
+    newest = max(every, key=lambda each: (each.at, -each.state))
+    same = [each for each in every if each.run == newest.run]
+    worst = min(same, key=lambda each: each.state)
+    return replace(
+        worst,
+        reasons=tuple(said for each in same if each.state is worst.state for said in each.reasons),
+        effects=tuple(effect for each in same for effect in each.effects),
+        notes=tuple(dict.fromkeys(note for each in same for note in each.notes)),
+    )
+
+
+def verdicts_of(found: Reasons) -> Iterator[Verdict]:
+    """Yield the state of each asset of a run or an intent. If a step has asked again, its newest request counts."""
+    newest: dict[tuple[str, str], Verdict] = {}
+    for each in sorted(found["intents"], key=lambda each: _recency(each["intent"])):
+        for asset in dict.fromkeys(row["asset"] for row in each["intent"]["assets"]):
+            newest[asset, each["intent"]["step"]] = _verdict(found, of_asset(each, asset), asset)
+    yield from newest.values()
+    for step in found["unasked"]:
+        reasons = tuple(map(_reason, step["causes"]))
+        for asset in (row["asset"] for row in step["assets"]):
+            yield Verdict(asset, asset, State.UNASKED, step["at"], step["run"], step["step"], reasons)
+
+
+def verdict_on_asset(found: Reasons, *, of_version: bool = False) -> Verdict:
+    """Return the state of the newest request for an asset, or with `of_version` that of its current version."""
+    asset, wrong = found["name"], found["wrong"]
+    label = slot_of(asset, found["partition"] or "")
+    if found["observed"]:
+        return Verdict(asset, label, State.AUDITED, found["now"])
+    told = intents_meant(found)
+    behind = [each for each in told if any(v["actuation"] == found["actuation"] for v in each["written"])]
+    if of_version and behind:
+        return _verdict(found, behind[0], asset)
+    if told:
+        verdict = _verdict(found, told[0], asset)
+    elif found["actuation"]:
+        # Its intent was pruned, or is not held here.
+        verdict = Verdict(asset, label, State.INVALIDATED if wrong else State.RECORDED)
+    else:
+        verdict = Verdict(asset, label, State.UNKNOWN if found["governed"] else State.UNGOVERNED)
+    failures = [each for each in found["refused"] if not is_of_copy(each)]
+    if failures and (failures[0]["run"] != verdict.run or verdict.state > State.WITHDRAWN):
+        said = failures[0]
+        verdict = Verdict(asset, label, State.STOPPED, said["at"], said["run"], reasons=(_message(said),))
+    notes = list(verdict.notes)
+    if found["actuation"] and verdict.state < State.TAINTED and verdict.state is not State.INVALIDATED:
+        is_sound = wrong is None or wrong["actuation"] != found["actuation"]
+        notes += ["An earlier version is the newest on record."] * is_sound
+    if any(mark["kind"] == "epoch" for mark in found["marks"]):
+        notes.append("A stricter policy is in force now, so materialize it again.")
+    if len(failures) < len(found["refused"]):
+        notes.append("A copy for partners was withheld.")
+    return replace(verdict, notes=tuple(notes))
+
+
+def intents_meant(found: Reasons) -> list[ReasonIntent]:
+    """Return the intents that explain an asset: the newest request that came after its versions, then theirs."""
+    asset, wrong = found["name"], found["wrong"]
+    every = [of_asset(each, asset) for each in found["intents"]]
+    behind = [
+        each
+        for version in (wrong["actuation"] if wrong else "", found["actuation"])
+        for each in every
+        if any(row["actuation"] == version for row in each["written"])
+    ]
+    last = max(found["generation"], wrong["generation"] if wrong else 0)
+    since = max((each["intent"]["at"] for each in behind), default=0)
+
+    def is_later(asked: IntentDetails) -> bool:
+        if asked["realm"] != found["realm"] and last:
+            return False
+        # Times have whole seconds. Within one, the generation tells the order.
+        wanted = (n for row in asked["assets"] if row["asset"] == asset for n in row["generations"])
+        return asked["at"] >= since and max(wanted, default=last + 1) > last
+
+    later = [each for each in every if each not in behind and is_later(each["intent"])]
+    # A partner's request for an asset that it may not write says nothing about the asset.
+    of_writer = [each for each in later if asset.startswith(f"{each['intent']['member']}/")]
+    later = sorted(of_writer or ([] if behind else later), key=lambda each: _recency(each["intent"]))
+    return [*later[-1:], *{each["intent"]["intent"]: each for each in behind}.values()]
+
+
+def _recency(asked: IntentDetails) -> tuple[int, bool, bool, bool]:
+    return asked["at"], not asked["replaced_by"], asked["standing"] == "permitted", asked["open"]
+
+
+def of_asset(each: ReasonIntent, asset: str) -> ReasonIntent:
+    """Return an intent as if it had asked for one asset only: its part of the decision, and the work for it."""
+    asked, decided = each["intent"], each["decision"]
+    places = [i for i, group in enumerate(asked["body"]["classes"]) if group["asset"] == asset]
+    if decided is None or not places:
+        return each
+    outputs = [output for output in decided["outputs"] if output["asset"] == asset]
+    modes: list[ModeForm] = [output["mode"] for output in outputs]
+    part = decided.copy()
+    part["outcome"] = min(modes, key=MODES.index) if modes else "refuse"
+    part["outputs"] = outputs
+    part["kind"] = decided["kind"] if outputs else "refusal"
+    part["votes"] = [{**vote, "classes": [vote["classes"][i] for i in places]} for vote in decided["votes"]]
+    return {
+        **each,
+        "intent": asked if outputs else {**asked, "standing": "refused"},
+        "decision": part,
+        "work": [row for row in each["work"] if row["asset"] == asset],
+    }
+
+
+def is_of_copy(said: BridgeRefusal) -> bool:
+    return any(code.startswith("copy_") for code in said["codes"])
+
+
+def failures_of(each: ReasonIntent, refused: Iterable[BridgeRefusal]) -> list[str]:
+    """Return why the newest work for an intent failed, if that is known."""
+    if each["work"] and each["work"][-1]["discarded"]:
+        return [f"its result was discarded, because of {term(one)}" for one in each["work"][-1]["discarded"]]
+    runs = {each["intent"]["run"], *(row["run"] for row in each["work"])}
+    last = max((row["at"] for row in each["work"]), default=each["intent"]["at"])
+    # The step of a graph has the graph's name before its own.
+    step = f"{each['intent']['step']}."
+    return [
+        _message(said)
+        for said in refused
+        if said["run"] in runs
+        and said["at"] >= last
+        and f"{said['step']}.".startswith(step)
+        and not is_of_copy(said)
+    ]
+
+
+def _message(said: BridgeRefusal) -> str:
+    return said["message"].partition("\n")[0]
+
+
+def _verdict(found: Reasons, each: ReasonIntent, asset: str) -> Verdict:
+    """Return the state of one asset of an intent that is narrowed to this asset."""
+    asked, decided = each["intent"], each["decision"]
+    version = next((row for row in each["written"] if row["asset"] == asset), None)
+    verdict = Verdict(
+        asset, _label(found, asked, asset, version), State.REFUSED, asked["at"], asked["run"], asked["step"]
+    )
+    if version is None and asked["standing"] in _UNDECIDED:
+        causes = [_reason(one) for one in asked["causes"] if one["mode"] != "restrict"]
+        reasons = [*(f"it needs {_reason(need)}" for need in asked["needs"]), *causes]
+        return replace(verdict, state=_UNDECIDED[asked["standing"]], reasons=tuple(reasons))
+    if decided is None or not decided["outputs"]:
+        groups = [group for vote in decided["votes"] for group in vote["classes"]] if decided else []
+        said = [one for group in groups for one in group["causes"] if because(group, one) == "because"]
+        # A decision on several assets can leave one of them out, because that one still waits.
+        is_waiting = bool(groups) and all(group["mode"] != "refuse" for group in groups)
+        reasons = [_reason(one) for one in sorted(said or asked["causes"], key=lambda one: not one["rule"])]
+        return replace(verdict, state=State.DEFERRED if is_waiting else State.REFUSED, reasons=tuple(reasons))
+    partition = version["partition"] if version else found["partition"]
+    output = next((one for one in decided["outputs"] if one["partition"] == partition), decided["outputs"][0])
+    effects = tuple(_effects(each, output, version, found["column"]))
+    if not effects and decided["outcome"] == "restrict":
+        effects = (Effect("with restrictions", "", _reasons(_causes(each))),)
+    verdict = replace(
+        verdict,
+        effects=effects,
+        declared=tuple(declared_for(asked, output)),
+        columns=tuple(version["columns"] if version else ()),
+    )
+    if version is not None:
+        return _written(verdict, version)
+    if failures := failures_of(each, found["refused"]):
+        return replace(verdict, state=State.FAILED, reasons=tuple(failures[:1]))
+    if asked["stopped"] or each["work"]:
+        return replace(verdict, state=State.BARRED if asked["stopped"] else State.BEGUN)
+    return replace(verdict, state=State.LAPSED if found["now"] >= decided["expires"] else State.PERMITTED)
+
+
+def _written(verdict: Verdict, version: WrittenVersion) -> Verdict:
+    wrong = version["wrong"]
+    if wrong is None:
+        return replace(verdict, state=State.WRITTEN)
+    if wrong["state"] == "marked":
+        return replace(
+            verdict, state=State.TAINTED, notes=("It is tainted, because an input was invalidated.",)
+        )
+    notes = (f"Generation {wrong['stands']['generation']} is used instead.",) if wrong["stands"] else ()
+    return replace(
+        verdict, state=State.INVALIDATED, reasons=tuple(map(_reason, wrong["causes"])), notes=notes
+    )
+
+
+def _label(found: Reasons, asked: IntentDetails, asset: str, version: WrittenVersion | None) -> str:
+    """Name an asset with its partition, and with the environment unless that is the usual one."""
+    rows = [row for row in asked["assets"] if row["asset"] == asset]
+    count = sum(row["items"] for row in rows)
+    only = rows[0]["partitions"][0] if count == 1 and rows[0]["partitions"] else ""
+    label = slot_of(asset, version["partition"] if version else found["partition"] or only)
+    beside = [] if asked["realm"] == found["realm"] else [f"in the environment {asked['realm']}"]
+    if count > 1 and found["what"] != "asset":
+        done = f"the last of {version['partitions']} written, of " if version else ""
+        beside.append(f"{done}{count} requested partitions")
+    return f"{label} ({', '.join(beside)})" if beside else label
+
+
+def _causes(each: ReasonIntent) -> list[VoteCause]:
+    votes = each["decision"]["votes"] if each["decision"] else []
+    return [cause for vote in votes for group in vote["classes"] for cause in group["causes"]]
+
+
+def _effects(
+    each: ReasonIntent, output: PermittedPart, version: WrittenVersion | None, column: str
+) -> Iterator[Effect]:
+    """Yield what a permit does to an output. `column` is the column that was asked about."""
+    causes = _causes(each)
+    declared, kept = declared_for(each["intent"], output), frozenset(output["columns"])
+    dropped = version["columns_withheld"] if version else [name for name in declared if name not in kept]
+    if each["classes_withheld"]:
+        yield Effect(DROPPED, column, _reasons(causes_of_classes(causes, each["classes_withheld"])))
+    # If an output declares no columns, the causes name the classes whose columns are dropped.
+    followed = causes if not declared and not output["all_columns"] else []
+    classes = sorted({name for one in followed for name in listed_in(one, "column_classes") if name})
+    for name in dropped:
+        if declared:
+            yield Effect(DROPPED, name, _reasons(one for one in causes if name in listed_in(one, "columns")))
+        elif not each["classes_withheld"]:
+            yield Effect(DROPPED, name, _reasons(causes_of_classes(causes, classes)))
+    for name in classes if not dropped else ():
+        yield Effect(f"without columns of the class {name}", "", _reasons(causes_of_classes(causes, [name])))
+    has = {name.casefold() for name in version["columns"]} if version else set[str]()
+    for obligation in output["obligations"]:
+        if obligation["code"] in _ROW_FILTERS:
+            yield Effect("with a row filter", "", _reasons(_obliging(each, causes, obligation, "")))
+        for name in columns_of(obligation["parameters"]) if obligation["code"] in _REPLACED else ():
+            if not has or name.casefold() in has:
+                reasons = _reasons(_obliging(each, causes, obligation, name))
+                yield Effect(_REPLACED[obligation["code"]], name, reasons)
+
+
+def _obliging(
+    each: ReasonIntent, causes: Sequence[VoteCause], obligation: Term, column: str
+) -> list[VoteCause]:
+    """Return the causes whose rules ask for an obligation. A rule names the column, or else a class."""
+    asking = [one for one in each["rule_obligations"] if one["code"] == obligation["code"]]
+    naming = [one for one in asking if column in columns_of(one["parameters"])]
+    by_class = [one for one in asking if "class" in one["parameters"]]
+    if len(by_class) > 1 and each["column_classes"]:
+        classes = {one["data_class"] for one in each["column_classes"]}
+        by_class = [one for one in by_class if one["parameters"]["class"] in classes]
+    rules = {one["rule"] for one in ((naming or by_class) if column else asking)}
+    return [one for one in causes if one["rule"] in rules]
+
+
+def causes_of_classes(causes: Iterable[VoteCause], classes: Iterable[str]) -> list[VoteCause]:
+    wanted = set(classes)
+    return [one for one in causes if wanted.intersection(listed_in(one, "column_classes"))]
+
+
+def listed_in(cause: VoteCause, parameter: str) -> list[str]:
+    return [column_as_written(name) for name in str(cause["parameters"].get(parameter, "")).split(",")]
+
+
+def _reasons(causes: Iterable[VoteCause]) -> tuple[str, ...]:
+    return tuple(map(_reason, causes))
+
+
+def _reason(said: Term) -> str:
+    """Return a cause or a need with its rule, and without its parameters."""
+    message = (
+        _FOLLOWED.sub("", said["message"]) if "column_classes" in said["parameters"] else said["message"]
+    )
+    return term({**said, "message": message, "parameters": {} if said["rule"] else said["parameters"]})

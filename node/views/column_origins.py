@@ -1,0 +1,104 @@
+"""The classes of one column of an output, each with the column that it came from. `comity why` shows them."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+from comity.attestation.judgement.case import Governance
+from comity.attestation.judgement.claims import PermittedClass, permitted_classes, read_version
+from comity.attestation.judgement.following import Label, labels_of, listing
+from comity.node.core.core import Core
+from comity.protocol.column_classes import PLAIN, column_key, stems
+from comity.protocol.editions import Edition
+from comity.protocol.execution import Actuation, Intent, ItemClass, Permit
+from comity.protocol.spelling import column_as_written
+
+if TYPE_CHECKING:
+    from comity.node.client.reason_answers import ColumnOrigin
+
+VERSIONS_MAX: Final = 200
+"""The number of upstream versions among which the first column with a class is looked for."""
+
+
+def column_origins(
+    core: Core, governance: Governance, intent: Intent, permit: Permit, output: PermittedClass, column: str
+) -> list[ColumnOrigin]:
+    """The classes of a column under a permit. The column has the spelling of records."""
+    group = output.group
+    labels = _given(governance, group, column)
+    if not group.columns or column in output.columns_kept():
+        names = [column] if group.columns else [column, *stems(column)]
+        labels.update(*labels_of(governance, output.claim.state.column_classes, names).values())
+    elif column in group.columns and not _is_listed(governance, group.asset, column):
+        # The state of an output leaves out the declared columns that were dropped.
+        labels |= _of_inputs(core, governance, permitted_classes(intent, permit.claims), output, column)
+    first = _first_columns(core, governance, group, column) if labels else {}
+    return [
+        {"data_class": name, "asset": asset, "column": column_as_written(first.get((name, asset), ""))}
+        for name, asset in sorted(labels)
+    ]
+
+
+def _is_listed(governance: Governance, asset: str, column: str) -> bool:
+    """Whether every policy that lists columns for the asset has this one. No class follows into it then."""
+    rules = (bundle.rule_for(asset) for bundle in governance.bundles)
+    listed = [{each.name for each in rule.columns} if rule else set[str]() for rule in rules]
+    return all(column in names for names in listed)
+
+
+def _given(governance: Governance, group: ItemClass, column: str) -> set[Label]:
+    """The classes that a policy or the definition gives to a column in this asset."""
+    key = column_key(column)
+    noted = {name for note in group.column_notes if column_key(note.name) == key for name in note.classes}
+    listed = {label for label, keys in listing(governance, group.asset).items() if key in keys}
+    return listed | {(name, group.asset) for name in noted - {PLAIN}}
+
+
+def _sources(group: ItemClass, names: Iterable[str]) -> frozenset[str]:
+    """The names that some columns of an output may have in its inputs."""
+    found = {each for name in names for each in (name, *stems(name))}
+    keys = set(map(column_key, found))
+    return frozenset(found).union(*(n.sources for n in group.column_notes if column_key(n.name) in keys))
+
+
+def _of_inputs(
+    core: Core, governance: Governance, outputs: list[PermittedClass], output: PermittedClass, column: str
+) -> set[Label]:
+    """The classes of the columns that a column is made from."""
+    if governance.edition < Edition.THIRD:
+        return set()
+    states = [
+        *(made.header.governance for made in core.holdings.get_all(output.inputs(), Actuation)),
+        *(crossing.state for crossing in output.group.crossings),
+        *(each.claim.state for each in outputs if each.claim.index in output.group.parents),
+    ]
+    names = _sources(output.group, [column])
+    found = (labels_of(governance, each, names) for each in {s.column_classes for s in states if s})
+    return {label for by_name in found for labels in by_name.values() for label in labels}
+
+
+def _first_columns(core: Core, governance: Governance, group: ItemClass, column: str) -> dict[Label, str]:
+    """The column in which each class was given, as far as this node holds the versions in between."""
+    found = dict.fromkeys(_given(governance, group, column), column)
+    names = _sources(group, [column])
+    todo = deque((version, names) for version in sorted(group.all_inputs()))
+    seen = set(todo)
+    for _ in range(VERSIONS_MAX):
+        if not todo:
+            break
+        version, names = todo.popleft()
+        made = core.holdings.get(version, Actuation)
+        read = read_version(made.body, core.holdings.get) if made is not None else None
+        if made is None or read is None:
+            continue
+        has = {column_key(name): name for name in made.body.content.columns}
+        here = sorted({has.get(key, name) for name in names if (key := column_key(name)) in has or not has})
+        for name in here:
+            found = dict.fromkeys(_given(governance, read.group, name), name) | found
+        above = _sources(read.group, here)
+        new = [(each, above) for each in made.body.inputs if above and (each, above) not in seen]
+        seen.update(new)
+        todo.extend(new)
+    return found

@@ -1,0 +1,106 @@
+"""The output of `--json`, from the types of the answers in node/client and the words below their fields."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any, Final, get_args
+
+from comity.node.api.openapi import answer_schemas, field_words
+from comity.node.client.answers import IntentStanding
+from comity.node.messages.sentences import STANDINGS
+from manual.markdown import prose, table
+
+PRINTED: Final = {
+    "why": "Reasons",
+    "why --subject": "SubjectReport",
+    "intent list": "IntentSummary",
+    "waiting": "WaitingIntent",
+    "intent show": "IntentDetails",
+    "decision show": "DecisionDetails",
+    "node status": "NodeStatus",
+    "lineage show": "Lineage",
+    "uses": "AssetUses",
+    "adopt": "AdoptionReport",
+    "exec": "ExecReport",
+    "observe report": "ObservationReport",
+    "evidence check": "EvidenceCheck",
+}
+"""By command: the type of what it prints, or of each entry of the list."""
+LISTS: Final = {"intent list": "the newest first", "waiting": "the oldest first"}
+"""Commands that print a list, with its order."""
+BESIDE: Final = {
+    "lineage show": ("If the asset has several partitions and you name none", "PartitionList"),
+    "uses": ("With `--made`", "AssetsMade"),
+}
+"""Types that a command prints in another case."""
+FIELDS_OF: Final = {"waiting": "intent list", "intent show": "intent list"}
+"""Commands whose tables leave out the fields of another command."""
+HEAD: Final = """\
+# JSON output
+
+With `--json`, a command prints one JSON value on one line. If it fails, it prints
+`{"error": {"code", "message", "hint"}}`. Later releases add fields and remove none.
+
+Ids and digests are hexadecimal, and records are in base64. Times are seconds since 1970, and 0 means no time. An empty
+field is still present, unless its description says otherwise.
+
+```console
+$ comity waiting --json | jq -r '.[].needs[].message'
+```"""
+
+
+def page() -> str:
+    """Return the page."""
+    schemas = answer_schemas({*PRINTED.values(), *(form for _, form in BESIDE.values())})
+    standings = [(f"`{name}`", STANDINGS[name]) for name in get_args(IntentStanding)]
+    parts = [HEAD, "## States of an intent", table(("`standing`", "meaning"), standings)]
+    for command, form in PRINTED.items():
+        left_out = field_words()[PRINTED[FIELDS_OF[command]]] if command in FIELDS_OF else {}
+        parts += [
+            f"## `comity {command}`",
+            _introduction(command, schemas[form]),
+            _fields(schemas, form, left_out),
+        ]
+    parts.append("## Types")
+    for form in sorted(schemas.keys() - PRINTED.values()):
+        parts += [f"### {form}", prose(schemas[form]["description"]), _fields(schemas, form)]
+    return "\n\n".join(parts)
+
+
+def _introduction(command: str, schema: Any) -> str:
+    said = [prose(schema["description"])]
+    if command in LISTS:
+        said.append(f"The command prints a list of these, {LISTS[command]}.")
+    if command in FIELDS_OF:
+        said.append(f"It has the fields of `comity {FIELDS_OF[command]}`, and those below.")
+    if command in BESIDE:
+        case, form = BESIDE[command]
+        said.append(f"{case}, the answer has the type {_link(form)}.")
+    return "\n".join(said)
+
+
+def _fields(schemas: dict[str, Any], form: str, left_out: Collection[str] = ()) -> str:
+    schema, words = schemas[form], field_words()[form]
+    names = sorted(
+        (name for name in words if name not in left_out), key=lambda name: name not in schema["required"]
+    )
+    rows = [(f"`{name}`", _kind(schema["properties"][name]), words[name]) for name in names]
+    return table(("field", "type", "meaning"), rows)
+
+
+def _link(form: str) -> str:
+    command = next((command for command, printed in PRINTED.items() if printed == form), "")
+    return f"[{form}](#{f'comity {command}'.replace(' ', '-') if command else form.lower()})"
+
+
+def _kind(schema: Any) -> str:
+    """Return a type in words, with a link if the page has a table for it."""
+    if "$ref" in schema:
+        return _link(schema["$ref"].rpartition("/")[2])
+    if "anyOf" in schema:
+        return " or ".join(map(_kind, schema["anyOf"]))
+    if "items" in schema:
+        return f"list of {_kind(schema['items'])}"
+    if "additionalProperties" in schema:
+        return f"map of {_kind(schema['additionalProperties'])}"
+    return str(schema.get("type", "string" if "enum" in schema else "any"))

@@ -1,0 +1,48 @@
+"""The tables and templates of `comity audit`, from node/audit."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from itertools import pairwise
+
+from comity.node.audit.rows import OUTCOMES, Row
+from comity.node.audit.templates import templates
+from manual.markdown import prose, table
+
+HEAD = """\
+# Audit report tables
+
+This page describes `decisions.csv` and `decisions.jsonl` in the folder that `comity audit` writes, and the templates
+for laws. [Audit](../audit.md) tells how to write and verify a report."""
+
+
+def page() -> str:
+    """Return the page."""
+    words = _field_words()
+    laws = [(f"`{name}`", each.title, each.applies) for name, each in templates().items()]
+    parts = (
+        HEAD,
+        "## Rows",
+        *map(prose, (inspect.getdoc(Row) or "").split("\n\n")),
+        "## Columns",
+        table(("column", "meaning"), [(f"`{name}`", words[name]) for name in Row.__struct_fields__]),
+        "## Outcomes",
+        table(("`outcome`", "meaning"), [(f"`{name}`", said) for name, said in OUTCOMES.items()]),
+        "## Templates",
+        table(("`--template`", "source", "limits of the source"), laws),
+    )
+    return "\n\n".join(parts)
+
+
+def _field_words() -> dict[str, str]:
+    """Return the words that stand below each field of a row in the source."""
+    (form,) = ast.parse(inspect.getsource(Row)).body
+    found: dict[str, str] = {}
+    for stated, after in pairwise(ast.iter_child_nodes(form)):
+        match stated, after:
+            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                found[name] = text
+            case _:
+                pass
+    return found

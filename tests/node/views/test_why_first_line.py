@@ -1,0 +1,151 @@
+"""`comity why` answers in its first line, says only what the node has seen, and uses no words of the protocol."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from api_calls import WAYS_FOR_CARE, found_wrong, make, solo, step, submit
+from comity.node.client import ColumnNoteForm, NodeClient, OutputForm, RefusalForm, StartForm
+from comity.protocol.governance import AssetRule, ColumnClass, Purpose
+from command_line import comity
+from houses import RunningHouse
+from world import NORTH, policy_body
+
+RULES = """
+@id("base") permit(principal, action == Action::"materialize", resource is Asset);
+@id("base-columns") permit(principal, action == Action::"include", resource is Column);
+@id("personal-stays") @mode("restrict") @reason("personal_column")
+forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
+when { resource.column_class == "personal" };
+@id("no-ids") @mode("restrict") @reason("identifier") @obliges("pseudonym(columns=patient_id)")
+forbid(principal, action == Action::"materialize", resource in DataClass::"blurred");
+@id("rough") @mode("restrict") @reason("too_exact") @obliges("coarser(columns=days, step=100)")
+forbid(principal, action == Action::"materialize", resource in DataClass::"blurred");
+@id("no-wards") @mode("restrict") @reason("place") @obliges("fixed(columns=ward)")
+forbid(principal, action == Action::"materialize", resource in DataClass::"blurred");
+"""
+CLASSES = {"patient_id": "plain", "email": "personal", "ward": "plain", "days": "plain"}
+ASSETS = (
+    AssetRule("*/patients", "health", columns=tuple(ColumnClass(*each) for each in CLASSES.items())),
+    AssetRule("*/out/**", "outgoing"),
+    AssetRule("*/blurred", "blurred"),
+    AssetRule("*/**", "internal"),
+)
+STAYS = "Personal columns stay in the organization."
+POLICY = policy_body(RULES, assets=ASSETS, purposes=(Purpose("care"),), sentences={"personal-stays": STAYS})
+BECAUSE = f"{STAYS} [personal-stays]"
+
+
+async def why(house: RunningHouse, *words: str) -> list[str]:
+    said = await trio.to_thread.run_sync(lambda: comity("why", *words, "--home", house.home.path))
+    assert re.findall(r"\b(?:promoted|actuation|extent|bound)s?\b", said.output, re.IGNORECASE) == []
+    return said.output.replace(f"{NORTH}/", "").splitlines()
+
+
+async def first(house: RunningHouse, *words: str) -> str:
+    return (await why(house, *words))[0]
+
+
+async def test_a_dropped_column_from_the_permit_to_the_write(place: Path) -> None:
+    async with solo(place, policy=POLICY) as house:
+        assert (
+            await first(house, "out/a")
+            == "out/a is governed, but this node knows no request for it and no write."
+        )
+        await make(house, await submit(house, step("patients", purpose="care")), b"patients")
+        assert await first(house, "patients") == "patients was written, and no rule restricted it."
+        answer = await submit(house, step("out/a", "patients", purpose="care"))
+        permitted = "out/a was permitted without columns of the class personal"
+        assert await first(house, "out/a") == f"{permitted}, but no write is recorded yet: {BECAUSE}"
+        assert await first(house, "out/a.email") == (
+            f"The permit for out/a drops the column email: {BECAUSE} No write is recorded."
+        )
+        await house.ask(lambda client: client.start(StartForm(answer.intent, "out/a")))
+        assert "its step has started, but no write is recorded" in await first(house, "out/a")
+        written = replace(answer.outputs[0], columns=["patient_id", "ward", "days"])
+        await make(house, replace(answer, outputs=[written]), b"a")
+        line = f"out/a was written without the column email: {BECAUSE}"
+        lines = await why(house, "out/a")
+        assert (lines[0], len(lines)) == (line, 8)
+        assert await first(house, answer.intent) == line
+        assert (
+            await first(house, "run-1")
+            == f"Run run-1 has a recorded write for 2 of 2 requested assets. {line}"
+        )
+        assert (await why(house, "out/a", "--column", "email"))[:2] == [
+            f"The column email of out/a was dropped: {BECAUSE}",
+            "  It has the class personal, from the column email of patients.",
+        ]
+        assert await first(house, "out/a.days") == "The column days of out/a was kept."
+        assert (await first(house, "out/a", "--column", "e.mail")).startswith(
+            "out/a has no column e.mail: no rule"
+        )
+
+
+async def test_a_class_is_traced_through_a_renamed_column(place: Path) -> None:
+    renamed = OutputForm(
+        "cleaned", columns=["contact", "days"], column_notes=[ColumnNoteForm("contact", [], ["email"])]
+    )
+    async with solo(place, policy=POLICY) as house:
+        await make(house, await submit(house, step("patients", purpose="care")), b"patients")
+        await make(
+            house, await submit(house, step("cleaned", "patients", purpose="care", outputs=[renamed])), b"c"
+        )
+        outputs = [OutputForm("out/b", columns=["contact", "days"])]
+        await make(
+            house, await submit(house, step("out/b", "cleaned", purpose="care", outputs=outputs)), b"b"
+        )
+        assert (await why(house, "out/b.contact"))[:2] == [
+            f"The column contact of out/b was dropped: {BECAUSE}",
+            "  It has the class personal, from the column email of patients.",
+        ]
+
+
+async def test_each_replaced_column_names_its_own_rule(place: Path) -> None:
+    outputs = [OutputForm("blurred", columns=["patient_id", "ward", "days"])]
+    async with solo(place, policy=POLICY) as house:
+        await make(house, await submit(house, step("blurred", purpose="care", outputs=outputs)), b"b")
+        assert (await first(house, "blurred")).startswith(
+            "blurred was written with the column ward masked, with the column patient_id pseudonymized and with the"
+            " column days generalized: "
+        )
+        for column, said in (
+            ("ward", "masked: the rule no-wards says place."),
+            ("patient_id", "pseudonymized: the rule no-ids says identifier."),
+            ("days", "generalized: the rule rough says too_exact."),
+        ):
+            assert await first(house, f"blurred.{column}") == f"The column {column} of blurred was {said}"
+
+
+async def test_outcomes_without_a_new_version(place: Path) -> None:
+    async with solo(place, policy=policy_body(purposes=WAYS_FOR_CARE)) as house:
+        await found_wrong(house)
+        assert await first(house, "plain/a") == (
+            f"plain/a was invalidated: {NORTH} found that it does not verify (row_count_wrong). Generation 1 is used"
+            " instead."
+        )
+        await submit(house, step("forbidden/a", run="run-3"))
+        assert (
+            await first(house, "forbidden/a")
+            == "forbidden/a was refused: the rule never says forbidden_class."
+        )
+        assert (await first(house, "forbidden/a.x")).startswith(
+            "No record says what became of the column x. forb"
+        )
+        await submit(house, step("pooled", run="run-4", purpose="survival_study", wait_s=0.3))
+        assert (await first(house, "run-4")).startswith(
+            "Run run-4: pooled is deferred: it needs an approval by "
+        )
+        await make(house, await submit(house, step("plain/b", run="run-5", purpose="survival_study")), b"b")
+        await submit(house, step("plain/b", run="run-6", purpose="survival_study"))
+        form = RefusalForm("run-6", "plain/b", ["plain/b"], "a str is no table", ["not_a_table"])
+        await house.ask(partial(NodeClient.refused, form=form))
+        assert await first(house, "run-6") == (
+            "Run run-6: The step for plain/b failed after it was permitted: a str is no table."
+        )
+        assert (await first(house, "plain/b")).endswith("An earlier version is the newest on record.")
