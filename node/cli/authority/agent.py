@@ -84,7 +84,7 @@ def show_agent(
     name: NameArgument,
     since: Annotated[str, option("TIME", "Only requests from this time on, in UTC: 2026-01-31.")] = "",
     before: Annotated[
-        str, option("REQUEST", "Only requests before this one, as the last page names it.")
+        str, option("REQUEST", "Only requests before this one. The previous page names it.")
     ] = "",
     limit: Annotated[int, number(1, 1_000, "The maximum number of requests on one page.")] = 50,
 ) -> None:
@@ -197,8 +197,8 @@ def suspend(
 ) -> None:
     """Suspend an agent in all coalitions, and say which members have acknowledged it.
 
-    Its own node refuses it at once, and discards its work under way when that ends. So does every member as soon as it
-    holds the suspension. The agents to which it has delegated are suspended with it.
+    Its own node refuses it at once, and discards the results of its running work. Every other member does so as soon
+    as it has the suspension. The agents to which it has delegated are suspended with it.
     """
     from comity.node.signing.hand import now
 
@@ -236,7 +236,7 @@ def _add_continuing(verb: str, text: str, *examples: str) -> None:
         purpose: Annotated[
             Several, option("NAME", "It may work only for this purpose. May be repeated.")
         ] = None,
-        days: Annotated[int, number(0, 3_650, "The delegation ends after so many days at the latest.")] = 0,
+        days: Annotated[int, number(0, 3_650, "The maximum number of days until the delegation ends.")] = 0,
         requests_per_day: RequestsOption = 0,
         rows_per_answer: RowsOption = 0,
         wait: WaitOption = 10,
@@ -265,8 +265,8 @@ _add_continuing(
 )
 _add_continuing(
     "narrow",
-    "Narrow what an agent may do, in all coalitions, and say which members have acknowledged it.\n\n"
-    "Its credential is suspended, and it gets a narrower one from the same delegator. Work under way is discarded.",
+    "Narrow what an agent may do, in all coalitions, and say which members have acknowledged it.\n\nIts credential is"
+    " suspended, and it gets a narrower one from the same delegator. The results of running work are discarded.",
     "comity agent narrow agent/a1 --key me.pem --read visits --asset 'drafts/visits/**'",
     "comity agent narrow agent/a1 --key me.pem --read-only --requests-per-day 100 --rows-per-answer 20",
 )

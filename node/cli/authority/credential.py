@@ -125,7 +125,9 @@ PreviousOption = Annotated[
 )
 def issue(
     at: Signer,
-    subject: Annotated[str, option("NAME", "A name, e.g. operator/7f3a, but not a person's name.")],
+    subject: Annotated[
+        str, option("NAME", "The subject's name, such as operator/7f3a. Do not use a person's real name.")
+    ],
     kind: Annotated[Literal["person", "agent", "automation"], typer.Option(help="The kind of subject.")],
     authority_class: ClassesOption,
     public: PublicOption = None,
@@ -293,7 +295,7 @@ def revoke(
     """Revoke a credential or the certificate of a node, with the organization's key or with the delegator's.
 
     A member that holds the revocation no longer accepts the credential, and refuses work that it permitted and that
-    has not begun. Finished work stands.
+    has not begun. Finished work stays valid.
 
     The revocation is effective once a quorum has acknowledged it. From then on nothing new is permitted under the
     credential, even by members that have not received the revocation. Ten minutes later no permitted work can begin.
@@ -375,7 +377,7 @@ def _reached(row: RevocationEntry) -> str:
     app, "revocations", "comity credential revocations", "comity credential revocations --json", in_each=True
 )
 def list_revocations(at: Lister) -> None:
-    """List what was revoked or suspended, and whether a quorum has acknowledged it, which makes it effective.
+    """List the revocations and suspensions. Each is effective once a quorum has acknowledged it.
 
     A member acknowledges a revocation by itself, when each of its nodes has it on disk.
     """

@@ -21,9 +21,11 @@ app = new_app()
 @command(app, "share", "comity key share survival_study --out study.key")
 def share(
     at: Here,
-    purpose: Annotated[str, argument("PURPOSE", "The purpose whose pseudonyms are to join.")],
+    purpose: Annotated[str, argument("PURPOSE", "The purpose for which the owners' pseudonyms must match.")],
     out: Annotated[Path, option("FILE", "The file for the other owners. Only you can read it.", "--out")],
-    new: Annotated[bool, flag("--new", "Replace the key. New pseudonyms then join no old ones.")] = False,
+    new: Annotated[
+        bool, flag("--new", "Replace the key. New pseudonyms then do not match old ones.")
+    ] = False,
 ) -> None:
     """Write the pseudonymization key that you share with other owners for one purpose in one coalition.
 
@@ -57,7 +59,7 @@ def take(
     file: Annotated[Path, argument("FILE", "The file that `comity key share` of another owner wrote.")],
     new: Annotated[bool, flag("--new", "Replace the key that you have for its purpose.")] = False,
 ) -> None:
-    """Import the pseudonymization key that another owner shares, so that your pseudonyms join theirs."""
+    """Import the pseudonymization key that another owner shares, so that your pseudonyms match theirs."""
     from comity.node.client.value_forms import key_id
     from comity.node.home.data_keys import read_handed, shared_key
 

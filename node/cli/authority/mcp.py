@@ -24,7 +24,7 @@ def mcp(
     key: Annotated[Path, option("FILE", "The agent's own private key.", "--key")],
     passphrase_file: PassphraseOption = None,
 ) -> None:
-    """Serve an agent the tools to query data under policy, by the Model Context Protocol on standard input and output.
+    """Let an agent query data under policy, with the Model Context Protocol on standard input and output.
 
     The agent's client starts this command. It finds the node by the file beside the key that ends with `.env`, as
     `comity worker issue --agent` writes it. Without that file it takes the variables of a worker, or else the node

@@ -84,7 +84,7 @@ def new(
     policy: PolicyFiles = None,
     publisher: Annotated[
         list[str] | None,
-        option("DOMAIN", "A member whose reference values for contexts count. May be repeated."),
+        option("DOMAIN", "A member whose reference values for code and machines count. May be repeated."),
     ] = None,
     quorum: Annotated[
         int,
@@ -163,7 +163,7 @@ def sign(
 
     The command signs with the organization's key, and first shows what you sign. If you are not a member yet, that is
     all rules; otherwise it is what the draft changes in them. `comity coalition show --full` has the text of all
-    rules. On a terminal the command asks before it signs. To sign twice has no further effect.
+    rules. On a terminal the command asks before it signs. Signing twice has no further effect.
 
     Without a file, the command renews the node's certificate in each coalition in which it ends within 30 days.
 
@@ -195,7 +195,7 @@ def show_file(
     file: FileArgument = None,
     full: Annotated[bool, flag("--full", "Print the text of the rules, too.")] = False,
 ) -> None:
-    """Show what a coalition file says: who belongs, by which rules, and who has signed.
+    """Show a coalition file: its members, its rules and its signatures.
 
     Every record in the file is verified first. If a configuration version (epoch) is being signed, its rules are
     shown, with what they change. Otherwise the rules in force are shown.

@@ -195,8 +195,8 @@ def rekey(
 ) -> None:
     """Draft a configuration version (epoch) with other keys for this organization: a spare key, or a new one.
 
-    In a coalition with ballots, the draft also names this node for them. After a node was made anew from a backup,
-    run the command without --add and --drop.
+    In a coalition with ballots, the draft also names this node for them. After a node was restored from a backup, run
+    the command without --add and --drop.
 
     All members sign the draft, or a quorum if there are ballots. Any key of an organization can sign for it, so the
     loss of one key does no harm if you keep a spare key elsewhere. Records that a dropped key signed no longer count;

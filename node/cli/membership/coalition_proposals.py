@@ -227,8 +227,8 @@ def proposals(at: Here) -> None:
 def withdraw(at: Here, proposal: ProposalArgument, reason: ReasonOption = "") -> None:
     """Withdraw a proposal of this organization, or decline one of another member.
 
-    A withdrawn proposal is not chosen any more, unless the nodes have begun to choose it. A declined one still is, if
-    enough others sign it.
+    A withdrawn proposal does not come into force, unless the nodes have begun their ballot on it. A declined proposal
+    still comes into force if enough other members sign it.
     """
     from comity.node.client.governance_forms import DeclineForm
 

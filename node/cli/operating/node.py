@@ -165,8 +165,8 @@ def start(
     """Run the node in the foreground until you interrupt it (Ctrl-C). It prints one line when it is ready.
 
     With --json that line is an object with `ready`, `address` and `socket`. The log has one JSON object per line, or
-    words if it goes to a terminal (`log_format`). It never contains bodies, tokens or keys. In another terminal,
-    `comity node status` shows which members the node reaches.
+    plain text if it goes to a terminal (`log_format`). It never contains record bodies, tokens or keys. In another
+    terminal, `comity node status` shows which members the node reaches.
     """
     from comity.node.client.process_lock import hold_process_lock
 

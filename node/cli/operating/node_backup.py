@@ -49,7 +49,7 @@ def backup(
 ) -> None:
     """Write a backup of a node into one file: settings, coalition and store. The node may keep running.
 
-    The backup has no key that signs: keep a copy of the organization's key elsewhere. Anybody who has the backup can
+    The backup has no signing key: keep a copy of the organization's key elsewhere. Anybody who has the backup can
     read the node's data and connect in its place, so protect it as you protect the node. `comity node restore` makes
     a node from it.
     """

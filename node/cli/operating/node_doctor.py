@@ -27,8 +27,8 @@ _MARKS: Final = {"ok": "ok       ", "warning": "warning  ", "wrong": "WRONG    "
 def doctor(at: Here) -> None:
     """Find problems of a node and its directory, and print the command that fixes each. Nothing is changed.
 
-    The command works whether the node runs or not. Checks that need a running node are otherwise not tried. Status 1
-    if something is wrong; a warning alone gives 0.
+    The command works whether the node runs or not. If it does not run, the checks that need it are reported as not
+    tried. Status 1 if something is wrong; a warning alone gives 0.
     """
     from comity.node.home.home import find_home
     from comity.node.maintenance.doctor import examine

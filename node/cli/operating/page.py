@@ -15,10 +15,10 @@ app = new_app()
 def page(
     at: Here,
     look_only: Annotated[
-        bool, flag("--look-only", "Only look: this browser cannot submit what is signed in it.")
+        bool, flag("--look-only", "Give read-only access: the browser cannot submit signed records.")
     ] = False,
 ) -> None:
-    """Print a link to the web page of the local node, which shows what waits, what was decided and who is connected.
+    """Print a link to the node's web page, which shows waiting steps, decisions and connected members.
 
     The link gives access to one browser, once, within two minutes. The session lasts eight hours, or as many as
     `session_hours` in the table `page` of node.toml says. The node serves the page if `listen` is set there. Other

@@ -41,7 +41,7 @@ def issue(
         ),
     ] = None,
     agent: Annotated[
-        bool, flag("--agent", "The token is for `comity mcp` alone. The agent's key says what it may do.")
+        bool, flag("--agent", "The token is only for `comity mcp`. The agent's key says what it may do.")
     ] = False,
     realm: Annotated[
         str, option("REALM", "The environment in which it works: production, or preview/NAME.")
@@ -117,7 +117,7 @@ def _patterns(hand: Hand, given: list[str]) -> tuple[tuple[str, ...], list[str]]
 def check(*, as_json: JsonOption = False) -> None:
     """Check that this worker reaches its node, with the three variables in its environment.
 
-    The command compares the certificate of the node and its answer to the token. It asks for no step.
+    The command checks the node's certificate, and that the node accepts the token. It does not request a step.
     """
     from comity.node.client import NodeClient, worker_access
     from comity.node.client.connections import NODE_VARIABLE

@@ -15,7 +15,7 @@ from comity.protocol.errors import ConfigError
 Hardware: TypeAlias = Literal["tpm2", "snp", "snp_vtpm", "tdx", "nitro"]
 """As in `protocol/evidence.py`, which `comity --help` does not import."""
 
-app = new_app("reference", "Publish the execution contexts that a publisher recognises.")
+app = new_app("reference", "Publish reference values: the code, packages and machines that you trust.")
 
 
 @command(
@@ -53,7 +53,7 @@ def publish_reference(
     days: DaysOption = 90,
     out: OutOption = None,
 ) -> None:
-    """Publish measurements of contexts that this organization recognises.
+    """Publish the measurements of code, packages and machines that this organization trusts.
 
     They count only if the coalition names the organization as a publisher. A newer record does not withdraw an older
     one: each is valid until its own end.
@@ -120,7 +120,7 @@ def withdraw_reference(
     ],
     out: OutOption = None,
 ) -> None:
-    """Withdraw reference values or an endorsement with the organization's key. Decisions that used them stand."""
+    """Withdraw reference values or an endorsement with the organization's key. Decisions that used them stay valid."""
     from comity.node.signing.credentials import revoked
 
     hand, kinds = at.hand().holding(named), ("reference_values", "endorsement")

@@ -44,17 +44,22 @@ CredentialOption = Annotated[
 )
 def approve(
     at: Signer,
-    asset: Annotated[str, argument("ASSET", "The asset; that of another member with the member's name.")],
+    asset: Annotated[
+        str,
+        argument(
+            "ASSET", "The asset. Name another member's asset with its member, as in institute.example/pooled."
+        ),
+    ],
     to: Annotated[str, option("MEMBER", "The member that may get copies, or '*' for every member.")],
     key: KeyOption = None,
     credential: CredentialOption = "",
     days: DaysOption = 90,
     out: OutOption = None,
 ) -> None:
-    """Agree that a member gets copies of an asset: of the versions that exist, and of later ones, until it ends.
+    """Agree that a member gets copies of an asset's existing and later versions, until the agreement ends.
 
     Somebody with a class of authority that the policy's releases ask for agrees with their own key. An organization
-    that owns a part of the data agrees with its own key. Copies that were made stay when the time is over.
+    that owns a part of the data agrees with its own key. Existing copies stay when the agreement ends.
 
     If the agreement changes nothing for the newest version, the command says why, and ends with status 1.
     """
@@ -115,10 +120,10 @@ def withdraw(
 
 @command(app, "list", "comity release list", "comity release list --json", in_each=True)
 def list_releases(at: Lister) -> None:
-    """List the releases that were approved, and those that wait for somebody.
+    """List the agreements to share, and the copies that wait for one.
 
-    A release waits if policy gives an asset of yours to a partner, but a class of authority or another owner of the
-    data has not agreed yet.
+    A copy waits if policy gives an asset of yours to a partner, but a class of authority or another owner of the data
+    has not agreed yet.
     """
     show_listed(
         page_of(at, "releases"),

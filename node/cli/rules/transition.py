@@ -37,7 +37,7 @@ app = new_app("transition", "Waive an owner's consent right over data, or allow 
 def publish_transition(
     at: Signer,
     asset: Annotated[
-        str, option("PATTERN", "The outputs that it is about, with the member that writes them.")
+        str, option("PATTERN", "The outputs that the transition covers, with the member that writes them.")
     ],
     kind: Annotated[
         Literal["release", "trust", "cross"],
@@ -48,9 +48,7 @@ def publish_transition(
         ),
     ] = "release",
     to: Annotated[str, option("ID", "With --type cross, the id of that coalition: all 64 digits.")] = "",
-    purpose: Annotated[
-        str, option("NAME", "The purpose of the outputs that it is about; without it, any.")
-    ] = "",
+    purpose: Annotated[str, option("NAME", "The purpose of these outputs. Default: any purpose.")] = "",
     tier_to: Annotated[
         int, number(0, 3, "With --type trust, the lowest tier that the data may flow to.")
     ] = 0,
@@ -102,7 +100,7 @@ def publish_transition(
 
 @command(app, "list", "comity transition list", "comity transition list --json", in_each=True)
 def list_transitions(at: Lister) -> None:
-    """List the transitions that the local node holds: whose they are, for which outputs, and whether they count."""
+    """List the transitions that the local node holds, with their owners and outputs, and whether they count."""
     show_listed(
         page_of(at, "transitions"),
         at,
@@ -133,7 +131,7 @@ def withdraw_transition(
     ],
     out: OutOption = None,
 ) -> None:
-    """Withdraw a transition with the organization's key. Decisions that used it stand."""
+    """Withdraw a transition with the organization's key. Decisions that used it stay valid."""
     from comity.node.client import NodeError
     from comity.node.signing.credentials import revoked
 

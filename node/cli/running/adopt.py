@@ -52,8 +52,8 @@ def adopt(
     """Bring data that exist already into lineage, so that governed steps can read them.
 
     Run it once in a project that has data from before it was governed: its tables, their partitions, and the external
-    assets that it reads. One signed statement lists their present content, and the coalition decides on it like on
-    any work. Nothing is changed or materialized again. Versions that are in lineage already stay as they are.
+    assets that it reads. One signed statement lists their present content, and the coalition decides on it as on any
+    step. Nothing is changed or materialized again. Versions that are in lineage already stay as they are.
 
     Set DAGSTER_HOME as for your runs, so that the partitions that exist are known.
     """

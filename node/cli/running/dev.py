@@ -98,7 +98,7 @@ def dev(
     the project's default io_manager would write elsewhere. Resources under other keys write where they always do.
     Without --once and --materialize, Dagster's webserver and daemon run on 127.0.0.1.
 
-    Do not rely on this coalition. All three keys lie in one folder of one user: anybody who can read it can act as
+    Do not rely on this coalition. All three keys are in one folder of one user: anybody who can read it can act as
     all three members, and none is protected from another. Everything is in the environment preview/dev. The
     credentials, the policy and the owners' rules refuse any other environment, and nobody admits the output of a
     preview in production.

@@ -93,7 +93,7 @@ def exec_process(
     variables COMITY_INPUT_NAME and COMITY_OUTPUT_NAME. COMITY_PERMITTED says what the permit allows.
 
     If the command ends with 0, its outputs are read back and compared with the permit. An output that passes replaces
-    the version before, with its records beside it. An output that fails is discarded, and a record says why. If the
+    the previous version, with its records beside it. An output that fails is discarded, and a record says why. If the
     command ends with another status, nothing is replaced.
 
     Signals are passed on to the command. Messages of comity go to the error output. With --json the report goes to

@@ -181,12 +181,18 @@ class Lister(Here):
         str,
         option(
             "CLASS",
-            "Only entries about this data class; for credentials, this class of authority.",
+            "Only entries about this data class, or credentials with this class of authority. A decision has the"
+            " classes that its assets had at that time.",
             "--class",
         ),
     ] = ""
     outcome: Annotated[
-        str, option("WORD", "Only entries with this outcome or state, as the list shows it.")
+        str,
+        option(
+            "WORD",
+            "Only entries with this state, as the list shows it, or this outcome: execute, restrict, defer or refuse."
+            " For a partner's undecided intent, the outcome is your organization's vote.",
+        ),
     ] = ""
     person: Annotated[
         str, option("NAME", "Only entries of this person or agent, such as operator/me, also as an approver.")

@@ -1,0 +1,163 @@
+"""The reference of the command `comity`: the help of each command, the exit statuses and the environment variables."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from itertools import pairwise
+from typing import Any, Final
+
+import typer
+
+from comity.node.cli.app import app
+from comity.node.cli.terminal.errors import MEANINGS, STATUSES
+from comity.node.cli.terminal.options import Here
+from comity.node.cli.terminal.overview import GROUPS
+from manual import ROOT
+from manual.markdown import prose, table
+
+_INTRODUCTION: Final = """\
+# Command reference
+
+This page has the help of every command, in the groups of `comity --help`. You can shorten any id to its first six
+digits or more. The [common options](#common-options), the [exit statuses](#exit-status) and the
+[environment variables](#environment-variables) are at the end."""
+_OUTPUT: Final = """\
+With `--json`, a failed command prints `{"error": {"code", "message", "hint"}}` as one line. The code is stable. The
+message and the hint are for people, and also go to the error output.
+
+## Output
+
+- Text from records is shown with escapes, such as `\\x1b` or `\\u202e`, for control and invisible characters.
+- A slow command shows its progress in one line of the error output, only on a terminal and never with `--json`.
+- `intent list`, `decision list`, `waiting` and `credential revocations` print the newest 200 entries. If a list leaves
+  entries out, its last line names the value of `--before` for the next page."""
+_PACKAGES: Final = ("node", "steps", "dagster_bridge")
+_VARIABLE: Final = re.compile(r'^\w+: Final = "COMITY_[A-Z_]+"', re.MULTILINE)
+_FOR_USERS: Final = "Environment variable: "
+_OPTION: Final = re.compile(r"`[^`]*`|(?<![\w-])(--[a-z][a-z-]*|COMITY_[A-Z_]+|__[A-Z_]+)")
+_COMMON: Final = frozenset(Here.__dataclass_fields__)
+_HEADER: Final = ("Argument or option", "Description")
+
+
+def page() -> str:
+    """Return the page."""
+    root: Any = typer.main.get_command(app)
+    lines = [
+        (title, f"[`{name}`](#comity-{name})", line)
+        for title, group in GROUPS.items()
+        for name, line in group.items()
+    ]
+    parts = [_INTRODUCTION, table(("Group", "Command", "Purpose"), lines)]
+    for title, group in GROUPS.items():
+        parts.append(f"## {title}")
+        for name in group:
+            parts += _section(f"comity {name}", root.commands[name], "###")
+    common = [_row(each) for each in root.commands["waiting"].params if _is_common(each)]
+    statuses = [(str(status), *said) for status, said in MEANINGS.items()]
+    parts += ["## Common options", table(_HEADER, common)]
+    parts += ["## Exit status", table(("Status", "Meaning", "Examples"), statuses), _OUTPUT]
+    parts += ["## Environment variables", table(("Variable", "Meaning"), sorted(_variables()))]
+    parts.append("`comity exec` sets [further variables](../exec.md) for the command that it runs.")
+    return "\n\n".join(parts)
+
+
+def _section(name: str, command: Any, level: str) -> Iterator[str]:
+    """The paragraphs about a command, or about a group and its commands."""
+    yield f"{level} {name}"
+    yield from map(_text, command.help.split("\n\n"))
+    if hasattr(command, "commands"):
+        for word, each in command.commands.items():
+            yield from _section(f"{name} {word}", each, f"{level}#")
+        return
+    usage = [_usage(each) for each in command.params if each.required or _is_argument(each)]
+    yield f"```text\n{' '.join([name, '[OPTIONS]', *usage])}\n```"
+    if rows := [_row(each) for each in command.params if not _is_common(each)]:
+        yield table(_HEADER, rows)
+    common = ", ".join(f"`{each.opts[0]}`" for each in command.params if _is_common(each))
+    yield f"[Common options](#common-options): {common}."
+    yield "Examples:"
+    _, *examples, statuses = command.epilog.split("\n\n")
+    yield "\n".join(["```sh", *map(_unmarked, examples), "```"])
+    if statuses != STATUSES:
+        yield _text(statuses)
+
+
+def _is_argument(parameter: Any) -> bool:
+    return bool(parameter.param_type_name == "argument")
+
+
+def _is_common(parameter: Any) -> bool:
+    return parameter.name in _COMMON and not _is_argument(parameter)
+
+
+def _usage(parameter: Any) -> str:
+    """A parameter as it is typed."""
+    if _is_argument(parameter):
+        name = str(parameter.metavar or parameter.name.upper())
+        if name.startswith("["):
+            return name
+        return (name if parameter.required else f"[{name}]") + ("" if parameter.nargs == 1 else "...")
+    names = ", ".join([*parameter.opts, *parameter.secondary_opts])
+    if parameter.is_flag:
+        return names
+    return f"{names} {parameter.metavar or ('N' if _range(parameter) else parameter.opts[0].lstrip('-').upper())}"
+
+
+def _range(parameter: Any) -> str:
+    least, most = parameter.min, parameter.max
+    if least is None:
+        return ""
+    return f"At least {_plain(least)}." if most is None else f"From {_plain(least)} to {_plain(most)}."
+
+
+def _plain(value: object) -> str:
+    return str(value).removesuffix(".0")
+
+
+def _row(parameter: Any) -> tuple[str, str]:
+    said = [_coded(parameter.help), _range(parameter)]
+    if choices := parameter.type_descriptor.choices:
+        said.append(f"One of {', '.join(f'`{each}`' for each in choices)}.")
+    if parameter.required:
+        said.append("Required.")
+    elif (default := parameter.default) and not parameter.is_flag:
+        values = default if parameter.multiple else [default]
+        said.append(f"Default: {', '.join(f'`{_plain(each)}`' for each in values)}.")
+    return f"`{_usage(parameter)}`", " ".join(filter(None, said))
+
+
+def _unmarked(text: str) -> str:
+    """A text of the help without its colours."""
+    return re.sub(r"\[/?(bold|cyan)\]", "", text).replace("\\[", "[")
+
+
+def _coded(text: str) -> str:
+    """A text of the help with its options and variables as code."""
+    return _OPTION.sub(lambda found: f"`{found[1]}`" if found[1] else found[0], _unmarked(text))
+
+
+def _text(paragraph: str) -> str:
+    return prose(_coded(paragraph))
+
+
+def _variables() -> Iterator[tuple[str, str]]:
+    """The variables that users set: the constants that name one, and whose docstring says so."""
+    named, described = set[str](), set[str]()
+    for path in (path for package in _PACKAGES for path in (ROOT / package).rglob("*.py")):
+        source = path.read_text(encoding="utf-8")
+        for first, then in pairwise(ast.parse(source).body) if _VARIABLE.search(source) else ():
+            if not isinstance(first, ast.AnnAssign) or not (name := _string(first)).startswith("COMITY_"):
+                continue
+            named.add(name)
+            if isinstance(then, ast.Expr):
+                described.add(name)
+                if (text := _string(then).removeprefix(_FOR_USERS)) != _string(then):
+                    yield f"`{name}`", text[0].upper() + text[1:]
+    if named != described:
+        raise ValueError(f"the constants of these variables need a docstring: {sorted(named - described)}")
+
+
+def _string(statement: ast.AnnAssign | ast.Expr) -> str:
+    return str(statement.value.value) if isinstance(statement.value, ast.Constant) else ""

@@ -1,0 +1,79 @@
+"""`comity --help`: its groups, its words, and the hints for words that are not commands."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from typer import rich_utils
+
+from comity.node.cli.terminal.overview import _MEANT, GROUPS
+from command_line import comity, commands
+
+PRIVATE = re.compile(
+    r"\b(actuations?|promoted|realms?|extents?|in reach|found wrong|taken back|the working|mend(s|ed)?|roads?|house"
+    r"|whole numbers?|homes?|observation|(a|its|your|the|owner's) say|come about|not bound)\b"
+)
+NAMES = re.compile(r"`[^`]*`|--[a-z-]+|\[cyan\].*?\[/cyan\]|\b[A-Z_-]{2,}\b")
+"""Code, options, examples and placeholders keep the names that programs use."""
+
+
+def help_texts(name: str, command: Any) -> Iterator[tuple[str, str]]:
+    """The whole help of a command, and of each command below it."""
+    texts = [command.help, command.epilog, *(getattr(each, "help", "") for each in command.params)]
+    yield name, " ".join(" ".join(filter(None, texts)).split())
+    for word, each in getattr(command, "commands", {}).items():
+        yield from help_texts(f"{name} {word}", each)
+
+
+def test_every_command_is_in_one_group() -> None:
+    assert sorted(name for group in GROUPS.values() for name in group) == sorted(commands().commands)
+
+
+def test_help_lists_daily_work_first_and_each_command_on_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rich_utils, "MAX_WIDTH", 80)
+    said = comity("--help").output
+    listed = said[said.index("╭─ Daily work") :]
+    assert re.findall(r"^╭─ (.*?) ─", said, re.MULTILINE) == ["Options", *GROUPS]
+    assert re.findall(r"^│ (\S*) +(.*?) *│$", listed, re.MULTILINE) == [
+        each for group in GROUPS.values() for each in group.items()
+    ]
+    assert len(GROUPS["Daily work"]) <= 12
+    assert "docs/quickstart.md" in listed.rpartition("╯")[2]
+
+
+def test_no_help_has_a_private_word() -> None:
+    lines = {name: line for group in GROUPS.values() for name, line in group.items()}
+    found = []
+    for name, text in [*help_texts("comity", commands()), *lines.items()]:
+        said = NAMES.sub("", text).lower()
+        found += [(name, each[0]) for each in PRIVATE.finditer(said)]
+        if "epoch" in said and "configuration version" not in said:
+            found.append((name, "epoch"))
+    assert found == []
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("mask", "comity policy template, comity policy publish"),
+        ("status", "comity node status"),
+        ("docter", "comity node doctor"),
+        ("linage", "comity lineage"),
+        ("version", "comity --version"),
+    ],
+)
+def test_a_word_that_is_not_a_command_gets_a_hint(typed: str, meant: str) -> None:
+    said = comity(typed, "--json", status=2).json["error"]["message"]
+    assert said == f"No such command {typed!r}. Did you mean {meant}?"
+
+
+def test_a_word_without_a_likeness_gets_no_hint() -> None:
+    assert "Did you mean" not in comity("xyzzy", status=2).errors
+
+
+def test_hints_name_commands_that_exist() -> None:
+    known = {name for name, _ in help_texts("comity", commands())} | {"comity --help", "comity --version"}
+    assert {f"comity {each}" for meant in _MEANT.values() for each in meant} <= known
