@@ -205,19 +205,17 @@ def terminal(with_tables: Path) -> Iterator[Terminal]:
 
 INTENT = """
 step = "again"
-purpose = "research"
-inputs.released = { asset = "released", file = "data/released.parquet" }
-outputs.again = { asset = "released", file = "data/again.parquet", format = "parquet", partition = "again" }
+inputs.export = { asset = "partner_export", file = "data/partner_export.parquet" }
+outputs.again = { asset = "partner_export", file = "data/again.parquet", format = "parquet", partition = "again" }
 """
 AGAIN = """
 import os, shutil
-shutil.copy(os.environ["COMITY_INPUT_RELEASED"], os.environ["COMITY_OUTPUT_AGAIN"])
+shutil.copy(os.environ["COMITY_INPUT_EXPORT"], os.environ["COMITY_OUTPUT_AGAIN"])
 """
 
 
 def test_the_example_runs_without_dagster_under_a_local_node_and_in_production(terminal: Terminal) -> None:
-    example = (ROOT / "docs/python.md").read_text().partition("## The course of a step")[0]
-    (terminal.folder / "comity").mkdir()
+    example = (ROOT / "docs/python.md").read_text().partition("## How a step runs")[0]
     for step in steps_of(example):
         if isinstance(step, Written):
             (terminal.folder / step.name).write_text(step.text)
@@ -228,9 +226,9 @@ def test_the_example_runs_without_dagster_under_a_local_node_and_in_production(t
     terminal.type(f"export COMITY_HOME={terminal.folder.parent}/home")
     assert "comity.step" in terminal.type("comity init clinic.example")
     terminal.type("comity node start")
-    assert "restrict ('name',)" in terminal.type("python study.py")
+    assert "restrict ('email', 'patient_id')" in terminal.type("python export.py")
     (terminal.folder / "again.toml").write_text(INTENT)
     (terminal.folder / "again.py").write_text(AGAIN)
     terminal.type("comity exec --intent again.toml -- python again.py")
     assert (terminal.folder / "data/again.parquet").exists()
-    assert "comity[tables,duckdb]" in terminal.type("COMITY_STORE=study.duckdb python study.py", status=1)
+    assert "comity[tables,duckdb]" in terminal.type("COMITY_STORE=study.duckdb python export.py", status=1)

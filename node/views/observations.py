@@ -162,6 +162,8 @@ def _entry(core: Core, row: Observation, known: _Known) -> ObservationEntry:
     advice, command = _advice(core, row.asset, seen, known.newest) if in_newest and not outdated else ("", "")
     withholds = in_newest and seen.outcome == "restrict" and seen.cause.code != "kept_apart"
     columns = str(seen.cause.parameters.get("columns", "")).replace(",", ", ")
+    if not columns and (classes := seen.cause.parameters.get("column_classes")):
+        columns = f"the columns of the class {str(classes).replace(',', ' or ')}"
     if advice and withholds and columns and seen.own_store:
         advice += f". If it is a table in a database, allow NULL in {columns} there first"
     return {

@@ -20,10 +20,10 @@ DENIED: Final = (NotPermittedError, FormInvalidError, NotFoundError)
 
 
 class StepError(ComityError):
-    """Comity has stopped a step.
+    """Comity has stopped a step. This base class of the errors of a step can be pickled.
 
     Attributes:
-        causes: why, each with a stable `code`, its `parameters`, the `rule` that said it, and a `message`.
+        causes: the reasons. Each has a stable `code`, its `parameters`, its `rule`, and a sentence from `in_words()`.
         answer: the node's newest answer about the step; None if there is none.
         is_local: whether this process has stopped the step, so that the node does not know it yet.
         details: further facts by name, such as the digest of an input that is not admitted.
@@ -49,7 +49,7 @@ class StepError(ComityError):
 
     @property
     def outcome(self) -> str:
-        """`refuse`, `defer`, `held` if too few members are in reach, or `unavailable`."""
+        """`refuse`, `defer`, `held` if too few members are reachable, or `unavailable`."""
         return "unavailable"
 
     @property
@@ -69,7 +69,10 @@ class StepError(ComityError):
 
 
 class StepRefused(StepError):
-    """The step is not permitted. Asking again at once changes nothing."""
+    """The step is not permitted. Asking again at once changes nothing.
+
+    The code `restore_unconfirmed` is temporary: the step can run once the operator has confirmed the restore.
+    """
 
     @property
     def outcome(self) -> str:
@@ -81,11 +84,11 @@ class ReadRefused(StepRefused):
 
 
 class WriteRefused(StepRefused):
-    """An output may not be written, or not as it was made. The previous version stays."""
+    """An output cannot be kept within its permit, or its store refuses it. Comity's stores keep the old version."""
 
 
 class StepDeferred(StepError):
-    """Something is missing, or too few members were in reach. The needs say what would help."""
+    """Something is missing, or too few members were reachable. The needs say what would help."""
 
     @property
     def outcome(self) -> str:
@@ -93,7 +96,7 @@ class StepDeferred(StepError):
 
 
 class InputMissing(StepError):
-    """An input has no version, or its file is missing. It may still be made, so a retry may help."""
+    """An input has no version, or its file is missing. It may still be written, so a retry may help."""
 
 
 class NodeUnavailable(StepError):

@@ -30,6 +30,8 @@ WAIT_S_MAX: Final = 7 * 24 * 3_600
 """An intent stays open for this time."""
 NAME_IN_DIRECTORY_MAX: Final = NAME_BYTES_MAX - 64
 """Bytes of a file's name. Files that are written beside it have longer names."""
+COMMAND_LINE: Final = frozenset({"home", "folder", "run", "command", "ticket", "wait_s", "quiet_output"})
+"""The fields of a plan that are not keys of an intent file."""
 
 _NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,40}")
 _WANTED: Final = {
@@ -59,7 +61,13 @@ FileFormat: TypeAlias = Literal["parquet", "csv", "file"]
 
 
 class PlannedInput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An input of the process. The asset of a partner is a whole id: `clinic-north.example/released`."""
+    """An input of the process.
+
+    Attributes:
+        asset: the asset, spelled as in the policy. A partner's asset begins with the partner's domain.
+        file: the local path of the file, which must not be a symbolic link. Its records lie beside it in `FILE.comity`.
+        partition: the partition of the asset.
+    """
 
     asset: Named
     file: PathText
@@ -72,10 +80,23 @@ class PlannedInput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class PlannedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An output of the process. `columns` are the declared columns; without them the policy's list applies.
+    """An output of the process. The fields from `separator` on say how to read a CSV file (`CsvSettings`).
 
-    `versions`: how many versions before the newest are kept beside the file. `external_effect`: the command has an
-    effect outside that cannot be undone. The others from `separator` on say how to read a CSV file (`CsvSettings`).
+    Attributes:
+        asset: one of your own assets, spelled as in the policy.
+        file: the local path at which Comity puts the output. It must not be the file of another asset. Outputs of a
+            preview, and of the execution modes `isolated` and `sampled`, go to `.apart/` beside it.
+        partition: the partition of the asset.
+        format: `parquet`, `csv`, or `file` for bytes that are not a table. A `file` cannot be restricted or sampled.
+            If the permit withholds something, a Parquet file is written anew from its cells.
+        media_type: the media type, such as `application/pdf`. The format `file` requires it.
+        columns: the columns of the output. Others are dropped. By default the policy's list applies, if it has one.
+        versions: the number of earlier versions to keep, in `.versions/` beside the file.
+        external_effect: whether the command has an effect that nothing can undo, such as sending a message. Such a
+            command runs only in the execution mode `staged`.
+        beyond_permit: `restrict` reduces a table that exceeds its permit. `discard` discards it, so the command has to
+            follow `COMITY_PERMITTED` itself. With `discard`, the command does not start if the permit replaces values,
+            has a row filter, or counts groups by a withheld column.
     """
 
     asset: Named
@@ -124,7 +145,18 @@ class ProcessPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """An intent file, with the values of the command line.
 
     `folder` is the folder of the intent file. Its paths are relative to that. If `home` is empty, the environment names
-    the node.
+    the node. The command line gives the fields of `COMMAND_LINE`.
+
+    Attributes:
+        step: the name of this piece of work. Each run asks once for each step.
+        outputs: 1 to 64 tables `[outputs.NAME]`. A name has lower-case letters, digits and underscores.
+        inputs: at most 64 tables `[inputs.NAME]`.
+        job: the job that the step belongs to, for the records.
+        purpose: the purpose of the work; otherwise the node's purpose.
+        location: the code location, for the records. The node may have a purpose for it.
+        revision: the commit of the code, for the records.
+        code: at most 64 files and folders to measure besides the command line, with at most 10,000 files and 256 MiB.
+        credential: the id of the credential to act under; otherwise the node's. `--credential` takes precedence.
     """
 
     home: Annotated[str, msgspec.Meta(max_length=PATH_MAX)]

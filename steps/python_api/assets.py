@@ -35,17 +35,26 @@ class Asset:
     """An input or an output that needs more than its name. It has at most one place: `store`, `file`, or `load`.
 
     Attributes:
-        name: the asset, such as `released` or `study/released`. A partner's asset begins with the partner's domain.
+        name: the asset, such as `patients` or `raw/orders`. A partner's asset begins with the partner's domain, and is
+            read from the `exchange` of a `comity.Files`.
         partition: one partition of it. Name the asset once for each partition.
         store: the store that keeps it, if that is not the step's.
-        file: the path of a `.parquet` or `.csv` file that is the asset. Its records lie beside it.
+        file: the path of a `.parquet` or `.csv` file that is the asset. Its records lie beside it, so `comity exec` can
+            share it. An output replaces a file without records, and refuses the file of another asset.
         load: for any other store: returns the whole table, as the store holds it now.
-        save: for an output in such a store: gets the permitted table when the block ends, and stores it.
-        columns: the columns of an output. Others are left out. By default the policy's list applies, if it has one.
-        classes: by column of an output, a data class that it has beside those that follow from the inputs.
-        sources: by column of an output, the columns of inputs that it is made from. Their classes follow into it.
-        subject: the column of an output that names the person about whom a row holds a decision.
-        external_effect: whether making the output has an effect that nothing can undo, such as sending a message.
+        save: for an output in such a store: gets the permitted table when the block ends, and stores it. The table has
+            the class that the block wrote; a relation or a file comes as a pandas data frame, a reader as an Arrow
+            table. Such outputs are recorded before the staged outputs. The store may keep old rows, so a column keeps
+            its classes until a version lacks it. A preview refuses `save`, and a local node with rules never calls it.
+        columns: the columns of an output. Others are dropped. By default the policy's list applies, if it has one.
+        classes: an additional class for columns of an output, such as `{"score": "personal"}`. Any word is a class, so
+            a misspelled class escapes its rule: check with `comity why ASSET.COLUMN`.
+        sources: the input columns from which columns of an output are computed, such as `{"contact": ["email"]}`.
+            Without it, a renamed or computed column loses its class. A rule that replaces a column by its name does
+            not reach such a column, and Comity warns: let the rule name the class.
+        subject: the column of an output that identifies the person whom a row is about. The search for decisions about
+            a data subject uses it, and a list of people for a row filter needs it.
+        external_effect: whether writing the output has an effect that nothing can undo, such as sending a message.
 
     Raises:
         ConfigError: a value is wrong.

@@ -61,14 +61,16 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """A version that a step has made.
+    """A version that a step has written.
 
     Attributes:
+        asset: the name of the output.
+        partition: its partition; empty if it has none.
         record: the id of its signed record, for `comity lineage` and `comity why`.
         rows: the number of its rows.
         columns: its columns.
-        columns_withheld: the columns that the step wrote and Comity left out.
-        rows_withheld: the number of rows that the step wrote and Comity left out.
+        columns_withheld: the columns that the step wrote and Comity dropped.
+        rows_withheld: the number of rows that the step wrote and Comity filtered out.
     """
 
     asset: str
@@ -99,33 +101,43 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
     """Govern the work of a `with` block. The block runs only if the step is permitted.
 
     ```python
-    with comity.step(inputs=["patients"], outputs=["released"], purpose="research") as step:
+    with comity.step(inputs=["patients"], outputs=["partner_export"]) as step:
         patients = step.read("patients")
-        step.write("released", patients[patients.days > 0])
+        step.write("partner_export", patients[patients.days > 0])
     ```
 
-    Versions are recorded when the block ends without an error. Otherwise the versions before stay.
+    Versions are recorded when the block ends without an error. Otherwise the previous versions stay. If a staged output
+    fails its check, no output is recorded. Outputs are recorded one by one, so a node that fails in between leaves the
+    first outputs recorded.
 
     Args:
-        inputs: the assets that the block reads, by name or as `comity.Asset`.
-        outputs: the assets that the block writes, in the same way.
-        purpose: what the work is for; otherwise the node's purpose.
-        store: a folder, a `.duckdb` file, `comity.Files` or `comity.DuckDB`; otherwise COMITY_STORE, or `data`.
+        inputs: the assets that the block reads, by name or as `comity.Asset`. Records name all of them, so an input
+            that the block has not read is verified when the block ends.
+        outputs: the assets that the block writes, in the same way. An output that it does not write stays as it was.
+        purpose: the purpose of the work; otherwise the node's purpose.
+        store: a folder, a database (`.duckdb`, `.ddb` or `.db`), `comity.Files` or `comity.DuckDB`; otherwise
+            `COMITY_STORE`, or `data` in the working directory.
         name: the name of the step in its records; otherwise its first output.
         job: the job that the step belongs to, such as a DAG or a flow; otherwise the calling file's name.
-        run: the id of the orchestrator's run; otherwise a new one.
-        wait_max_s: how long to wait for a decision before `StepDeferred` is raised, at most an hour.
-        home: the home of this organization's node; otherwise COMITY_HOME, the variables of a worker, or a local node.
-        credential: the id of an automation credential, or a preview such as `preview/pr-12`; otherwise the node's.
-        ticket: a file with a person's or an agent's launch ticket, instead of a credential; otherwise COMITY_TICKET.
+        run: the id of the orchestrator's run; otherwise a new id. A step that runs again under the same id writes a
+            new version.
+        wait_max_s: the seconds to wait for a decision before `StepDeferred` is raised, at most 3,600. With 0 the step
+            waits only for the first votes, at most 5 seconds.
+        home: the node directory; otherwise `COMITY_HOME`, the variables of a worker, or a local node.
+        credential: the id of an automation credential, or a preview such as `preview/pr-12`; otherwise the node's
+            credential, which `comity init` calls `automation/dagster`. `COMITY_PREVIEW` also names a preview.
+        ticket: a file with a person's or an agent's launch ticket, instead of a credential; otherwise `COMITY_TICKET`.
         code_root: the folder whose Python files are measured; otherwise the topmost package around the calling file.
+            The code of a notebook is the cells that it has run. Files are measured as they are on disk, so Comity does
+            not notice an edit between the import of a module and the next step.
         revision: the commit of the code, for the records.
 
     Raises:
-        ConfigError: an option is wrong, or the code cannot be measured.
+        ConfigError: an option is wrong, or the code cannot be measured. It is also raised if a module was edited after
+            an earlier step of this process used it: reload the module, or restart the process.
         StepRefused: the step is not permitted. `ReadRefused` and `WriteRefused` are its subclasses.
         StepDeferred: something is missing, such as an approval. Its `needs` say what.
-        InputMissing: an input has not been made yet.
+        InputMissing: an input has not been written yet.
         NodeUnavailable: the node gives no answer.
     """
     asking.require_wait(wait_max_s)
@@ -154,7 +166,7 @@ class Step:
     """A permitted step, as `comity.step` gives it to its block.
 
     Attributes:
-        versions: the versions that were recorded when the block ended; none if the outcome is `ungoverned`.
+        versions: a `comity.Version` for each output that was recorded when the block ended.
     """
 
     def __init__(self, course: Course, inputs: Sequence[Place], outputs: Sequence[Place]) -> None:
@@ -166,7 +178,11 @@ class Step:
 
     @property
     def outcome(self) -> str:
-        """`execute`, `restrict`, or `ungoverned` if no policy is enforced for the outputs."""
+        """`execute`, `restrict`, or `ungoverned`.
+
+        A step is `ungoverned` if no policy is enforced for any of its outputs and inputs. Its outputs are then written
+        whole, without records. Otherwise all outputs get records.
+        """
         return self._course.answer.outcome
 
     @property
@@ -176,7 +192,7 @@ class Step:
 
     @property
     def intent(self) -> str:
-        """The id of the step's intent, for `comity why`; empty if no policy is enforced for the outputs."""
+        """The id of the step's intent, for `comity why`; empty if the step is `ungoverned`."""
         return self._course.answer.intent
 
     @overload
@@ -228,11 +244,13 @@ class Step:
             return wanted.table(tables[0]) if len(tables) == 1 else wanted.joined(tables)
 
     def write(self, asset: str, table: object, *, partition: str | None = None) -> None:
-        """Take out of a table what the permit withholds, and stage the rest. No reader sees it before the block ends.
+        """Apply the permit to a table, and stage the result. No reader sees it before the block ends.
 
         Args:
             asset: the name of one of the step's outputs. If it is written again, the last table counts.
-            table: a table of pandas, polars, Arrow or DuckDB, or a `comity.WrittenFile`.
+            table: a table of pandas, polars, Arrow or DuckDB, or a `comity.WrittenFile`. Later changes to it do not
+                reach the output. The index of a data frame may hold only row numbers. The cells of a CSV file stay
+                strings if the store does not keep CSV.
             partition: the partition, if the step names several of this asset.
 
         Raises:

@@ -1,24 +1,52 @@
 """`docs/dbt.md` from an existing dbt project to a governed one: typed as it stands, by real programs."""
 
 import os
-import re
 import signal
 import subprocess
+from itertools import starmap
 from pathlib import Path
 
+import duckdb
 import pytest
 from playwright.sync_api import sync_playwright
 
 from browser import SWITCHES, chromium
 from dbt_locations import OFFLINE
+from page_rules import publish_rule
 from ports import free_ports
 from quick_terminal import QuickTerminal
-from transcripts import Written, steps_of
+from transcripts import Typed, Written, steps_of
 
 PAGE = Path(__file__).parents[2] / "docs" / "dbt.md"
 LISTENING = "clinic.example --listen 127.0.0.1:0"
 """The node of a test listens on any free port, also if other tests make nodes at the same time."""
-SECTION = re.compile(r"^## From a project to a governed one\n(.*?)^##", re.MULTILINE | re.DOTALL)
+PROJECT = {
+    "clinic/dbt_project.yml": "name: clinic\nprofile: clinic\n",
+    "clinic/profiles.yml": "clinic:\n  target: dev\n  outputs:\n    dev: {type: duckdb, path: clinic.duckdb}\n",
+    "clinic/seeds/patients.csv": "patient_id,email,ward,days\np1,a@example.org,north,306\np2,b@example.org,south,0\n",
+    "clinic/models/contacts.sql": "select email from {{ ref('patients') }}\n",
+    "definitions.py": """\
+from pathlib import Path
+
+import dagster as dg
+from dagster_dbt import DbtCliResource, dbt_assets
+
+folder = Path(__file__).parent / "clinic"
+
+
+@dbt_assets(manifest=folder / "target" / "manifest.json")
+def clinic(context: dg.AssetExecutionContext, dbt: DbtCliResource):
+    yield from dbt.cli(["build"], context=context).stream()
+
+
+defs = dg.Definitions(assets=[clinic], resources={"dbt": DbtCliResource(project_dir=str(folder))})
+""",
+}
+"""The project that the reader has already. It also has a model that a rule refuses, as in the page's picture."""
+NO_CONTACTS = """
+@id("no-contacts") @mode("refuse") @reason("contact_data")
+forbid(principal, action == Action::"materialize", resource is Asset) when { resource.name like "*/contacts" };
+"""
 
 
 def take_run(port: int, file: Path) -> None:
@@ -37,20 +65,22 @@ def take_run(port: int, file: Path) -> None:
 
 @pytest.mark.slow
 def test_from_a_dbt_project_to_a_governed_one(place: Path) -> None:
-    (section,) = SECTION.findall(PAGE.read_text())
     (webserver,) = free_ports(1)
+    (place / "dagster").mkdir()
     terminal = QuickTerminal(place)
-    terminal.exported.append(f"export HTTPS_PROXY={OFFLINE}")
-    typed = 0
+    terminal.exported.append(f"export HTTPS_PROXY={OFFLINE} DAGSTER_HOME={place}/dagster")
+    said: list[str] = []
     try:
-        for step in steps_of(section):
+        for step in (*starmap(Written, PROJECT.items()), *steps_of(PAGE.read_text())):
             if isinstance(step, Written):
                 path = place / step.name
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_text(step.text)
                 continue
-            step.require_shown(terminal.type(step.command.replace("clinic.example", LISTENING)))
-            typed += 1
+            said.append(terminal.type(step.command.replace("clinic.example", LISTENING)))
+            step.require_shown(said[-1])
+            if step.command == "comity node start":
+                publish_rule(terminal.type, place, NO_CONTACTS)
         if "COMITY_PICTURES" in os.environ:
             terminal.type(f"dagster dev -f definitions.py --port {webserver}")
             take_run(webserver, Path(os.environ["COMITY_PICTURES"]) / "dbt-run.png")
@@ -59,4 +89,10 @@ def test_from_a_dbt_project_to_a_governed_one(place: Path) -> None:
             if isinstance(process, subprocess.Popen):
                 os.killpg(process.pid, signal.SIGKILL)
         terminal.close()
-    assert typed > 14
+    assert len(said) == 10
+    Typed(
+        "", "the run", ("dbt does not build 1 of the selected models", "contacts: contact_data")
+    ).require_shown(said[-3])
+    with duckdb.connect(place / "clinic/clinic.duckdb", read_only=True) as database:
+        assert database.sql("show tables").fetchall() == [("partner_export",), ("patients",)]
+        assert database.sql("from partner_export").fetchall() == [("north", 306)]

@@ -11,6 +11,7 @@ from pathlib import Path
 import pandas as pd
 
 import comity
+import command_line
 from comity.node.home.config import read_config, write_config
 from comity.node.home.home import Home
 from ports import free_ports
@@ -63,6 +64,22 @@ def running_clinic() -> Generator[Clinic]:
         settings = {"workers_listen": f"127.0.0.1:{free_ports(1)[0]}", "openlineage_url": lineage.url}
         write_config(file, replace(read_config(file), **settings), replace=True)
         yield Clinic(north, here.found("home", [north], POLICY, RULES), lineage)
+
+
+@contextmanager
+def clinic_of_the_page() -> Generator[Member]:
+    """A node of the example's organization, under the rules that are proposed from the page's script."""
+    with studies() as here:
+        site = here.place / "script"
+        site.mkdir()
+        (site / "export.py").write_text(blocks("python")[0])
+        command_line.comity("policy", "template", site, "--scripts", site)
+        text, rules = ((site / name).read_text() for name in ("policy.toml", "policy.cedar"))
+        node = here.member("clinic.example")
+        file = Home(node.home).config
+        write_config(file, replace(read_config(file), purpose="operations"), replace=True)
+        here.found("home", [node], text, rules[rules.index('@id("personal-stays")') :])
+        yield node
 
 
 def patients() -> pd.DataFrame:

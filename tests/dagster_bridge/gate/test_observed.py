@@ -73,7 +73,7 @@ def made_in(result: dg.ExecuteInProcessResult) -> dict[str, str]:
 async def test_a_project_runs_as_before_and_each_asset_is_enforced_when_its_observation_ends(
     place: Path,
 ) -> None:
-    """`docs/observe.md` has the way of one asset; here are all kinds of steps, side by side."""
+    """`docs/audit-mode.md` has the way of one asset; here are all kinds of steps, side by side."""
     async with solo(place) as house:
         home = house.home.path
         resources = {"io_manager": GovernedFilesIOManager(base=str(place / "own"), home=str(home))}

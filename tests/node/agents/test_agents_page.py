@@ -16,9 +16,11 @@ import pytest
 
 from comity.node.client import NodeClient, RoleForbiddenError, worker_access
 from comity.node.client.agent_forms import TOOLS
+from example_project import definitions
 from houses import short_folder
 from machine_tools import cannot, tool
 from organizations import free_ports
+from page_rules import publish_rule
 from quick_terminal import QuickTerminal
 from transcripts import Typed, steps_of
 
@@ -104,15 +106,27 @@ def require_every_tool(place: Path) -> None:
     ]
     assert answers[3]["requests_left"] == 498
     assert [each["type"] for each in answers[3]["tables"][0]["columns"]] == ["VARCHAR", "BIGINT"]
-    assert "Ada" not in json.dumps(said)
+    assert "@example.org" not in json.dumps(said)
 
 
 def test_an_agent_does_what_the_page_says() -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with short_folder() as place, closing(QuickTerminal(place)) as terminal:
+        (rule,) = re.findall(r"^```cedar\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+        classes, settings = re.findall(r"^```toml\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+        (place / "definitions.py").write_text(definitions())
+        terminal.type("export COMITY_HOME=$PWD/node DAGSTER_HOME=$PWD")
+        terminal.type("comity init clinic.example --listen 127.0.0.1:0")
+        with (place / "node/node.toml").open("a") as file:
+            file.write(settings.replace("/path/to/project", str(place)).replace("127.0.0.1:8411", address))
+        policy, entry = place / "comity/policy.toml", 'pattern = "*/patients"\n'
+        policy.write_text(policy.read_text().replace(entry, entry + classes))
+        terminal.type("comity node start")
+        publish_rule(terminal.type, place, rule)
+        terminal.type("dagster asset materialize -f definitions.py --select patients")
         for step in steps_of(PAGE):
             if not isinstance(step, Typed):
-                (place / step.name).write_text(step.text.replace("ADDRESS", address))
+                (place / step.name).write_text(step.text)
                 continue
             if step.command == "comity agent list":
                 require_every_tool(place)

@@ -19,7 +19,7 @@ import pytest
 import comity
 from houses import DEADLINE_S
 from lineage_events import checked, names
-from scripted import NAMES, blocks, copy, files, make, patients
+from scripted import NAMES, copy, files, make, patients
 from studies import NORTH, officer
 
 pytestmark = [pytest.mark.xdist_group("step_course"), pytest.mark.usefixtures("clinic")]
@@ -34,17 +34,6 @@ def caught(kind, work, *arguments, **options):
     assert (type(passed), str(passed), passed.causes) == (type(error), str(error), error.causes)
     assert (passed.needs, passed.intent, passed.outcome) == (error.needs, error.intent, error.outcome)
     return passed
-
-
-def test_the_examples_of_the_page_run_as_printed(capsys):
-    script, kinds, elsewhere, errors, *_ = blocks("python")
-    namespace = {}
-    for block in (script, kinds, elsewhere, errors):
-        exec(block, namespace)  # noqa: S102  the page's own
-    assert capsys.readouterr().out == "restrict ('name',)\nrefused: ['purpose_unknown']\n"
-    assert pd.read_parquet("data/released.parquet").to_dict("list") == {"days": [3, 8]}
-    assert namespace["in_warehouse"].load().to_dict("list") == {"days": [3, 0, 8]}
-    namespace["database"].close()
 
 
 def test_a_version_says_what_its_record_says(clinic, caplog):

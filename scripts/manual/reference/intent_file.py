@@ -1,0 +1,45 @@
+"""The keys of the intent file of `comity exec`, from the structs that read it and their docstrings."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+from collections.abc import Iterator
+
+import msgspec
+
+from comity.steps.exec.plan import COMMAND_LINE, PlannedInput, PlannedOutput, ProcessPlan
+from comity.steps.tables.formats import CsvSettings
+from manual.markdown import table
+
+_INTRODUCTION = """\
+# Intent file
+
+[`comity exec`](../exec.md) reads this TOML file. Paths are relative to its folder. The keys from `separator` on apply
+only to [CSV files](../stores.md#csv-files). Comity detects their values if you leave them out."""
+_ATTRIBUTE = re.compile(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", re.MULTILINE)
+
+
+def page() -> str:
+    """Return the page."""
+    sections = {
+        "Top-level keys": _rows(ProcessPlan),
+        "Keys of an input": _rows(PlannedInput),
+        "Keys of an output": _rows(PlannedOutput, CsvSettings),
+    }
+    tables = (
+        f"## {title}\n\n{table(('key', 'default', 'meaning'), rows)}" for title, rows in sections.items()
+    )
+    return "\n\n".join([_INTRODUCTION, *tables])
+
+
+def _rows(struct: type[msgspec.Struct], *others: type) -> Iterator[tuple[str, str, str]]:
+    """Raises: KeyError: no docstring describes a key."""
+    docstrings = "\n".join(inspect.getdoc(each) or "" for each in (struct, *others))
+    meanings = dict(_ATTRIBUTE.findall(docstrings))
+    for field in msgspec.structs.fields(struct):
+        if field.name not in COMMAND_LINE:
+            has_value = field.default is False or (field.default and field.default is not msgspec.NODEFAULT)
+            default = f"`{json.dumps(field.default)}`" if has_value else ""
+            yield f"`{field.name}`", "required" if field.required else default, meanings[field.name]

@@ -1,0 +1,79 @@
+"""`docs/audit-mode.md`: typed as it stands, from the first day to enforcement."""
+
+from __future__ import annotations
+
+import functools
+import re
+import shlex
+from pathlib import Path
+
+import dagster as dg
+import pytest
+import trio
+
+from comity.node.client.observed import read_observed
+from comity.node.home.home import Home
+from command_line import comity
+from dagster_runs import NO_COMPUTE_LOGS
+from example_project import definitions
+from houses import street
+from released_pipeline import Pipeline
+from transcripts import Typed, steps_of
+
+pytestmark = pytest.mark.slow
+
+PAGE = Path(__file__).parents[2] / "docs" / "audit-mode.md"
+ADVICE = {
+    "comity observe end patients": ("partner_export", "next: run it together with patients"),
+    "comity adopt patients --file definitions.py": (
+        "next: enforce it if that is right; if not, change the rule personal-stays",
+        "allow NULL in the columns of the class personal there first",
+        "comity observe end partner_export",
+    ),
+}
+"""The report after some commands of the page."""
+OBSERVED = re.compile("under observation|in audit mode")
+
+
+def type_here(command: str) -> str:
+    """Type a command, and return its output. Runs of Dagster are made in this process."""
+    words = shlex.split(command)
+    if words[0] == "comity":
+        return comity(*words[1:], "--home", "node").output
+    assert words[:5] == ["dagster", "asset", "materialize", "-f", "definitions.py"]
+    pipeline = Pipeline(Path("definitions.py"), Path.cwd(), "node")
+    assets = ["patients", "partner_export"] if words[-1] == "*" else [words[-1]]
+    with dg.DagsterInstance.get() as instance:
+        return "RUN_SUCCESS" if pipeline.run(*assets, instance=instance).success else "RUN_FAILURE"
+
+
+@pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
+async def test_from_the_first_day_to_enforcement(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(place)
+    (place / "dagster").mkdir()
+    (place / "dagster" / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
+    monkeypatch.setenv("DAGSTER_HOME", str(place / "dagster"))
+    (place / "definitions.py").write_text(definitions())
+    comity("init", "clinic.example", "--listen", "127.0.0.1:0", "--home", "node")
+    async with street() as here:
+        await here.start(Home(place / "node"))
+        typed = functools.partial(trio.to_thread.run_sync, type_here)
+        steps = list(steps_of(PAGE.read_text()))
+        assert len(steps) == 8
+        for step in steps:
+            assert isinstance(step, Typed)
+            step.require_shown(await typed(step.command))
+            if step.command in ADVICE:
+                Typed("", "the report", ADVICE[step.command]).require_shown(
+                    await typed("comity observe report")
+                )
+            if step.command.startswith("comity adopt"):
+                assert OBSERVED.search(await typed("comity why partner_export"))
+        assert "restrict" in await typed("comity why partner_export --json")
+
+
+def test_a_node_can_begin_in_audit_mode(place: Path) -> None:
+    comity(
+        "node", "init", "--member", "clinic.example", "--listen", "127.0.0.1:0", "--observe", place / "node"
+    )
+    assert read_observed(place / "node").patterns == ("*/**",)
