@@ -397,9 +397,11 @@ def _not_found(core: Core, name: str) -> Refused:
     names |= {intent.run.run for intent in newest}
     near = difflib.get_close_matches(name.partition("@")[0], sorted(names), n=NEAR_MAX)
     hint = f"similar names: {', '.join(near)}" if near else "comity intent list shows what this node knows"
-    return Refused(
-        "not_found", f"no run, asset or id {name!r:.120} is known here, and no policy covers it", 404, hint
+    said = (
+        f"no run, asset or id {name!r:.120} is known here, and no policy covers it. If it is an asset, it is"
+        " ungoverned: Comity neither decides nor records its writes"
     )
+    return Refused("not_found", said, 404, hint)
 
 
 # What is said of each intent

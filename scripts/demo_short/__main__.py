@@ -206,7 +206,7 @@ def tell(place: Path) -> None:
     end_processes(RUNNING)
     proof = stranger.ask(
         "comity verify survival.bundle --roots roots.toml",
-        *("Level: re-judged", "Verified:", "Target: promoted actuation institute.example/survival"),
+        *("Level: re-judged", "Verified:", "Target: committed version institute.example/survival"),
     )
     say("Both nodes have ended. A stranger verifies how `survival` was made, with two files alone:", proof)
     checked = stranger.ask(

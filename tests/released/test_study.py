@@ -118,7 +118,7 @@ def set_clock(monkeypatch: pytest.MonkeyPatch, now: int) -> None:
 
 
 MADE_IN = "/tmp/clinic/"  # noqa: S108  where `make_study.py` worked; paths here are relative
-SENTENCES = {"advice", "deed", "message"}
+SENTENCES = {"advice", "deed", "how", "meaning", "message"}
 """Fields for people. Their words may change."""
 FULLER = {"refused", "reworded", "notes"}
 """Lists that have gained entries: copies that partners do not get yet, and remarks on a report of an earlier form."""

@@ -33,6 +33,7 @@ from comity.node.cli.terminal.options import Here, argument, flag, option
 from comity.node.cli.terminal.output import Console, show
 from comity.node.cli.terminal.words import short, slot_of, term, when
 from comity.node.messages.escaping import named, visible, word
+from comity.node.messages.version_states import version_state
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.value_obligations import columns_of
 
@@ -59,14 +60,6 @@ FOUND_WRONG: Final = {
     "quarantined": "was invalidated",
     "rolled_back": "was invalidated",
 }
-
-_STATES: Final = {
-    "promoted": "committed",
-    "marked": "tainted",
-    "barred": "invalidated",
-    "rolled_back": "rolled back",
-}
-"""The states of a result whose names in records are not the words for people."""
 
 _RESTRICTED: Final = "input_restricted"
 """The code of a step whose own function failed. The bridge did not refuse it."""
@@ -510,8 +503,8 @@ def _say_work(out: Console, each: ReasonIntent, found: Reasons, *, full: bool) -
         if row["kind"] == "start":
             out.print(f"  started: {row['asset']}{at}, attempt {row['attempt']}, {when(row['at'])}")
         else:
-            state, record = str(row["state"]), f", {short(row['record'])}" if full else ""
-            out.print(f"  {_STATES.get(state, state)}: {row['asset']}{at}{record}, {when(row['at'])}{newest}")
+            state, record = version_state(str(row["state"])), f", {short(row['record'])}" if full else ""
+            out.print(f"  {state}: {row['asset']}{at}{record}, {when(row['at'])}{newest}")
             for cause in row["discarded"]:
                 say_term(out, "  discarded, because", cause, "", _OF_DISCARDS, each["intent"])
             # The marks of the version that the answer begins with are printed there.

@@ -145,9 +145,17 @@ def verdict_on_asset(found: Reasons, *, of_version: bool = False) -> Verdict:
         notes += ["An earlier version is the newest on record."] * is_sound
     if any(mark["kind"] == "epoch" for mark in found["marks"]):
         notes.append("A stricter policy is in force now, so materialize it again.")
+    if found["actuation"] and not found["governed"] and not any(map(_has_sources, told)):
+        notes.append("No policy covers it now, so newer writes leave no record.")
     if len(failures) < len(found["refused"]):
         notes.append("A copy for partners was withheld.")
     return replace(verdict, notes=tuple(notes))
+
+
+def _has_sources(each: ReasonIntent) -> bool:
+    """Return whether an intent reads governed data. Its outputs are then judged although no policy names them."""
+    groups = each["intent"]["body"]["classes"]
+    return bool(each["intent"]["inputs"]) or any(one.get("crossings") or one.get("parents") for one in groups)
 
 
 def intents_meant(found: Reasons) -> list[ReasonIntent]:

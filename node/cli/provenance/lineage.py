@@ -25,6 +25,7 @@ from comity.node.cli.terminal.output import Console, show, show_lines, table, wa
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, minute, short, slot_of, term, when
 from comity.node.messages.escaping import named, word
+from comity.node.messages.version_states import version_state
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -196,7 +197,7 @@ def _say_version(out: Console, each: MadeVersion, indent: str) -> None:
 
 def _say_wrong(out: Console, each: MadeVersion, indent: str) -> None:
     if each.get("against"):
-        out.print(f"{indent}{each['state']}: may not be used, {', '.join(each['against'])}")
+        out.print(f"{indent}{version_state(each['state'])}: may not be used, {', '.join(each['against'])}")
     for mark in each.get("marks", ()):
         out.print(f"{indent}tainted: {mark['message']}")
 

@@ -22,6 +22,7 @@ from comity.node.cli.terminal.options import (
 from comity.node.cli.terminal.output import Console, show, show_lines, table
 from comity.node.cli.terminal.words import short, slot_of, when
 from comity.node.messages.escaping import named
+from comity.node.messages.version_states import version_state
 from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -166,8 +167,8 @@ def list_said(at: Here, name: VersionArgument, partition: VersionPartitionOption
     said = at.hand().reader().said_of_version(name, partition)
 
     def say(out: Console) -> None:
-        slot = slot_of(said["asset"], said["partition"])
-        out.print(f"{slot}, generation {said['generation']}, {short(said['actuation'])}: {said['state']}")
+        slot, state = slot_of(said["asset"], said["partition"]), version_state(said["state"])
+        out.print(f"{slot}, generation {said['generation']}, {short(said['actuation'])}: {state}")
         table(
             out,
             ("WHAT", "OUTCOME", "MEMBER", "AT", "COUNTS", "KIND", "RECORD"),

@@ -160,6 +160,7 @@ def _say_report(out: Console, report: Report, pinned: Roots, found: str) -> None
         out.print(f"  {count} {kind}")
     for target in report.targets:
         what = " ".join(target.get(name, "") for name in ("outcome", "kind", "asset", "partition"))
+        what = what.replace("promoted actuation", "committed version", 1)
         under = f", decided under epoch {target['epoch']}" if "epoch" in target else ""
         out.print(f"Target: {' '.join(what.split())} by {target['member']} ({short(target['id'])}){under}")
         if "tier" in target:

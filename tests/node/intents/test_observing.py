@@ -112,7 +112,7 @@ async def test_uses_under_observation_are_known_after_its_end(
         (answer,) = filter(None, uses(seen.core, name, Period(since)))
         return " ".join(answer["unknown"])
 
-    assert "read plain/staff and made plain/shifts." in unknown("plain/staff")
+    assert "read plain/staff and wrote plain/shifts." in unknown("plain/staff")
     assert "read dishes and made menu." in unknown("dishes")
     assert "Assets were in audit mode until 20" in unknown("plain/shifts")
     assert "observation" not in unknown("plain/shifts", ended + 1)

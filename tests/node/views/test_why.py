@@ -397,6 +397,7 @@ async def test_what_is_not_found_names_the_nearest(place: Path) -> None:
         await make(house, await submit(house, step("patients", purpose="survival_study")), b"patients")
         refused = await asked(house, "patinets", status=1)
         assert "no run, asset or id 'patinets' is known here" in refused.errors
+        assert "If it is an asset, it is ungoverned" in refused.errors.splitlines()[0]
         assert "similar names: patients" in refused.errors
         assert (await told(house, "patinets", status=1))["error"]["code"] == "not_found"
         # Rules that speak of every name do not make an asset of a run.

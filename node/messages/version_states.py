@@ -1,0 +1,17 @@
+"""The states of a version, in the words of the manual. Records and `--json` keep their own names."""
+
+from __future__ import annotations
+
+from typing import Final
+
+_WORDS: Final = {
+    "promoted": "committed",
+    "marked": "tainted",
+    "barred": "invalidated",
+    "rolled_back": "rolled back",
+}
+
+
+def version_state(name: str) -> str:
+    """Return a state for people."""
+    return _WORDS.get(name, name)
