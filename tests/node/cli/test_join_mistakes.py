@@ -21,7 +21,7 @@ NEWCOMER = Path(__file__).with_name("newcomer.md")
 ROW = re.compile(r"^\| `([^`]+)` \| [^|]+ \|$", re.MULTILINE)
 TEMPLATE = ("--taxonomy", "site/taxonomy.toml", "--policy", "site/policy.toml")
 EXPLAIN_THEMSELVES = {
-    "there is a node in this home already",
+    "there is a node in this directory already",
     "is not a node directory",
     "is the address of",
     "is a member already",
