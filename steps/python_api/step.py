@@ -106,21 +106,16 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
         step.write("partner_export", patients[patients.days > 0])
     ```
 
-    Versions are recorded when the block ends without an error. Otherwise the previous versions stay. If a staged output
-    fails its check, no output is recorded. Outputs are recorded one by one, so a node that fails in between leaves the
-    first outputs recorded.
+    Versions are recorded when the block ends without an error. Otherwise the previous versions stay.
 
     Args:
-        inputs: the assets that the block reads, by name or as `comity.Asset`. Records name all of them, so an input
-            that the block has not read is verified when the block ends.
+        inputs: the assets that the block reads, by name or as `comity.Asset`.
         outputs: the assets that the block writes, in the same way. An output that it does not write stays as it was.
         purpose: the purpose of the work; otherwise the node's purpose.
-        store: a folder, a database (`.duckdb`, `.ddb` or `.db`), `comity.Files` or `comity.DuckDB`; otherwise
-            `COMITY_STORE`, or `data` in the working directory.
+        store: a folder, a `.duckdb` file, `comity.Files` or `comity.DuckDB`; otherwise `COMITY_STORE`, or `data`.
         name: the name of the step in its records; otherwise its first output.
         job: the job that the step belongs to, such as a DAG or a flow; otherwise the calling file's name.
-        run: the id of the orchestrator's run; otherwise a new id. A step that runs again under the same id writes a
-            new version.
+        run: the id of the orchestrator's run; otherwise a new id. A retry under the same id writes a new version.
         wait_max_s: the seconds to wait for a decision before `StepDeferred` is raised, at most 3,600. With 0 the step
             waits only for the first votes, at most 5 seconds.
         home: the node directory; otherwise `COMITY_HOME`, the variables of a worker, or a local node.
@@ -128,13 +123,10 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
             credential, which `comity init` calls `automation/dagster`. `COMITY_PREVIEW` also names a preview.
         ticket: a file with a person's or an agent's launch ticket, instead of a credential; otherwise `COMITY_TICKET`.
         code_root: the folder whose Python files are measured; otherwise the topmost package around the calling file.
-            The code of a notebook is the cells that it has run. Files are measured as they are on disk, so Comity does
-            not notice an edit between the import of a module and the next step.
         revision: the commit of the code, for the records.
 
     Raises:
-        ConfigError: an option is wrong, or the code cannot be measured. It is also raised if a module was edited after
-            an earlier step of this process used it: reload the module, or restart the process.
+        ConfigError: an option is wrong, or the code cannot be measured.
         StepRefused: the step is not permitted. `ReadRefused` and `WriteRefused` are its subclasses.
         StepDeferred: something is missing, such as an approval. Its `needs` say what.
         InputMissing: an input has not been written yet.
@@ -164,6 +156,10 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
 
 class Step:
     """A permitted step, as `comity.step` gives it to its block.
+
+    The records name all inputs, so an input that the block has not read is verified when the block ends. If a staged
+    output fails its check then, no output is recorded. Outputs are recorded one by one, so a node that fails in between
+    leaves the first outputs recorded.
 
     Attributes:
         versions: a `comity.Version` for each output that was recorded when the block ended.
