@@ -135,6 +135,7 @@ def _say_effects(out: Console, made: dict[str, Any]) -> None:
     out.print(
         "It loses each column with a usual personal name, such as contact_email. That file lists the names."
     )
+    out.print("Its step has to return a table, such as a DataFrame. Other results are refused.")
     out.print(
         "Comity goes by names, not by values: a column that Python code renames to `contact` is written."
     )

@@ -32,6 +32,13 @@ This page lists the names that a Cedar rule can use, and the keys of `policy.tom
 [specification](../spec/policy.md) for the exact language."""
 _OWNERS: Final = {"Subject": "principal", "Asset": "resource", "Column": "resource", "Facts": "context"}
 """The variable through which a rule reads the attributes of each type."""
+_FORMS: Final[tuple[type[msgspec.Struct], ...]] = (
+    PolicyFile,
+    AssetEntry,
+    PurposeEntry,
+    ReleaseEntry,
+    ClassEntry,
+)
 _GROUPS: Final = {
     "min_count": "min_count(column=persons, least=5)",
     "min_group_rows": "min_group_rows(rows=5), perhaps with column=ward",
@@ -72,7 +79,7 @@ def page() -> str:
             ),
         ),
         "## Keys of the files",
-        *map(_keys, (PolicyFile, AssetEntry, PurposeEntry, ReleaseEntry, ClassEntry)),
+        *map(_keys, _FORMS),
     )
     return "\n\n".join(parts)
 
