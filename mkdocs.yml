@@ -78,6 +78,7 @@ nav:
           - reference/python.md
           - reference/local-api.md
           - reference/intent-file.md
+          - reference/report.md
       - Specification:
           - Reading order: spec/README.md
           - spec/encoding.md

@@ -42,6 +42,7 @@ rules = st.builds(
     pseudonym=st.sampled_from(["", "name", "class"]),
     listed=st.booleans(),
     agents=st.booleans(),
+    wildcard=st.booleans(),
 )
 
 

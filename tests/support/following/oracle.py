@@ -35,12 +35,14 @@ class Rules:
         pseudonym: whether a rule replaces ids, by their `name` or by their `class`.
         listed: whether a rule leaves out the people who have withdrawn.
         agents: whether the same rules hold for the internal tables that agents read.
+        wildcard: whether the sources get their classes by `column_classes`, without a list of all columns.
     """
 
     email: str = ""
     pseudonym: str = ""
     listed: bool = False
     agents: bool = False
+    wildcard: bool = False
 
     def meet(self, other):
         return Rules(

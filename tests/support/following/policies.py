@@ -8,6 +8,7 @@ PERMITS = """
 @id("columns") permit(principal, action == Action::"include", resource is Column);
 """
 CLASSED = 'columns = { pid = "identifier", email = "personal", note = "plain", code = "plain" }'
+NAMED = 'column_classes = { identifier = ["pid"], personal = ["*email"] }'
 LISTED = 'columns = { pid = "identifier", note = "plain", code = "plain", batch = "plain" }'
 AGENT = 'principal.kind == "agent"'
 
@@ -16,7 +17,8 @@ def write_policy(folder, rules, *, own, number):
     """Write the policy of the clinic, or of the study. `number` makes it differ from each earlier one."""
     entries = [("*/out/**", "outgoing", LISTED if rules.email == "columns" else "")]
     if own:
-        entries += [("*/people", "health", CLASSED), ("*/seed", "health", CLASSED), ("*/**", "internal", "")]
+        classed = NAMED if rules.wildcard else CLASSED
+        entries += [("*/people", "health", classed), ("*/seed", "health", classed), ("*/**", "internal", "")]
     else:
         entries += [("*/pooled", "pooled", "")]
     assets = "".join(f'[[assets]]\npattern = "{p}"\ndata_class = "{c}"\n{rest}\n' for p, c, rest in entries)
