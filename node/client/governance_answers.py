@@ -488,13 +488,13 @@ class LeftOpen(TypedDict):
 
 
 class ObservationReport(TypedDict):
-    """The reasons that the node noted for assets under observation."""
+    """The reasons that the node noted for assets in audit mode."""
 
     patterns: list[str]
-    """The patterns of the assets under observation. The last one that matches counts; `!` before it makes an
+    """The patterns of the assets in audit mode. The last one that matches counts; `!` before it makes an
     exception."""
     assets: int
-    """The number of assets under observation that were made in this time."""
+    """The number of assets in audit mode that were made in this time."""
     ungoverned: list[str]
     """Those of them that no policy covers. Enforcement changes nothing for them."""
     observations: list[ObservationEntry]

@@ -16,7 +16,7 @@ class GovernedForm:
     """The member that runs the node, and the patterns of the assets that its signed policy covers.
 
     `namespaces` are the first parts of the whole ids of the member's own assets. `observed` are the patterns of the
-    assets under observation, as `Observed` has them.
+    assets in audit mode, as `Observed` has them.
     """
 
     member: str

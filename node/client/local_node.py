@@ -58,7 +58,7 @@ class LocalNode:
 
     Attributes:
         project: the folder that has the rules in `comity/`, or could have them.
-        ruled: whether there are rules. Otherwise everything is under observation.
+        ruled: whether there are rules. Otherwise everything is in audit mode.
     """
 
     project: Path

@@ -315,7 +315,7 @@ class NodeClient:
         return self._post(f"/v1/explanations{query}", form, ExplainAnswer)
 
     def governed_assets(self) -> GovernedForm:
-        """The assets that signed policy covers, and those under observation."""
+        """The assets that signed policy covers, and those in audit mode."""
         from comity.node.client.governance_forms import GovernedForm
 
         return self._get("/v1/governed-assets", GovernedForm)
@@ -404,7 +404,7 @@ class NodeClient:
         return self._json(f"/v1/made-from/{_quoted(asset, safe='/')}?since={since}&before={before}")
 
     def observations(self, pattern: str = "", since: int = 0) -> ObservationReport:
-        """How steps under observation would have been decided, of assets that match, and seen since a time."""
+        """How steps in audit mode would have been decided, of assets that match, and seen since a time."""
         query = urllib.parse.urlencode({"pattern": pattern, "since": since})
         return self._json(f"/v1/observations?{query}")
 

@@ -1,4 +1,4 @@
-"""The assets under observation. Their steps run as before, and the node records how it would have decided on them.
+"""The assets in audit mode. Their steps run as before, and the node records how it would have decided on them.
 
 This is a file in the node's home. Commands write it. The node and the bridge read it for each step, so a change is in
 force at once, even while the node is down.
@@ -29,7 +29,7 @@ class Observed:
     patterns: tuple[str, ...] = ()
 
     def covers(self, asset: str) -> bool:
-        """Whether an asset is under observation. `asset` is a whole id."""
+        """Whether an asset is in audit mode. `asset` is a whole id."""
         found = (each for each in reversed(self.patterns) if pattern_matches(_bare(each), asset))
         return not _ends(next(found, _NOT))
 
@@ -96,7 +96,7 @@ def _overlap(one: str, other: str) -> bool:
 
 
 def read_observed(home: Path) -> Observed:
-    """The assets under observation.
+    """The assets in audit mode.
 
     Raises:
         ConfigError: the file cannot be read, or is not such a list.

@@ -69,7 +69,7 @@ class IndexedVersion(DecisionInput):
     purpose: str
     """The purpose of the step."""
     requester: str
-    """Who asked for the step; empty if the intent was pruned."""
+    """The requester of the step; empty if the intent was pruned."""
     code: str
     """The digest of the step's code; empty if the intent was pruned."""
     permit: str

@@ -243,7 +243,7 @@ def test_people_read_and_approve_the_intent_that_waits(here: Studies) -> None:
     north.make("secret_patients")
     answer = north.step("released", "secret_patients", wait_s=0.3)
     assert [row["intent"] for row in north.reader("home").waiting()] == [answer.intent]
-    assert "== study ==\nNothing is known" in north.says("why", answer.intent[:16])
+    assert "== study ==\nThis coalition has no record" in north.says("why", answer.intent[:16])
     (seen,) = eventually(institute.reader().intents)
     assert "from data of another coalition" in institute.says("intent", "show", seen["intent"])
     officer(north, "home")(answer.intent)

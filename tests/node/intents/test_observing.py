@@ -113,9 +113,9 @@ async def test_uses_under_observation_are_known_after_its_end(
         return " ".join(answer["unknown"])
 
     assert "read plain/staff and wrote plain/shifts." in unknown("plain/staff")
-    assert "read dishes and made menu." in unknown("dishes")
+    assert "read dishes and wrote menu." in unknown("dishes")
     assert "Assets were in audit mode until 20" in unknown("plain/shifts")
-    assert "observation" not in unknown("plain/shifts", ended + 1)
+    assert "audit mode" not in unknown("plain/shifts", ended + 1)
 
 
 async def test_each_column_that_has_to_be_large_enough_is_a_reason() -> None:

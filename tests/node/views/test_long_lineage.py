@@ -61,18 +61,18 @@ async def test_a_lineage_of_thousands_is_shown_in_few_lines(autojump_clock: trio
         assert parts == (GENERATIONS + 9) // ancestry.READ_AT_ONCE
         assert ancestry.missing_ancestors(north.core, target) == ()
         text = text_of(north.core, target)
-        assert text.count("  made ") == cli_lineage.NEAR_MAX
+        assert text.count("  written ") == cli_lineage.NEAR_MAX
         assert len(text) < 100_000
         assert max(map(len, text.splitlines())) < 200
         far = ancestry.ANCESTORS_MAX - cli_lineage.NEAR_MAX
         assert f"These are the nearest {cli_lineage.NEAR_MAX} versions. {far} more are further back" in text
-        assert f"  {NORTH}/plain/a: {far}, made " in text
+        assert f"  {NORTH}/plain/a: {far}, written " in text
         assert f"Left out: {GENERATIONS - ancestry.ANCESTORS_MAX} versions, further back than these." in text
         assert "reachable member" not in text
         assert "not held here" not in text
         # Of a short one every version is shown, and nothing is said of more.
         text = text_of(north.core, made[cli_lineage.NEAR_MAX - 1])
-        assert text.count("  made ") == cli_lineage.NEAR_MAX
+        assert text.count("  written ") == cli_lineage.NEAR_MAX
         assert "more" not in text
 
 
