@@ -43,7 +43,7 @@ class Reach(msgspec.Struct, frozen=True):
 
     def refusal(self, subject: str = "") -> Refused:
         """The answer to a request that needs the coalition. `subject` is the asset that it has a say on."""
-        has = "may have" if self.assets is None else "has"
-        say = f" {has} a say on {subject}, and" if subject else ""
-        said = f"the coalition {self.name}{say} is out: {self.problem}"
+        decides = "may decide" if self.assets is None else "decides"
+        role = f" {decides} on {subject}, and" if subject else ""
+        said = f"the coalition {self.name}{role} is out: {self.problem}"
         return Refused(OUT, said, 503, "`comity node doctor` says how to repair it")

@@ -49,7 +49,7 @@ def findings(member: Member, about: str) -> list[dict[str, Any]]:
 def goes_on_at_home(north: Member) -> None:
     eventually(lambda: north.reader("home").status()["votes"])
     north.make("secret_patients")
-    assert "the coalition study has a say on north.example/released" in refusal(north, "released")
+    assert "the coalition study decides on north.example/released" in refusal(north, "released")
     assert "The coalition study is out: " in north.says("node", "status")
     assert "it is out" in findings(north, "in study")[0]["sentence"]
 
@@ -69,7 +69,7 @@ def test_steps_wait_for_a_coalition_that_cannot_be_opened(here: Studies, tmp_pat
     study.store.write_bytes(b"damaged" * 1_000)
     here.start(north)
     goes_on_at_home(north)
-    assert "has a say on north.example/summary" in refusal(north, "report", "summary")
+    assert "decides on north.example/summary" in refusal(north, "report", "summary")
     assert north.bridge.partner_assets() == partners
     for call in (
         lambda: north.bridge.actuate(
@@ -106,11 +106,11 @@ def test_the_first_coalition_can_be_out_and_without_its_note_all_steps_wait(here
     here.start(north)
     north.make("two", "ungoverned")
     assert north.step("free").outcome == "ungoverned"
-    assert "first has a say" in refusal(north, "one")
+    assert "first decides on" in refusal(north, "one")
     north.stop()
     Home(north.home).reach.write_text("{")
     here.start(north)
-    assert "may have a say" in refusal(north, "two")
+    assert "may decide on" in refusal(north, "two")
 
 
 @pytest.mark.parametrize("is_store", [True, False])
@@ -134,7 +134,7 @@ def test_a_coalition_that_fails_is_closed(
 
     monkeypatch.setattr(Core, "maintain", maintain)
     eventually(is_out)
-    assert "study has a say" in refusal(north, "released")
+    assert "study decides on" in refusal(north, "released")
     assert north.step("secret_patients").outcome == "execute"
 
 
