@@ -1,15 +1,25 @@
-"""What every test may ask for: outside vectors, and how hard hypothesis tries."""
+"""The order of the tests, and what every test may ask for: outside vectors, and how hard hypothesis tries."""
 
 from __future__ import annotations
 
+import contextlib
 import gc
+import itertools
 import os
+import re
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from _pytest.assertion import rewrite
 from hypothesis import settings
 
 ROOT = Path(__file__).resolve().parents[1]
+ALL_SLOW = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.slow\b", re.MULTILINE)
+CHEAP = ("tests/attestation/", "tests/protocol/", "tests/spec/")
+_cases = defaultdict[str, Iterator[int]](itertools.count)
 
 # No deadlines: the machine is shared, and speed is measured by the benchmarks. The blob of a failure is
 # printed, so that `@reproduce_failure` repeats it elsewhere.
@@ -24,15 +34,72 @@ def pytest_report_header() -> str:
     return f"comity: hypothesis tries as in {PROFILE!r} (COMITY_HYPOTHESIS=default|thorough)"
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Workers get the tests in our order. Otherwise xdist would begin with the largest groups."""
+    config.option.loadscopereorder = False
+    config.addinivalue_line(
+        "markers", "mostly_slow(n): the first case and every n-th are quick, the others `slow`"
+    )
+
+
+def pytest_collection(session: pytest.Session) -> None:
+    """Imports make millions of objects, and little garbage."""
+    gc.disable()
+    if is_whole(session.config) and hasattr(session.config, "workerinput") and not sys.dont_write_bytecode:
+        compile_share(session.config)
+
+
+def is_whole(config: pytest.Config) -> bool:
+    return config.args_source is pytest.Config.ArgsSource.TESTPATHS
+
+
+def compile_share(config: pytest.Config) -> None:
+    """Compile this worker's share of the tests into pytest's cache. In a new clone each worker would compile all."""
+    number, workers = int(config.workerinput["workerid"][2:]), config.workerinput["workercount"]
+    for path in sorted((ROOT / "tests").rglob("test_*.py"))[number::workers]:
+        cached = rewrite.get_cache_dir(path) / (path.stem + rewrite.PYC_TAIL)
+        if rewrite._read_pyc(path, cached) is None and rewrite.try_makedirs(cached.parent):
+            # Its import reports a file that cannot be compiled.
+            with contextlib.suppress(SyntaxError):
+                status, code = rewrite._rewrite_test(path, config)
+                rewrite._write_pyc(config.stash[rewrite.assertstate_key], code, status, cached)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """A run of the quick tests does not import a file that is slow as a whole."""
+    if config.option.markexpr != "not slow" or not collection_path.match("test_*.py"):
+        return None
+    return True if ALL_SLOW.search(collection_path.read_text(encoding="utf-8")) else None
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark the slow cases of a matrix. In a run of all files, one worker gets the quick tests of a file."""
+    mostly = item.get_closest_marker("mostly_slow")
+    if mostly and next(_cases[item.nodeid.partition("[")[0]]) % mostly.args[0]:
+        item.add_marker(pytest.mark.slow)
+    if is_whole(item.config) and not any(map(item.get_closest_marker, ("slow", "xdist_group"))):
+        item.add_marker(pytest.mark.xdist_group(f"{item.path.parent.name}.{item.path.stem}"))
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Start what is slow first, so that no worker waits for it at the end."""
-    items.sort(key=lambda item: item.get_closest_marker("slow") is None)
+    """Start with slow groups and other slow tests, and end with cheap files, so that no worker waits at the end."""
+
+    def place(item: pytest.Item) -> int:
+        if item.get_closest_marker("slow"):
+            return 0 if item.get_closest_marker("xdist_group") else 1
+        return 3 if item.nodeid.startswith(CHEAP) else 2
+
+    items.sort(key=place)
 
 
 def pytest_collection_finish() -> None:
     """What was imported stays, and is not looked through for garbage again and again."""
+    from shortcuts import take_shortcuts
+
+    take_shortcuts()
     gc.freeze()
     gc.set_threshold(20_000, 20, 20)
+    gc.enable()
 
 
 @pytest.fixture(scope="session")
@@ -57,8 +124,8 @@ def vectors() -> Path:
     pytest.skip(reason)
 
 
-@pytest.fixture(params=[True, False], ids=["gossip", "no-gossip"])
+@pytest.fixture(params=[False, pytest.param(True, marks=pytest.mark.slow)], ids=["no-gossip", "gossip"])
 def gossip(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
-    """The nodes of `nodes.running` gossip, and then the same test again without: nothing may depend on it."""
+    """The nodes of `nodes.running` do not gossip, and in a slow case they do: nothing may depend on it."""
     monkeypatch.setattr("nodes.GOSSIP", request.param)
     return bool(request.param)

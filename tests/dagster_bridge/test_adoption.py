@@ -113,6 +113,7 @@ def test_a_table_may_have_the_names_of_its_columns_in_capitals(tmp_path: Path) -
     assert [form.columns for form in node.actuations] == [["id", "day"]]
 
 
+@pytest.mark.slow
 def test_assets_for_different_purposes_have_a_statement_each(tmp_path: Path) -> None:
     (tmp_path / "some.csv").write_text("n\n1\n")
     project = tmp_path / "definitions.py"

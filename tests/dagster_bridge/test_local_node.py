@@ -274,6 +274,7 @@ def test_rules_that_are_not_in_force_may_govern_any_asset(project: Path) -> None
     assert (before.name(["other"]), after.name(["other"])) == (False, True)
 
 
+@pytest.mark.slow
 def test_many_processes_start_one_node(project: Path) -> None:
     write_rules(project)
     names = "from pathlib import Path\nfrom comity.node.client.local_node import local_node_for\n"
@@ -389,3 +390,16 @@ def test_proposed_rules_drop_personal_columns_that_only_a_run_shows(project: Pat
     with step(outputs=["monthly_export"], code_root=project) as monthly:
         monthly.write("monthly_export", pd.read_csv(project / "people.csv"))
     assert monthly.versions[0].columns_withheld == ("email",)
+
+
+def test_a_run_with_a_folder_of_production_does_not_begin(project: Path) -> None:
+    @dg.asset
+    def alone() -> int:
+        return 1
+
+    write_rules(project)
+    govern(dg.Definitions([alone]), code_root=project)
+    store = dg.FilesystemIOManager(base_dir=str(project / "production"))
+    refused = dg.materialize([alone], resources={"io_manager": store}, raise_on_error=False)
+    assert "could replace production's data" in errors(refused)
+    assert not (project / "production/alone").exists()

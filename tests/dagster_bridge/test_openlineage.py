@@ -53,6 +53,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.node.notify.lineage_sender.LOOK_EVERY_S", 0.05)
 
 
+@pytest.mark.slow
 async def test_steps_of_dagster_name_their_places_and_their_failure(place: Path) -> None:
     @dg.asset(key=["plain", "a"], io_manager_key="files")
     def a() -> pd.DataFrame:
@@ -92,6 +93,7 @@ async def test_steps_of_dagster_name_their_places_and_their_failure(place: Path)
     assert "patient 4711" not in str(got)
 
 
+@pytest.mark.slow
 async def test_a_command_names_its_file_and_its_failure(place: Path) -> None:
     async with sending(place) as (house, endpoint):
         bench = Bench(place / "work", house.home.path)

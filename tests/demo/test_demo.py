@@ -146,6 +146,7 @@ def test_everything_that_the_whole_story_claims_is_observed(served: ServedDemo) 
         (["--json", "--no-browser"], "The institute drafts a coalition"),
     ],
 )
+@pytest.mark.slow
 def test_an_interrupted_demo_leaves_nothing(
     options: list[str], reached: str, place: Path, *, thorough: bool
 ) -> None:

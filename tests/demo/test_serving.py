@@ -73,6 +73,7 @@ def place() -> Iterator[Path]:
         yield folder
 
 
+@pytest.mark.slow
 async def test_without_a_browser_the_officer_approves_by_the_command(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

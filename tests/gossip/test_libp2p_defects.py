@@ -203,6 +203,7 @@ async def test_a_public_key_is_enough_to_be_its_owner(noise: Road, hosts: Shutte
     assert north.transport._swarm.connections == {}
 
 
+@pytest.mark.slow
 async def test_a_dial_takes_a_quarter_of_a_second(hosts: Shutter) -> None:
     (a, swarm), (b, _) = upstream("a"), upstream("b")
     await hosts.start(a)

@@ -144,6 +144,7 @@ LIES: dict[str, Callable[[bytes], list[rpc_pb2.RPC]]] = {
 
 
 @pytest.mark.parametrize("lie", LIES)
+@pytest.mark.mostly_slow(3)
 async def test_a_lying_member_silences_nobody(noise: Road, nursery: trio.Nursery, lie: str) -> None:
     north = await noise.start("north", echo, topic=TOPIC)
     south = await noise.start("south", echo, topic=TOPIC)
@@ -176,6 +177,7 @@ def signed_by(
     return rpc_pb2.RPC(publish=[said])
 
 
+@pytest.mark.slow
 async def test_a_member_that_floods_is_heard_at_its_pace_and_costs_no_other_its_word(
     noise: Road, nursery: trio.Nursery
 ) -> None:
@@ -378,6 +380,7 @@ async def test_peers_named_in_a_prune_are_not_dialled(noise: Road, nursery: trio
     assert ear.heard == []
 
 
+@pytest.mark.slow
 async def test_gossip_that_fails_begins_again_and_takes_nothing_with_it(
     noise: Road, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -409,6 +412,7 @@ async def test_gossip_that_fails_begins_again_and_takes_nothing_with_it(
     await until_heard(north, ear, b"after")
 
 
+@pytest.mark.slow
 async def test_no_thread_is_left_behind(noise: Road) -> None:
     before = threading.active_count()
     north = await noise.start("north", echo, topic=TOPIC)

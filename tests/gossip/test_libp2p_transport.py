@@ -207,6 +207,7 @@ async def test_two_that_dial_each_other_at_once_are_connected(noise: Road) -> No
     assert await south.ask(north, b"2") == b"2"
 
 
+@pytest.mark.slow
 async def test_a_node_that_only_dials_out_can_be_asked(noise: Road, nursery: trio.Nursery) -> None:
     """Whichever of the two has the smaller key."""
     for inner_name, outer_name in (in_key_order("north", "south"), in_key_order("north", "south")[::-1]):
@@ -283,6 +284,7 @@ async def test_the_pause_before_redialling_grows_and_is_spread() -> None:
         assert longest / 2 <= pause <= longest
 
 
+@pytest.mark.slow
 async def test_a_peer_that_comes_back_often_costs_nothing_lasting(noise: Road, bare: Bare) -> None:
     north = await noise.start("north", echo)
     north.transport.set_peers([Peer(name_of("visitor"), key_of("visitor"))])
@@ -474,6 +476,7 @@ async def test_a_silent_connection_is_replaced(
     assert await north.ask(south, b"x") == b"x"
 
 
+@pytest.mark.slow
 async def test_stopping_is_quick_with_a_peer_that_does_not_read(noise: Road, nursery: trio.Nursery) -> None:
     """The socket is full, so that every farewell would block."""
     north, _, relay = await through_a_relay(noise, nursery)

@@ -385,6 +385,7 @@ async def test_a_node_can_be_ended_as_soon_as_it_is_ready(place: Path) -> None:
     assert missed == []
 
 
+@pytest.mark.slow
 async def test_a_node_goes_on_where_it_was(place: Path) -> None:
     """A restart keeps what was decided: intents, and the epoch that was adopted while it ran."""
     homes = found(place)

@@ -90,6 +90,7 @@ def test_depth_is_seen_before_it_is_built(inner: bytes) -> None:
     ],
     ids=["chains", "empties", "lengths that lie"],
 )
+@pytest.mark.mostly_slow(3)
 def test_bytes_of_a_stranger_never_take_a_hundred_times_their_size(data: bytes) -> None:
     tracemalloc.start()
     try:

@@ -178,6 +178,7 @@ def test_a_replaced_stretch_of_bytes_is_refused(at: int, count: int, put: bytes)
 
 
 @EITHER
+@pytest.mark.mostly_slow(2)
 def test_a_record_less_is_refused(name: str) -> None:
     bundle = opened(name)
     for at, record in enumerate(bundle["records"]):
@@ -244,6 +245,7 @@ def test_a_fork_of_the_pinned_epoch_is_refused() -> None:
 
 
 @pytest.mark.parametrize("case", cases.CASES, ids=lambda case: case.name)
+@pytest.mark.mostly_slow(3)
 def test_a_bundle_written_by_the_pages(case: Any) -> None:
     data, genesis, second = writer.write(case.changes, case.after)
     roots = other_roots(coalition=genesis, epoch_number=1, epoch=second)

@@ -106,6 +106,7 @@ def test_no_two_epochs_have_one_number_and_the_next_one_is_chosen(*, thorough: b
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.mostly_slow(3)
 def test_a_coalition_whose_nodes_all_have_new_keys_can_change(seed: int) -> None:
     """Each member follows docs/recovery: for a lost key, a stolen key or a lost disk. No epoch names the new keys."""
     choice = Random(seed)
@@ -128,6 +129,7 @@ def test_a_coalition_whose_nodes_all_have_new_keys_can_change(seed: int) -> None
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.mostly_slow(3)
 def test_a_coalition_whose_clocks_were_ahead_can_change(seed: int) -> None:
     """Any number of members take part in ballots while their clocks are ahead by up to weeks."""
     choice = Random(seed)
@@ -215,6 +217,7 @@ def planted_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
         (planted_slow_disk, 0),
     ],
 )
+@pytest.mark.slow
 def test_planted_faults_are_found(
     plant: Callable[[pytest.MonkeyPatch], None], seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -70,6 +70,7 @@ def test_nodes_that_die_contradict_nothing_and_go_on(*, thorough: bool) -> None:
     assert all(counts[what] >= 2 for what in ("kill", "power", "disk", "full", "deaf")), counts
 
 
+@pytest.mark.slow
 def test_a_storm_is_the_same_every_time() -> None:
     traces = []
     for seed in (3, 3, 4):
@@ -119,6 +120,7 @@ def _kind(kept: Any) -> str:
     ("plant", "seed"),
     [(planted_no_margin, 8), (planted_vote_before_storing, 0), (planted_votes_forgotten, 0)],
 )
+@pytest.mark.slow
 def test_planted_faults_are_found(
     plant: Callable[[pytest.MonkeyPatch], None], seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -53,6 +53,7 @@ def build(seed: int, members: tuple[str, ...] = FOUR) -> tuple[Simulation, list[
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.mostly_slow(4)
 def test_safety_and_liveness(seed: int) -> None:
     members = FOUR if seed % 3 else SEVEN
     simulation, intents = build(seed, members)
@@ -156,6 +157,7 @@ def planted_deaf_judgement(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("plant", [planted_double_count, planted_generous_claim, planted_deaf_judgement])
+@pytest.mark.slow
 def test_planted_bugs_are_found(
     plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:

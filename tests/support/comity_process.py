@@ -190,9 +190,10 @@ def _ask(program: Path, said: bytes, handles: Sequence[int]) -> None:
 @functools.cache
 def _started(path: Path) -> socket.socket:
     ours, theirs = socket.socketpair()
+    purpose = ["tests"] if "pytest" in sys.modules else []
     with theirs:
         program = subprocess.Popen(
-            [sys.executable, "-P", str(path), str(theirs.fileno())],
+            [sys.executable, "-P", str(path), str(theirs.fileno()), *purpose],
             pass_fds=[theirs.fileno()],
             stdin=DEVNULL,
             # Byte code serves all who cannot write it, and later programs.

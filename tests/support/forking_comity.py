@@ -1,6 +1,6 @@
 """A program that imports all that `comity` may need, once, and forks for each command that is started.
 
-    python forking_comity.py SOCKET
+    python forking_comity.py SOCKET [tests]
 
 That takes 20 ms of CPU in place of 2 to 5 s. What is started is as real as `python -m comity.node.cli`: it has its own
 process id, is given its standard streams, environment and folder, and can be killed. How it ends is told by a pipe of
@@ -37,7 +37,8 @@ _NEEDED: Final = (
     "comity.node.run",
     "comity.node.signing.hand",
     "comity.node.store.queries",
-    "pydantic",
+    "pydantic.fields",
+    "pydantic.types",
 )
 
 
@@ -159,6 +160,15 @@ def _know_engines() -> None:
     threading.stack_size(0)
 
 
+def _prepare_for_tests() -> None:
+    """Tests run hundreds of steps. The demo, which also uses this program, measures each step in full."""
+    sys.path.append(os.path.dirname(__file__))  # noqa: PTH120  # the path has strings
+    shortcuts = importlib.import_module("shortcuts")
+    sys.path.pop()
+    shortcuts.take_shortcuts()
+    shortcuts.measurement.measure_distributions(sys.path)
+
+
 def _run(words: Sequence[str]) -> int:
     """Run a command, and answer with its exit status."""
     from comity.node.cli.app import app
@@ -175,14 +185,20 @@ def _run(words: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
-    number = int(sys.argv[1])
+    number, for_tests = int(sys.argv[1]), "tests" in sys.argv[2:]
+    gc.disable()
     for needed in _NEEDED:
         importlib.import_module(needed)
     with contextlib.redirect_stdout(io.StringIO()):
         # What is imported by whatever command runs first.
         _run(["--version"])
+    # Typer checks options with it, and the first use looks for plugins in all packages.
+    importlib.import_module("pydantic").TypeAdapter(int)
     _know_engines()
+    if for_tests:
+        _prepare_for_tests()
     gc.freeze()
+    gc.enable()
     with socket.socket(fileno=number) as told:
         given = _serve(told)
     subprocess.Popen = _Popen

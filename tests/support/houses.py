@@ -43,6 +43,7 @@ from world import FOUR, policy_body, taxonomy_body
 T = TypeVar("T")
 DEADLINE_S = 20.0
 LOOK_EVERY_S = 0.02
+SHORT_CHARS = 16
 DRAFTED = int(time.time()) - 120
 """When tests draft: before the present that a test module took when it was read, however long the tests run."""
 
@@ -58,7 +59,9 @@ class EarlierClock(SystemClock):
 @contextmanager
 def short_folder() -> Generator[Path]:
     """A folder with a short name: the path of a Unix socket has little room, and pytest's are long."""
-    place = Path(tempfile.mkdtemp(prefix="cy", dir="/tmp"))
+    usual = tempfile.gettempdir()
+    short = usual if len(usual) <= SHORT_CHARS else "/tmp"  # noqa: S108  # `mkdtemp` makes a private folder there
+    place = Path(tempfile.mkdtemp(prefix="cy", dir=short))
     try:
         yield place
     finally:

@@ -18,6 +18,7 @@ GOLDEN = Path(__file__).resolve().parents[2] / "vectors" / "engine.json"
 
 
 @pytest.mark.parametrize("edition", Edition)
+@pytest.mark.slow
 def test_vectors_are_those_that_the_builder_makes(edition: Edition) -> None:
     assert build(edition).encoded() == vectors(edition)
 

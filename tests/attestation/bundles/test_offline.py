@@ -78,6 +78,7 @@ def test_any_changed_bit_is_found(position: int) -> None:
         verify_bundle(bytes(changed), ROOTS, ENGINES)
 
 
+@pytest.mark.slow
 def test_bytes_changed_everywhere() -> None:
     """Every 37th byte, each with another value: a walk over the whole bundle."""
     rng = Random(1)

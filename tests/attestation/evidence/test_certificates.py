@@ -205,3 +205,11 @@ def test_a_list_counts_if_its_issuer_has_signed_it_and_it_is_current():
 
 def test_the_work_is_bounded():
     assert "Too many" in walked(*(MIDDLE.certify(MIDDLE, AUTHORITY, serial=n) for n in range(STEPS_MAX + 1)))
+
+
+def test_a_walk_that_finds_no_issuer_counts_too():
+    walk, leaf = Walk(Pool([]), {ROOT.digest}, T), certificates_in(CERTIFICATE)[0]
+    for _ in range(STEPS_MAX + 1):
+        with pytest.raises(UnsoundError) as raised:
+            walk.chain(leaf)
+    assert "Too many" in raised.value.line.text

@@ -39,6 +39,7 @@ NEWS: dict[str, Callable[[Waiting], SignedRecord]] = {
 
 
 @pytest.mark.parametrize("news", NEWS)
+@pytest.mark.mostly_slow(3)
 def test_nothing_is_missed(news: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def heard() -> tuple[list[bytes], list[frozenset[bytes]]]:
         here = Waiting(3)

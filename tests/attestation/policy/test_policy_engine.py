@@ -486,6 +486,7 @@ def test_the_engine_is_asked_once_for_equal_facts() -> None:
 # One outcome everywhere
 
 
+@pytest.mark.slow
 def test_outcomes_are_equal_in_every_process() -> None:
     program = policy_worlds.__file__
     started = [

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -154,6 +155,7 @@ def classed(request: PolicyRequest) -> PolicyRequest:
 
 @given(st.data())
 @settings(max_examples=120, deadline=None)
+@pytest.mark.slow
 def test_what_the_engine_finds_satisfied_is_never_called_impossible(data: st.DataObject) -> None:
     action: Action = data.draw(st.sampled_from(("materialize", "include")))
     kind, condition = data.draw(st.sampled_from(("when", "unless"))), data.draw(conditions(action))
@@ -252,6 +254,7 @@ def test_no_text_makes_the_lint_raise(text: str) -> None:
 
 @given(st.data())
 @settings(max_examples=60, deadline=None)
+@pytest.mark.slow
 def test_no_sound_rule_makes_the_lint_raise(data: st.DataObject) -> None:
     action: Action = data.draw(st.sampled_from(("materialize", "include")))
     rules = [

@@ -116,6 +116,7 @@ STARTS |= {Project(reads="names"), Project("nothing", reads="names"), Project(go
 
 
 @pytest.mark.parametrize("permit", [execute, restricted(["a"])], ids=["execute", "restrict"])
+@pytest.mark.mostly_slow(2)
 def test_all_advice_ends_with_the_asset(node: FakeNode, tmp_path: Path, permit: Any) -> None:
     node.decisions = {"source": execute}
     node.otherwise = permit

@@ -82,6 +82,7 @@ def failing(times: int, retry: dg.RetryPolicy | None = None) -> dg.AssetsDefinit
     return made
 
 
+@pytest.mark.slow
 async def test_retries_of_a_step_number_their_attempts(place: Path) -> None:
     """More of them than a few: each is begun before it works."""
     async with solo(place) as house:
@@ -90,6 +91,7 @@ async def test_retries_of_a_step_number_their_attempts(place: Path) -> None:
         assert attempt == 13
 
 
+@pytest.mark.slow
 async def test_a_run_that_is_executed_again_goes_on_under_the_same_permit(place: Path) -> None:
     async with solo(place) as house:
         study = Study(house, place / "own", failing(2))
@@ -103,6 +105,7 @@ async def test_a_run_that_is_executed_again_goes_on_under_the_same_permit(place:
         assert body["run"]["run"] == first.run_id
 
 
+@pytest.mark.slow
 async def test_another_run_after_one_that_failed_has_an_intent_of_its_own(place: Path) -> None:
     async with solo(place) as house:
         study = Study(house, place / "own", failing(1))
@@ -155,6 +158,7 @@ def graph(fails: Callable[[], bool]) -> dg.AssetsDefinition:
 
 
 @pytest.mark.parametrize(("failures", "attempts"), [([False], 1), ([True, False], 2)])
+@pytest.mark.slow
 async def test_the_ops_of_a_graph_are_one_attempt(place: Path, failures: list[bool], attempts: int) -> None:
     async with solo(place) as house:
         study = Study(house, place / "own", graph(lambda: failures.pop(0)))
@@ -163,6 +167,7 @@ async def test_the_ops_of_a_graph_are_one_attempt(place: Path, failures: list[bo
 
 
 @pytest.mark.parametrize("failures", [[], [True]])
+@pytest.mark.mostly_slow(2)
 async def test_a_graph_is_recorded_as_made_from_what_it_has_read(place: Path, failures: list[bool]) -> None:
     """Also where its input has a newer version before its next op begins."""
     async with solo(place) as house:

@@ -121,6 +121,7 @@ def from_intent(north: Member, institute: Member) -> str:
     return recognise(institute, north, "publish", "--from-intent", intent)
 
 
+@pytest.mark.slow
 def test_a_software_tpm_shows_a_full_quote_and_stays_at_tier_one(here: Studies, monkeypatch: Any) -> None:
     north, institute = study(here)
     with software_tpm("IFX", model="SLB9670", elliptic=True) as tpm:
@@ -139,6 +140,7 @@ def test_a_software_tpm_shows_a_full_quote_and_stays_at_tier_one(here: Studies, 
     assert "device_failed" in str(failure(run(north, "measured"), "measured")), "the TPM is gone"
 
 
+@pytest.mark.slow
 def test_a_hardware_tpm_gives_tier_two_until_the_machine_starts_something_else(
     here: Studies, monkeypatch: Any
 ) -> None:
@@ -231,6 +233,7 @@ def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) 
     assert deciding(newest(north)) == (0, "code"), "the newest evidence is the one that goes on"
 
 
+@pytest.mark.slow
 def test_a_step_that_waits_keeps_its_evidence_fresh(here: Studies, monkeypatch: Any) -> None:
     north, institute = study(here)
     monkeypatch.setattr(appraisal, "CHALLENGE_AGE_S_MAX", 2)
@@ -251,6 +254,7 @@ def test_a_step_that_waits_keeps_its_evidence_fresh(here: Studies, monkeypatch: 
     assert newest(north)["evidence"][0]["freshness"] == "fresh"
 
 
+@pytest.mark.slow
 def test_alone_nothing_is_fresh_and_the_step_does_not_wait_for_it(here: Studies) -> None:
     north = here.member(NORTH)
     here.found("home", [north], policy({"*/**": "health"}), RULES)
@@ -336,6 +340,7 @@ def test_a_running_coalition_gets_a_publisher_and_bad_options_publish_nothing(he
     assert north.records("home", *RECOGNISING) == []
 
 
+@pytest.mark.slow
 def test_partners_are_not_asked_for_a_challenge_when_an_internal_step_runs(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     north.make("secret_patients")
@@ -344,6 +349,7 @@ def test_partners_are_not_asked_for_a_challenge_when_an_internal_step_runs(here:
     assert [each.header.member for each in north.records("study", "challenge")] == [INSTITUTE]
 
 
+@pytest.mark.slow
 def test_graphs_retries_and_ranges_are_signed_by_the_process_that_writes(
     here: Studies, monkeypatch: Any
 ) -> None:

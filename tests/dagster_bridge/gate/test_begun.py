@@ -53,6 +53,7 @@ def denied(code: str) -> Any:
 @pytest.mark.parametrize(
     "code", ["adverse_held", "permit_of_another_run", "slot_taken", "permit_used", "not_permitted"]
 )
+@pytest.mark.mostly_slow(2)
 def test_a_function_whose_start_is_denied_does_not_run(node: FakeNode, work: Work, code: str) -> None:
     node.otherwise = execute
     node.starts = [denied(code)]

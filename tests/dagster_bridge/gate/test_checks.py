@@ -171,6 +171,7 @@ def test_that_a_check_passed_may_go_unsaid(node: FakeNode, resources: dict[str, 
     assert materialize(node, made(ok), resources=resources).success
 
 
+@pytest.mark.slow
 def test_checks_of_what_is_not_governed_are_nobodys_business(
     tmp_path: Path, resources: dict[str, Any]
 ) -> None:

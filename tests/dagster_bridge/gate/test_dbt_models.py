@@ -74,6 +74,7 @@ def test_rows_that_several_obligations_withhold_name_all_of_them() -> None:
     )
 
 
+@pytest.mark.slow
 async def test_models_are_decided_and_recorded_one_by_one(
     manifest: Path, place: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -133,6 +134,7 @@ async def test_models_are_decided_and_recorded_one_by_one(
         assert "survival" in failure(result, "plain__summary")[0]
 
 
+@pytest.mark.slow
 async def test_a_model_that_names_a_column_of_subjects_is_refused(manifest: Path, place: Path) -> None:
     said = json.loads(await trio.Path(manifest).read_text())
     said["nodes"]["model.study.released"]["config"]["meta"] = {"comity": {"subject": "time"}}

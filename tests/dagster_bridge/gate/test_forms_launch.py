@@ -166,6 +166,7 @@ WAYS = [
 
 
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
+@pytest.mark.mostly_slow(4)
 def test_a_run_is_gated_and_its_bytes_are_restricted(
     study: Study, way: Callable[[Study], dg.JobDefinition]
 ) -> None:
@@ -229,6 +230,7 @@ MANAGERS: dict[str, Callable[[Path], Any]] = {
 
 
 @pytest.mark.parametrize("manager", MANAGERS.values(), ids=MANAGERS)
+@pytest.mark.mostly_slow(2)
 def test_an_io_manager_of_the_project_gets_what_the_permit_allows(
     study: Study, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, manager: Callable[[Path], Any]
 ) -> None:
@@ -375,6 +377,7 @@ LAZY = "\n@dg.definitions\ndef defs() -> dg.Definitions:\n    return made()\n"
 
 
 @pytest.mark.parametrize("ending", [DIRECT, LAZY], ids=["direct", "lazy"])
+@pytest.mark.slow
 def test_commands_of_dagster_run_governed_steps(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
@@ -412,6 +415,7 @@ def test_lazy_definitions_are_governed_inside_of_their_function(study: Study) ->
         govern(lazy)
 
 
+@pytest.mark.slow
 def test_a_folder_of_definitions_is_governed_whole(
     study: Study, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -441,6 +445,7 @@ def test_a_folder_of_definitions_is_governed_whole(
     assert not job.execute_in_process(raise_on_error=False).success
 
 
+@pytest.mark.slow
 def test_definitions_that_share_an_asset_are_governed_each(study: Study) -> None:
     made = study.asset()
     for others in ([], [study.asset("other")]):
@@ -455,6 +460,7 @@ def names(events: Sequence[dg.DagsterEvent]) -> Iterator[str]:
         yield event.event_type_value
 
 
+@pytest.mark.slow
 def test_a_failure_of_a_read_is_not_retried_either(study: Study) -> None:
     @dg.asset(retry_policy=dg.RetryPolicy(max_retries=3))
     def report(released: pd.DataFrame) -> pd.DataFrame:

@@ -314,6 +314,7 @@ def test_a_field_inside_of_a_permitted_column_is_not_let_through(
     assert not list(tmp_path.rglob("*.parquet"))
 
 
+@pytest.mark.slow
 def test_lists_of_plain_values_and_whole_tables_may_nest(node: FakeNode, tmp_path: Path) -> None:
     @dg.asset
     def released() -> pa.Table:
@@ -418,6 +419,7 @@ def test_values_between_ops_are_private(node: FakeNode, tmp_path: Path) -> None:
     assert all(".intermediate" in path.parts for path in held)
 
 
+@pytest.mark.slow
 def test_hooks_run_as_before_and_see_the_failure(node: FakeNode, tmp_path: Path) -> None:
     seen: list[tuple[str, str]] = []
 
@@ -448,6 +450,7 @@ def test_hooks_run_as_before_and_see_the_failure(node: FakeNode, tmp_path: Path)
     assert SECRET not in said(result)
 
 
+@pytest.mark.slow
 def test_what_an_ungoverned_function_says_is_kept(node: FakeNode) -> None:
     for form in (as_output, through_the_context, as_a_coroutine):
         governed, plain = materialize(node, form()), dg.materialize([form()])

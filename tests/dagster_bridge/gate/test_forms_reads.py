@@ -260,6 +260,7 @@ def observed(folder: Path) -> list[Runnable]:
 
 
 @pytest.mark.parametrize("form", [external, source, observed])
+@pytest.mark.mostly_slow(3)
 def test_an_asset_that_is_made_elsewhere_is_verified(
     node: FakeNode, tmp_path: Path, form: Callable[[Path], list[Runnable]]
 ) -> None:
@@ -300,6 +301,7 @@ def test_an_observation_of_several_sources_is_gated(node: FakeNode) -> None:
     assert job.execute_in_process().success
 
 
+@pytest.mark.slow
 def test_many_partitions_come_as_a_mapping_and_each_is_verified(node: FakeNode, tmp_path: Path) -> None:
     days = dg.DailyPartitionsDefinition("2024-01-01", end_date="2024-01-08")
     last_three = dg.TimeWindowPartitionMapping(

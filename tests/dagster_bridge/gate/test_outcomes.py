@@ -71,6 +71,7 @@ def test_a_deferral_names_the_intent_and_what_it_needs(node: FakeNode) -> None:
     assert not any(event.is_step_up_for_retry for event in result.all_events)
 
 
+@pytest.mark.slow
 def test_a_step_waits_for_its_decision_and_goes_on(node: FakeNode) -> None:
     node.decisions = {"released": [deferred, deferred, execute]}
     result = materialize(node, asset(), wait_max_s=30.0)
@@ -299,6 +300,7 @@ def test_a_word_that_is_no_permission_is_none(node: FakeNode, option: str) -> No
         govern(dg.Definitions(assets=[asset()]), home=node.home, **{option: "alow"})
 
 
+@pytest.mark.slow
 def test_a_refused_run_is_not_started_again_by_dagster(node: FakeNode, tmp_path: Path) -> None:
     retries = {"run_retries": {"enabled": True, "max_retries": 3}}
     (tmp_path / "dagster.yaml").write_text(json.dumps(retries))
@@ -324,6 +326,7 @@ def test_a_refused_run_is_not_started_again_by_dagster(node: FakeNode, tmp_path:
         (refused, 1, "refuse"),
     ],
 )
+@pytest.mark.mostly_slow(3)
 def test_the_tag_of_the_run_follows_its_steps(
     node: FakeNode, decide: Callable[[StepForm], StepAnswer], value: int, outcome: str
 ) -> None:

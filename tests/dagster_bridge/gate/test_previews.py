@@ -230,6 +230,7 @@ def in_database(folder: str) -> Any:
 
 
 @pytest.mark.parametrize("manager", [in_files, in_database])
+@pytest.mark.mostly_slow(2)
 def test_a_preview_with_the_store_of_production_writes_nothing(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, manager: Callable[[str], Any]
 ) -> None:

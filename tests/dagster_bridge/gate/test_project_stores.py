@@ -339,6 +339,7 @@ def test_each_partition_of_a_table_has_a_record_of_its_own(node: FakeNode, tmp_p
     assert "partition 2026-01-03 of visits is not admitted" in text
 
 
+@pytest.mark.slow
 def test_other_values_than_tables_lie_where_dagster_keeps_them_and_are_governed(
     node: FakeNode, tmp_path: Path
 ) -> None:

@@ -95,6 +95,7 @@ def test_a_node_that_was_reached_is_not_asked_again(
     assert (len(stopped.node.actuations), stopped.now_s) == (1, 0.0)
 
 
+@pytest.mark.slow
 def test_what_a_command_made_waits_for_the_node_too(stopped: Stopped, tmp_path: Path) -> None:
     (stopped.node.home / "node.toml").write_text("")
     bench = Bench(tmp_path, stopped.node.home)

@@ -56,6 +56,7 @@ def test_an_asset_runs_under_a_permit_and_says_so(node: FakeNode, ran: Ran) -> N
     assert len(node.said("/v1/starts", object)) == 1
 
 
+@pytest.mark.slow
 def test_the_nearest_purpose_counts(node: FakeNode) -> None:
     @dg.asset(metadata={"comity/purpose": "research"})
     def cohort() -> int:
@@ -188,6 +189,7 @@ def test_all_ops_of_a_graph_asset_ask_for_one_intent(node: FakeNode, ran: Ran) -
     assert ran.names == []
 
 
+@pytest.mark.slow
 def test_static_partitions_are_named_with_those_that_they_read(node: FakeNode) -> None:
     sites = dg.StaticPartitionsDefinition(["north", "south"])
 

@@ -142,6 +142,7 @@ async def test_the_page_is_typed_as_it_stands(place: Path, monkeypatch: pytest.M
     assert len(commands) == 9
 
 
+@pytest.mark.slow
 async def test_every_store_indexes_the_rows_that_it_keeps(place: Path) -> None:
     # The policy withholds groups of `inst` with few rows: here the last row.
     lung = pd.DataFrame({name: [1] * 5 + [99] for name in COLUMNS} | {"time": [1, 2, 3, 4, 4, 99]})

@@ -428,6 +428,7 @@ def test_a_file_that_is_not_there_yet_is_no_refusal_and_may_be_tried_again(
     assert sum(event.is_step_up_for_retry for event in result.all_events) == 1
 
 
+@pytest.mark.slow
 def test_a_refused_read_names_the_partition(node: FakeNode, tmp_path: Path) -> None:
     days = dg.StaticPartitionsDefinition(["1", "2"])
 

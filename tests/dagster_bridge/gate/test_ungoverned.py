@@ -77,6 +77,7 @@ def test_event_logs_are_equal_with_and_without(node: FakeNode) -> None:
     assert stripped(materialize(node, *_pipeline())) != stripped(plain)
 
 
+@pytest.mark.slow
 def test_a_governed_neighbour_leaves_the_others_untouched(node: FakeNode) -> None:
     plain = dg.materialize(_pipeline(), raise_on_error=False)
     node.decisions = {"later": execute}
@@ -85,6 +86,7 @@ def test_a_governed_neighbour_leaves_the_others_untouched(node: FakeNode) -> Non
     assert theirs == [each for each in stripped(plain) if '"step_key": "later"' not in each]
 
 
+@pytest.mark.slow
 def test_while_the_node_is_down_what_its_list_does_not_name_runs_as_before(home: Path) -> None:
     node = FakeNode(home)
     node.governs("clinic-north.example/released", "clinic-south.example/**")
@@ -115,6 +117,7 @@ def _chain() -> list[dg.AssetsDefinition]:
 @pytest.mark.parametrize(
     "pattern", ["clinic-north.example/released", "*/released", "clinic-north.example/rel*"]
 )
+@pytest.mark.mostly_slow(3)
 def test_while_the_node_is_down_what_it_governs_waits(home: Path, pattern: str) -> None:
     node = FakeNode(home)
     node.governs(pattern)
@@ -125,6 +128,7 @@ def test_while_the_node_is_down_what_it_governs_waits(home: Path, pattern: str) 
         assert "no Comity node listens" in failure(result, "released")[0]
 
 
+@pytest.mark.slow
 def test_what_comes_from_a_governed_asset_waits_too_however_far_down(node: FakeNode, home: Path) -> None:
     with dg.DagsterInstance.ephemeral() as instance:
         node.governs("clinic-north.example/released")

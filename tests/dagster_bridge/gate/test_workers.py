@@ -121,6 +121,7 @@ def test_a_worker_says_that_it_waits_for_the_node_and_waits_only_once(
         govern(dg.Definitions([patients]))
 
 
+@pytest.mark.slow
 def test_a_command_of_a_worker_is_governed_too(node: Organization, tmp_path: Path) -> None:
     variables = node.comity("worker", "issue", "r", "--asset", "plain/a")["variables"]
     intent = tmp_path / "make.toml"
@@ -141,6 +142,7 @@ NOBODY = 65_534
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can work as another user")
+@pytest.mark.slow
 def test_another_user_of_the_machine_works_with_a_token_and_cannot_read_the_keys(node: Organization) -> None:
     access = worker_access(node.comity("worker", "issue", "dagster", "--asset", "**")["variables"])
     assert access is not None

@@ -158,6 +158,7 @@ def test_obligations_are_met_by_the_sample(node: FakeNode, own: Own) -> None:
     assert node.actuations[-1].rows == 0
 
 
+@pytest.mark.slow
 def test_the_next_step_of_the_way_reads_what_the_step_before_made(
     node: FakeNode, own: Own, released: dg.AssetsDefinition
 ) -> None:
@@ -249,6 +250,7 @@ def test_a_check_in_a_preview_looks_at_the_version_of_the_preview(
     assert node.reads[-1].realm == "preview/pr-12"
 
 
+@pytest.mark.slow
 def test_without_something_apart_the_version_that_stands_is_read(
     node: FakeNode, own: Own, released: dg.AssetsDefinition
 ) -> None:

@@ -117,6 +117,7 @@ def arrow_of(table: Any) -> Any:
 
 
 @pytest.mark.parametrize(("annotation", "kind"), [(pa.Table, pa.Table), (pl.DataFrame, pl.DataFrame)])
+@pytest.mark.mostly_slow(2)
 def test_every_type_of_the_form_comes_back_as_it_was_written(
     node: FakeNode, own: Own, annotation: Any, kind: type
 ) -> None:
@@ -126,6 +127,7 @@ def test_every_type_of_the_form_comes_back_as_it_was_written(
     assert table_digest(arrow_of(read)) == table_digest(EVERY_TYPE)
 
 
+@pytest.mark.slow
 def test_a_table_without_rows_is_a_version(node: FakeNode, own: Own) -> None:
     assert materialize(node, returning(EVERY_TYPE.slice(0, 0)), resources=own.resources()).success
     assert consumed(node, own, pa.Table).num_rows == 0
@@ -165,6 +167,7 @@ def partitioned(node: FakeNode, own: Own, key: str, table: object) -> dg.Execute
     return materialize(node, asset, resources=own.resources(), partition=key)
 
 
+@pytest.mark.slow
 def test_the_view_of_a_partitioned_asset_shows_all_of_its_partitions(node: FakeNode, own: Own) -> None:
     for key in ("b", "it's", "a"):
         assert partitioned(node, own, key, frame()).success
@@ -234,6 +237,7 @@ def test_a_step_reads_a_file_and_writes_a_table(node: FakeNode, own: Own) -> Non
     assert [each["asset"] for each in inputs] == ["clinic-north.example/released"]
 
 
+@pytest.mark.slow
 def test_the_packages_of_a_database_are_asked_for_when_it_is_used(tmp_path: Path) -> None:
     """The bridge is imported, and its files are kept, where DuckDB is not installed."""
     program = """

@@ -334,6 +334,7 @@ def test_the_gate_is_asked_once_for_inputs_and_function(node: FakeNode, places: 
     assert [form.step for form in node.steps] == ["released", "pooled"]
 
 
+@pytest.mark.slow
 def test_partitions_are_files_of_their_own(node: FakeNode, places: Places) -> None:
     sites = dg.StaticPartitionsDefinition(["north/1", "..", "a b"])
 
@@ -360,6 +361,7 @@ def test_partitions_are_files_of_their_own(node: FakeNode, places: Places) -> No
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
+@pytest.mark.slow
 def test_a_range_of_partitions_is_written_from_a_mapping(node: FakeNode, places: Places) -> None:
     def made_of(value: Any) -> dg.AssetsDefinition:
         @dg.asset(

@@ -123,6 +123,7 @@ def test_an_effect_outside_is_declared_in_so_many_words(said: object) -> None:
     assert output.external_effect is declared
 
 
+@pytest.mark.slow
 async def test_policy_wants_more_for_what_cannot_be_taken_back(place: Path) -> None:
     async with solo(place, policy=policy_body(RULES + CAREFUL)) as house:
         for reversible, outcome in ((True, "execute"), (False, "defer")):
@@ -147,6 +148,7 @@ async def approved(house: RunningHouse, place: Path, intent: str) -> None:
     await submit_record(house, record)
 
 
+@pytest.mark.slow
 async def test_what_nothing_takes_back_waits_for_a_person_in_dagster(place: Path) -> None:
     """By the rules that `comity policy template` writes, through `govern`, to the file that is there in the end."""
     sent: list[str] = []

@@ -106,6 +106,7 @@ def test_a_version_that_was_rolled_back_takes_no_room_from_those_that_stand(kept
     assert (kept.back(1), kept.there()) == (True, 1)
 
 
+@pytest.mark.slow
 def test_of_versions_that_were_rolled_back_no_more_are_kept_than_of_others(kept: Kept) -> None:
     kept.make(1)
     for generation in range(2, 8):
@@ -154,6 +155,7 @@ def test_a_mount_that_lacks_operations_keeps_versions_as_well(
 
 
 @pytest.mark.parametrize("later", [3, 1_797_561_234, 2**63 - 1])
+@pytest.mark.mostly_slow(2)
 def test_a_writer_that_is_late_leaves_the_later_version_in_its_place(kept: Kept, later: int) -> None:
     """Its node was restored from a backup meanwhile, and goes on from a much higher number; or not."""
     kept.make(1)
@@ -246,6 +248,7 @@ def test_no_version_replaces_one_whose_records_cannot_be_read(
     assert kept.back(1)
 
 
+@pytest.mark.slow
 def test_many_writers_at_once_leave_the_latest(tmp_path: Path) -> None:
     kept = Kept(tmp_path, "files", versions=1_000)
     staged = {generation: kept.stage(generation) for generation in range(1, 21)}
@@ -350,6 +353,7 @@ def writing(kept: Kept, table: pd.DataFrame) -> dg.AssetsDefinition:
     return made
 
 
+@pytest.mark.mostly_slow(2)
 def test_a_version_that_was_recorded_is_finished_by_the_next_write_however_late_that_comes(
     node: FakeNode, kept: Kept
 ) -> None:

@@ -161,6 +161,7 @@ def test_cells_beyond_the_header_of_a_csv_file_are_not_promoted(node: FakeNode, 
         (["1e1", "10"], False),
     ],
 )
+@pytest.mark.mostly_slow(2)
 def test_groups_of_a_csv_file_are_those_of_its_texts(
     node: FakeNode, tmp_path: Path, sites: list[str], *, fits: bool
 ) -> None:
@@ -182,6 +183,7 @@ def test_a_sample_of_a_csv_file_has_its_texts(node: FakeNode, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("sites", [["NA", "NA", "DE", "DE"], ["", "", "x", "x"], ["a\rb", "a\rb"]])
+@pytest.mark.mostly_slow(3)
 def test_groups_that_are_large_enough_are_written_whatever_they_are_called(
     node: FakeNode, tmp_path: Path, sites: list[str]
 ) -> None:
@@ -203,6 +205,7 @@ def test_groups_that_are_large_enough_are_written_whatever_they_are_called(
     ],
 )
 @pytest.mark.parametrize("form", ["csv", "parquet"])
+@pytest.mark.mostly_slow(5)
 def test_a_partition_is_told_by_its_key_and_not_by_a_number(
     node: FakeNode, tmp_path: Path, site: object, partition: str, form: str, *, fits: bool
 ) -> None:

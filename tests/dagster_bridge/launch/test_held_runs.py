@@ -38,6 +38,7 @@ def asked_at(made: Queue, run: str) -> int:
     return made.time(run, "asked_at")
 
 
+@pytest.mark.slow
 def test_a_tick_that_would_wait_for_the_same_is_cancelled_and_names_the_run(
     tmp_path: Path, node: FakeNode
 ) -> None:
@@ -113,6 +114,7 @@ def test_of_runs_with_one_permit_one_goes_first_and_the_next_asks_when_it_is_ove
         assert len(node.launches) == before + 1
 
 
+@pytest.mark.slow
 def test_the_node_is_told_which_other_runs_are_going(tmp_path: Path, node: FakeNode) -> None:
     node.governs("*/a", "*/other")
     node.decisions = {"a": execute, "other": deferred}
@@ -252,6 +254,7 @@ def test_a_run_that_is_over_says_of_nothing_that_it_waits_for_it(tmp_path: Path,
         assert made.tags(permitted).items() >= (OVER | {"outcome": "execute", "reason": "permitted"}).items()
 
 
+@pytest.mark.slow
 def test_a_run_that_an_earlier_version_held_is_held_since_then(tmp_path: Path, node: FakeNode) -> None:
     with launching(tmp_path, node, launcher={"hold_max_s": 100}) as made:
         run = made.submit("a")
@@ -274,6 +277,7 @@ def test_the_process_of_a_run_looks_at_no_other(tmp_path: Path, node: FakeNode) 
         assert "held_since" in made.tags(run)
 
 
+@pytest.mark.slow
 def test_what_only_waits_for_something_is_held_in_a_run_of_its_own(tmp_path: Path, node: FakeNode) -> None:
     def without_two(form: StepForm) -> StepAnswer:
         said = execute(form)

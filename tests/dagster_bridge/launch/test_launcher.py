@@ -90,6 +90,7 @@ def test_what_a_run_reads_from_outside_is_an_input(tmp_path: Path, node: FakeNod
         assert [(unit.step, [each.asset for each in unit.inputs]) for unit in form.later] == [("c", ["a"])]
 
 
+@pytest.mark.slow
 def test_runs_are_told_apart_by_their_configuration(tmp_path: Path, node: FakeNode) -> None:
     with launching(tmp_path, node) as made:
         for config in ({"file": 1, "rows": 2}, {"rows": 2, "file": 1}, {"file": 2, "rows": 2}):
@@ -287,6 +288,7 @@ def test_a_refused_run_fails_with_its_causes_and_is_not_tried_again(tmp_path: Pa
 
 
 @pytest.mark.parametrize(("given", "after"), [({}, "3"), ({"dagster/max_retries": "5"}, "5")])
+@pytest.mark.slow
 def test_a_refused_run_that_is_executed_again_and_permitted_has_its_retries(
     tmp_path: Path, node: FakeNode, given: dict[str, str], after: str
 ) -> None:
@@ -430,6 +432,7 @@ def test_a_time_in_the_future_holds_no_run_for_ever(tmp_path: Path, node: FakeNo
         assert made.status(run) == "FAILURE"
 
 
+@pytest.mark.slow
 def test_a_narrowed_run_that_is_executed_again_is_a_run_of_its_own(tmp_path: Path, node: FakeNode) -> None:
     """Dagster copies the tags; the id is another."""
     node.decisions["a"] = refused
@@ -514,6 +517,7 @@ def only(*slots: tuple[str, str]) -> Any:
     return decide
 
 
+@pytest.mark.slow
 def test_a_range_of_partitions_is_made_in_its_permitted_parts(tmp_path: Path, node: FakeNode) -> None:
     node.decisions["days"] = [only(("days", "mon"), ("days", "wed"), ("days", "thu")), execute]
     with launching(tmp_path, node) as made:

@@ -115,6 +115,7 @@ def test_what_lies_in_the_exchange_is_what_partners_publish(
     assert f"nothing is published in {tmp_path / 'exchagne'}" in caplog.text
 
 
+@pytest.mark.slow
 def test_definitions_load_while_a_store_is_down(node: FakeNode) -> None:
     node.published = [published(), replace(published(), asset="clinic-south.example/unpublished")]
     with s3_server() as options:

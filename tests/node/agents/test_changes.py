@@ -107,6 +107,7 @@ def test_a_withdrawal_reaches_a_query_that_waits_for_its_runner(clinic: Clinic) 
     assert is_late or cells(asking.result()["rows"]) == [("p1",)]
 
 
+@pytest.mark.slow
 def test_a_withdrawal_reaches_a_request_that_waits_for_an_approval(clinic: Clinic) -> None:
     clinic.withdraw("p2")
     request, intent = clinic.deferred("query")
@@ -192,6 +193,7 @@ def test_a_new_wait_replaces_an_old_one(clinic: Clinic) -> None:
         assert cells(new.result()["rows"])[0] == ("p1",)
 
 
+@pytest.mark.slow
 def test_the_server_ends_with_its_input_and_its_wait_makes_nothing(clinic: Clinic) -> None:
     request, intent = clinic.deferred("make", asset="drafts/fees")
     words = [sys.executable, "-m", "comity.node.cli", "mcp", "--key", clinic.agent.key]

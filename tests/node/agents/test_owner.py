@@ -142,6 +142,7 @@ def test_reading_cannot_be_bounded_beside_a_pattern_that_covers_it(clinic: Clini
     assert (new["reads"], new["makes"]) == (["clinic.example/notes"], ["clinic.example/drafts/**"])
 
 
+@pytest.mark.slow
 def test_the_requests_of_a_delegate_count_for_its_delegator(clinic: Clinic) -> None:
     one = clinic.agent("--read", "notes", "--requests-per-day", 3, "--delegations", 1, coalitions=("own",))
     below = agent(clinic.member, "--read", "notes", "--requests-per-day", 100, under=one)
@@ -160,6 +161,7 @@ def test_the_requests_of_a_delegate_count_for_its_delegator(clinic: Clinic) -> N
     assert below.call("assets")["outcome"] == "done"
 
 
+@pytest.mark.slow
 def test_a_suspension_with_an_end(clinic: Clinic) -> None:
     one, two = (clinic.agent(coalitions=("own",)) for _ in range(2))
     assert "has passed" in clinic.member.says("agent", "suspend", one.name, "--until", "2020-01-01", status=2)
@@ -205,6 +207,7 @@ def test_an_extract_never_becomes_a_version(clinic: Clinic) -> None:
         clinic.member.make("_extracts/clinic.example/notes", "patients")
 
 
+@pytest.mark.slow
 def test_all_agents_are_suspended_while_a_partner_is_down(clinic: Clinic) -> None:
     one, direct = clinic.agent(), agent(clinic.member, "--read", "notes", "--coalition", "own")
     clinic.institute.stop()

@@ -26,7 +26,7 @@ from comity.steps.tables.formats import UnwritableError
 from patient_values import pseudonym
 from studies import Member, policy, studies
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("replaced_values")]
+pytestmark = pytest.mark.xdist_group("replaced_values")
 
 LIST = "without_listed(column=id, list=withdrawals)"
 OBLIGED = {
@@ -125,6 +125,7 @@ def asking(shared: tuple[Member, Holder]) -> Holder:
     return shared[1]
 
 
+@pytest.mark.slow
 def test_pseudonyms_are_not_replaced_again(clinic: Member, asking: Holder) -> None:
     first = made(clinic, "hidden/a", PATIENTS)
     assert first["id"][0] == pseudonym(derived_key(Home(clinic.home), "pseudonym study"), 11)
@@ -136,6 +137,7 @@ def test_pseudonyms_are_not_replaced_again(clinic: Member, asking: Holder) -> No
     assert asking.rows("SELECT count(*) FROM hidden.draft JOIN scores ON pid = id") == [(3,)]
 
 
+@pytest.mark.slow
 def test_a_list_counts_only_in_its_newest_version(clinic: Member, asking: Holder) -> None:
     first = made(clinic, "both/a", PATIENTS)
     assert made(clinic, "both/b", first, "both/a") == first
@@ -149,6 +151,7 @@ def test_a_list_counts_only_in_its_newest_version(clinic: Member, asking: Holder
     assert "make cut/a again" in refusal(clinic, "listed/b", coarse, "cut/a")
 
 
+@pytest.mark.slow
 def test_an_agent_undoes_pseudonyms_or_probes_a_list_with_values_of_its_own(
     clinic: Member, asking: Holder
 ) -> None:
@@ -174,6 +177,7 @@ def test_an_agent_undoes_pseudonyms_or_probes_a_list_with_values_of_its_own(
     assert "an agent has chosen values of withdrawals" in error(asking, "FROM read.others")
 
 
+@pytest.mark.slow
 def test_an_agent_reads_its_drafts_of_an_extract(clinic: Member, asking: Holder) -> None:
     made(clinic, "read/patients", PATIENTS)
     make(asking, "SELECT id, days FROM read.patients", "read/draft")
@@ -183,6 +187,7 @@ def test_an_agent_reads_its_drafts_of_an_extract(clinic: Member, asking: Holder)
     assert "make read/draft again" in error(asking, "FROM read.draft")
 
 
+@pytest.mark.slow
 def test_a_preview_has_its_own_keys(clinic: Member) -> None:
     clinic.comity("key", "share", "study", "--out", clinic.home / "study.key")
     clinic.comity("preview", "start", "pr-1", "--class", "data-steward")
@@ -206,6 +211,7 @@ def test_a_preview_has_its_own_keys(clinic: Member) -> None:
         permit_values(clinic.bridge, answer.intent)
 
 
+@pytest.mark.slow
 def test_pseudonyms_of_two_keys_are_never_joined_silently(clinic: Member, asking: Holder) -> None:
     care = made(clinic, "hidden/care", PATIENTS, purpose="care")
     old = made(clinic, "hidden/old", PATIENTS)
@@ -227,6 +233,7 @@ def test_pseudonyms_of_two_keys_are_never_joined_silently(clinic: Member, asking
     assert cure in warning(clinic, "joined", old, "hidden/new", "renamed")
 
 
+@pytest.mark.slow
 def test_a_shared_key_serves_one_coalition() -> None:
     with studies() as here:
         clinic, north = here.member("clinic.example"), here.member("north.example")
@@ -252,6 +259,7 @@ def test_a_shared_key_serves_one_coalition() -> None:
         assert "have north.example make north.example/a/t again under the same shared key" in said
 
 
+@pytest.mark.slow
 def test_an_agent_joins_the_tables_of_a_partner_without_its_keys() -> None:
     with studies() as here:
         clinic, north = serving(here), here.member("north.example")
@@ -270,6 +278,7 @@ def test_an_agent_joins_the_tables_of_a_partner_without_its_keys() -> None:
         assert "may have pseudonyms of different keys" in said["message"]
 
 
+@pytest.mark.slow
 def test_an_expired_permit_gives_a_key_only_to_work_that_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
     with studies() as here:
         clinic = here.member("clinic.example")
@@ -284,3 +293,13 @@ def test_an_expired_permit_gives_a_key_only_to_work_that_goes_on(monkeypatch: py
         with pytest.raises(NodeError, match="has expired"):
             permit_values(client, late.intent)
         assert begin_work(client, forms[1], late, late.outputs, reads=False)[0].outputs[0].values.keys
+
+
+def test_pseudonyms_of_another_key_are_refused_beside_real_values() -> None:
+    with studies() as here:
+        clinic = here.member("clinic.example")
+        here.found("own", [clinic], POLICY, RULES)
+        made(clinic, "patients", PATIENTS)
+        care = made(clinic, "hidden/care", PATIENTS, purpose="care")
+        said = refusal(clinic, "hidden/unclear", care, "hidden/care", "patients")
+        assert "hidden/care again for the purpose study" in said

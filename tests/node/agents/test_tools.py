@@ -72,6 +72,7 @@ def test_a_query_sees_only_the_extract(clinic: Clinic) -> None:
     )
 
 
+@pytest.mark.slow
 def test_one_permit_serves_many_queries_until_there_is_a_new_version(clinic: Clinic) -> None:
     put(clinic.member, "raw/beds", {"beds": [1]})
     before = clinic.intents()
@@ -160,6 +161,7 @@ def test_text_stays_a_cell(clinic: Clinic) -> None:
     assert INSTRUCTION not in json.dumps(failed)
 
 
+@pytest.mark.slow
 def test_values_arrive_exactly(clinic: Clinic) -> None:
     moment = dt.datetime(2026, 1, 31, 12, tzinfo=dt.UTC)
     columns = {
@@ -325,6 +327,7 @@ def test_a_version_that_fails_is_served_no_more(clinic: Clinic) -> None:
     assert (said["outcome"], said["because"][0]["code"]) == ("refuse", "verification_failed")
 
 
+@pytest.mark.slow
 def test_partitions_are_one_table(clinic: Clinic) -> None:
     for day in range(3):
         put(

@@ -24,6 +24,7 @@ from houses import found, hand_of, inhabited, join, sign, street
 from world import NORTH, SOUTH, policy_body
 
 
+@pytest.mark.slow
 async def test_governance_records_reach_every_member(place: Path) -> None:
     async with inhabited(found(place)) as houses:
         north = houses[NORTH]
@@ -83,6 +84,7 @@ async def test_an_unknown_record_is_not_found(place: Path) -> None:
         assert "plain/never" in str(excinfo.value)
 
 
+@pytest.mark.slow
 async def test_a_newcomer_is_admitted_while_all_run(place: Path) -> None:
     """The next epoch is handed to one node; the others take it, and the newcomer is a peer of all."""
     from comity.node.coalition.coalition_file import read_coalition

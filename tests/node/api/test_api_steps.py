@@ -130,6 +130,7 @@ async def test_an_explanation_leaves_no_trace_and_names_the_lifts(place: Path) -
 # Several members
 
 
+@pytest.mark.slow
 async def test_partners_inputs_are_fetched_before_a_step_is_judged(place: Path) -> None:
     homes = found(place)
     # Gossip would tell Clinic South of what nobody there has asked for.

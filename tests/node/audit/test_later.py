@@ -103,6 +103,7 @@ async def test_each_decision_and_answer_has_its_row_also_against_a_node_that_hid
     assert "The request was refused" in comity("verify", place / "first").output
 
 
+@pytest.mark.slow
 async def test_findings_after_the_period_are_told_if_their_author_has_a_say(place: Path) -> None:
     async with month(place, busy=False) as m:
         north, key = m.north, place / "anna.pem"

@@ -36,6 +36,7 @@ def brief(folder: Path) -> list[tuple[str, str]]:
     return sorted((row["asset"].partition("/")[2], row["outcome"]) for row in rows_of(folder))
 
 
+@pytest.mark.slow
 async def test_a_report_tells_every_outcome_and_a_stranger_checks_it(place: Path, monkeypatch) -> None:
     async with month(place) as m:
         folder, said = await m.audit()

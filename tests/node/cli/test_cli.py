@@ -118,6 +118,7 @@ print(sorted(heavy & set(sys.modules)), file=sys.stderr)
     assert done.stderr.strip() == "[]"
 
 
+@pytest.mark.slow
 def test_without_the_packages_of_a_node_a_command_says_which_to_install(place: Path) -> None:
     home = found(place, (NORTH,))[NORTH]
     program = (
@@ -217,6 +218,7 @@ def test_a_coalition_from_nothing(place: Path) -> None:
     assert fingerprint in pins.pop()
 
 
+@pytest.mark.slow
 def test_the_next_epoch_by_the_commands(place: Path) -> None:
     homes = found(place, (NORTH, SOUTH))
     comity("node", "init", "--member", "uni.example", "--listen", "127.0.0.1:4009", place / "uni")

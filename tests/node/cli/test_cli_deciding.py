@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import pytest
 import trio
 
 from api_calls import equip, make, released, solo, step, submit
@@ -312,6 +313,7 @@ async def test_an_approval_that_changes_nothing_is_no_success(place: Path) -> No
         assert "It changes nothing: the credential of the requester is not in order" in said.output
 
 
+@pytest.mark.slow
 async def test_a_deputy_approves_and_declines_for_the_office_that_it_lies_within(place: Path) -> None:
     body = taxonomy_body()
     deputy = AuthorityClass("deputy", 700_000, within="data-protection-officer")
@@ -507,6 +509,7 @@ async def test_a_refusal_is_told_from_a_restriction(place: Path) -> None:
             assert "because the rule quasi-identifiers" not in text
 
 
+@pytest.mark.slow
 async def test_a_restriction_is_no_reason_why_an_intent_waits(place: Path) -> None:
     rule = (
         '@id("counts") @mode("restrict") @reason("a_low_count") @obliges("min_count(column=n, least=5)")\n'

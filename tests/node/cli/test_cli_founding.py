@@ -103,6 +103,7 @@ def test_show_says_by_which_rules(place: Path, homes: dict[str, Home]) -> None:
     assert "quasi-identifiers" in comity("coalition", "show", "--home", homes[SOUTH].path).output
 
 
+@pytest.mark.slow
 def test_a_signer_sees_what_changes_and_what_is_superseded_is_not_in_force(
     place: Path, homes: dict[str, Home]
 ) -> None:
@@ -265,6 +266,7 @@ def test_a_short_fingerprint_is_no_comparison(place: Path, homes: dict[str, Home
     comity("coalition", "join", file, "--home", homes[NORTH].path, "--fingerprint", true.upper())
 
 
+@pytest.mark.slow
 def test_a_newcomer_may_sign_before_the_old_members(place: Path, homes: dict[str, Home]) -> None:
     founded(place, homes)
     uni = make_member(place, UNI)
@@ -412,6 +414,7 @@ def test_a_new_certificate_in_a_signed_file_is_said(place: Path, homes: dict[str
     assert "Nothing changed" in comity(*words).output
 
 
+@pytest.mark.slow
 def test_what_was_joined_signed_or_merged_before_changes_nothing(place: Path, homes: dict[str, Home]) -> None:
     file = founded(place, homes)
     home = homes[NORTH]

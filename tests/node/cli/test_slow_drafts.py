@@ -30,6 +30,7 @@ def drafted(home: Home, at: int, *newcomers: Card) -> CoalitionFile:
 
 
 @pytest.mark.parametrize("age", [60, LEASE_S + 60, SIGNING_S_MAX + 60])
+@pytest.mark.mostly_slow(3)
 def test_data_made_since_a_slow_draft_is_named(
     place: Path, monkeypatch: pytest.MonkeyPatch, age: int
 ) -> None:

@@ -36,6 +36,7 @@ async def approver(
     return key, issued.json["credential"]
 
 
+@pytest.mark.slow
 async def test_an_approval_is_taken_back_by_whoever_signed_it(place: Path) -> None:
     async with pair(place) as houses:
         north, south = houses[NORTH], houses[SOUTH]

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import SigningKey, add_signature
 from comity.node.coalition.coalition_file import (
     CoalitionFile,
@@ -18,12 +19,13 @@ from comity.node.coalition.coalition_file import (
     write_coalition,
 )
 from comity.node.coalition.founding import certify, sign_draft
-from comity.node.coalition.merging import Copy, merge_copies
+from comity.node.coalition.merging import Copy, _governing, merge_copies
 from comity.node.coalition.successors import draft_successor
 from comity.node.coalition.verifying import require_joinable, verified
 from comity.node.home.home import Home
 from comity.node.maintenance.joining import merged_records
 from comity.protocol.errors import ConfigError
+from comity.protocol.governance import Commit
 from command_line import comity
 from houses import card_of, draft, found, hand_of, join, make_member, sign
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH
@@ -217,3 +219,13 @@ def test_what_cannot_be_merged_is_status_2(homes: dict[str, Home], place: Path) 
         assert part in said.json["error"]["message"]
     assert comity("coalition", "merge", status=2).errors
     assert one.read_bytes() == before
+
+
+def test_the_commits_of_one_member_are_no_rivals(place: Path) -> None:
+    home = found(place, (NORTH,))[NORTH]
+    file = read_coalition(home.coalition)
+    author = hand_of(home).organization(None, file.coalition)
+    bodies = [Commit(salt=NO_SALT, previous=file.coalition, ballot=n, epoch=bytes(32)) for n in (1, 2)]
+    commits = [author.write("commit", body, NOW) for body in bodies]
+    kept = _governing(copies(*(replace(file, records=(*file.records, each)) for each in commits)))
+    assert {each.id for each in commits} <= {each.id for each in kept}

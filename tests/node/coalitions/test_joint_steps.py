@@ -43,6 +43,7 @@ def standings(member: Member, coalition: str) -> list[str]:
     return [each["standing"] for each in member.reader(coalition).intents()]
 
 
+@pytest.mark.slow
 def test_an_internal_step_is_decided_at_home_while_the_partner_is_down(here: Studies) -> None:
     north, institute = clinic_and_institute(here)
     institute.stop()
@@ -130,6 +131,7 @@ def test_coalitions_that_permit_no_common_column_refuse(here: Studies) -> None:
 
 
 @pytest.mark.parametrize("refusing", ["home", "study"])
+@pytest.mark.mostly_slow(2)
 def test_one_refusal_refuses_and_nobody_is_asked_to_approve(here: Studies, refusing: str) -> None:
     rules = [on("released", REFUSED), on("released", DEFERRED, APPROVED)]
     north, _ = clinic_and_institute(here, *(rules if refusing == "home" else reversed(rules)))
@@ -138,6 +140,7 @@ def test_one_refusal_refuses_and_nobody_is_asked_to_approve(here: Studies, refus
     assert standings(north, "study" if refusing == "home" else "home") == ["withdrawn"]
 
 
+@pytest.mark.slow
 def test_a_step_waits_for_the_approvals_of_both_at_the_same_time(here: Studies) -> None:
     rule = on("released", DEFERRED, APPROVED)
     north, institute = clinic_and_institute(here, rule, rule)
@@ -187,6 +190,7 @@ def test_an_output_is_not_made_whose_parent_another_coalition_refuses(here: Stud
     assert (answer.outcome, answer.left_waiting) == ("restrict", [])
 
 
+@pytest.mark.slow
 def test_internal_outputs_go_on_while_the_partner_is_down(
     here: Studies, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -203,6 +207,7 @@ def test_internal_outputs_go_on_while_the_partner_is_down(
     assert sorted(standings(north, "study")) == ["held", "withdrawn"]
 
 
+@pytest.mark.slow
 def test_a_held_run_waits_for_each_coalition_and_withdraws_in_each(here: Studies) -> None:
     north, _ = clinic_and_institute(here, on("released", DEFERRED, APPROVED))
     approve = officer(north, "home")
@@ -227,6 +232,7 @@ def test_a_held_run_waits_for_each_coalition_and_withdraws_in_each(here: Studies
     eventually(lambda: state("second") == "decided")
 
 
+@pytest.mark.slow
 def test_many_partitions_begin_and_are_recorded_together(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     days = [f"2026-01-{day:02}" for day in range(1, 11)]

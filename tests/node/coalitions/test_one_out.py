@@ -114,6 +114,7 @@ def test_the_first_coalition_can_be_out_and_without_its_note_all_steps_wait(here
 
 
 @pytest.mark.parametrize("is_store", [True, False])
+@pytest.mark.mostly_slow(2)
 def test_a_coalition_that_fails_is_closed(
     here: Studies, monkeypatch: pytest.MonkeyPatch, *, is_store: bool
 ) -> None:
@@ -160,6 +161,7 @@ def test_one_command_renews_the_certificates_and_one_that_ended_stops_no_other_c
     assert north.step("released").outcome == "execute"
 
 
+@pytest.mark.slow
 def test_a_dismissal_is_told_while_the_node_runs(here: Studies) -> None:
     north, institute = clinic_and_institute(here)
     file = here.place / "leave.toml"

@@ -14,6 +14,7 @@ from comity.node.client import NodeError, OutputForm, ReadForm, StartForm
 from comity.node.client.forms import CheckForm, FailureForm
 from comity.node.client.governance_forms import ReleaseForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm
+from comity.node.client.subject_client import permit_values
 from comity.node.core import service
 from comity.node.home.home import Home
 from comity.node.home.restores import undone
@@ -118,7 +119,9 @@ def test_a_list_waits_until_it_is_made_again_or_confirmed(here: Studies) -> None
     assert not warned(north)
     assert ["operator confirmed" in each for each in undone(Home(north.home))] == [True, True]
 
+    permitted = north.step(released)
     (north.home / "restored.json").write_text("[")
+    waits(lambda: permit_values(north.bridge, permitted.intent))
     waits(lambda: north.step(released))
 
 

@@ -271,6 +271,7 @@ async def test_a_version_that_comes_after_the_word_against_its_input_is_marked(a
         assert len(north.core.holdings.state.of_kind("observation")) >= len(north_marks)
 
 
+@pytest.mark.slow
 async def test_many_descendants_are_marked_in_turns(
     autojump: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -217,6 +217,7 @@ async def test_whose_people_approved_hears_what_came_of_it(
         assert [row["approval"] for row in approvals_by(south.core, PUBLIC)["approvals"]] == [record.id.hex()]
 
 
+@pytest.mark.slow
 async def test_of_many_refusals_at_once_each_is_told(autojump_clock: trio.testing.MockClock) -> None:
     world = World()
     async with running(world) as nodes:

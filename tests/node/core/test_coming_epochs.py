@@ -123,6 +123,7 @@ def test_epoch_that_waits_travels_on(store: Store) -> None:
     assert [decode_record(data).id for data in page.epochs] == [coming.id]
 
 
+@pytest.mark.slow
 async def test_nodes_begin_an_epoch_by_themselves_when_it_is_time(
     autojump_clock: trio.testing.MockClock,
 ) -> None:

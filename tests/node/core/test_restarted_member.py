@@ -65,6 +65,7 @@ async def test_a_quorum_that_restarts_decides_within_seconds(autojump_clock: tri
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.mostly_slow(2)
 async def test_who_always_says_that_it_is_starting_hurries_nobody_for_long(
     autojump_clock: trio.testing.MockClock,
 ) -> None:

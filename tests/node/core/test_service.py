@@ -341,3 +341,11 @@ async def test_a_head_waits_for_the_certificate_of_its_actuation(autojump: objec
             south.core.admit([record])
         (head,) = south.store.heads(f"{NORTH}/plain/a")
         assert (before, head.actuation) == ([], made)
+
+
+async def test_a_service_that_has_ended_sends_nothing(autojump: object) -> None:
+    """The service of another coalition may still call it."""
+    async with four() as (world, nodes):
+        await nodes[NORTH].stop()
+        answer = await submit(nodes[NORTH], world, step("plain/a"))
+        assert nodes[INSTITUTE].core.holdings.get(bytes.fromhex(answer.intent)) is None

@@ -79,6 +79,7 @@ async def until_waiting(house: RunningHouse, count: int) -> list[Any]:
                 return rows
 
 
+@pytest.mark.slow
 async def test_ticks_of_a_schedule_wait_for_the_same_once(place: Path) -> None:
     async with solo(place) as house:
         first = await launch(house, "tick-1", unit("pooled"), recurring=True)
@@ -101,6 +102,7 @@ async def test_ticks_of_a_schedule_wait_for_the_same_once(place: Path) -> None:
             assert (said.steps[0].intent, said.held_already) == ("", "")
 
 
+@pytest.mark.slow
 async def test_every_held_run_knows_where_its_intent_stands(place: Path) -> None:
     async with solo(place) as house:
         first = await launch(house, "run-1", unit("pooled"), recurring=True)
@@ -113,6 +115,7 @@ async def test_every_held_run_knows_where_its_intent_stands(place: Path) -> None
             assert [each["intent"]["intent"] for each in why["intents"]] == [first.steps[0].intent]
 
 
+@pytest.mark.slow
 async def test_an_intent_is_withdrawn_with_the_last_run_that_waits_for_it(place: Path) -> None:
     async with solo(place) as house:
         intent = (await launch(house, "run-1", unit("pooled"), unit("plain/a"))).steps[0].intent
@@ -140,6 +143,7 @@ async def test_what_is_launched_while_automation_has_no_credential_is_held(place
         assert said.outcome == "execute"
 
 
+@pytest.mark.slow
 async def test_an_intent_of_the_run_before_is_withdrawn_with_its_re_execution(place: Path) -> None:
     async with solo(place) as house:
         # Its step waited for the decision by itself, until the run failed.
@@ -164,6 +168,7 @@ async def test_a_run_whose_input_was_made_anew_is_asked_for_again(place: Path) -
         assert [row["intent"] for row in await waiting(house)] == [after]
 
 
+@pytest.mark.slow
 async def test_why_says_that_the_code_was_changed_while_the_run_was_held(place: Path) -> None:
     async with solo(place) as house:
         before, after = sha256(b"code").hex()[:16], sha256(b"deployed").hex()[:16]
@@ -182,6 +187,7 @@ async def test_why_says_that_the_code_was_changed_while_the_run_was_held(place: 
         assert f"asked with the code {after}; {changed}" in text
 
 
+@pytest.mark.slow
 async def test_a_run_that_goes_on_or_is_not_held_beside_another_leaves_nothing_that_waits(
     place: Path,
 ) -> None:
@@ -252,6 +258,7 @@ async def test_partners_are_asked_for_no_approval_of_what_was_withdrawn(place: P
             assert (missed in said.output) == (house is south)
 
 
+@pytest.mark.slow
 async def test_what_was_withdrawn_and_what_is_held_outlive_the_node(place: Path) -> None:
     homes = found(place, (NORTH,))
     async with inhabited(homes) as houses:

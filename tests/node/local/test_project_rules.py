@@ -71,6 +71,7 @@ def test_changed_rules_are_the_next_epoch_and_wrong_ones_change_nothing(node: Lo
         bring_into_force(node)
 
 
+@pytest.mark.slow
 async def test_the_node_ends_when_nobody_asks_it(node: LocalNode) -> None:
     bring_into_force(node)
     contents, asked = read_home_contents(Home(node.home)), trio.Event()

@@ -12,6 +12,7 @@ import stat
 import tarfile
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -293,3 +294,13 @@ def test_an_error_names_the_file_that_is_wrong(made: tuple[Home, Path], place: P
     new.card.mkdir()
     with pytest.raises(ConfigError, match=r"card\.toml: cannot be written"):
         backups.unpack_backup(made[1], new)
+
+
+def test_a_backup_has_the_requests_of_agents(made: tuple[Home, Path], place: Path) -> None:
+    home = Home(shutil.copytree(made[0].path, place / "home"))
+    with closing(sqlite3.connect(home.agent_requests)) as requests:
+        requests.execute("CREATE TABLE requests AS SELECT 'asked'")
+    backups.write_backup(home, place / "b")
+    restored(place / "b", place, home)
+    with closing(sqlite3.connect(Home(place / "new").agent_requests)) as requests:
+        assert requests.execute("SELECT * FROM requests").fetchall() == [("asked",)]

@@ -252,6 +252,7 @@ FAULTS: list[tuple[str, Callable[[Home], object], str, str]] = [
 
 
 @pytest.mark.parametrize(("check", "plant", "sentence", "command"), FAULTS)
+@pytest.mark.mostly_slow(3)
 def test_a_planted_fault_is_found(
     home: Home, check: str, plant: Callable[[Home], object], sentence: str, command: str
 ) -> None:

@@ -44,6 +44,7 @@ def learned_from(file: CoalitionFile) -> Learned:
     )
 
 
+@pytest.mark.slow
 async def test_a_node_that_is_told_of_an_epoch_writes_it_into_its_home(place: Path) -> None:
     """One member joins with the file; the other's node hears of it, and what its home hands out follows."""
     homes = found(place, (NORTH, SOUTH))

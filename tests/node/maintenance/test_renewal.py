@@ -147,6 +147,7 @@ def finding(home: Home, check: str) -> Any:
     return next(each for each in said["checks"] if each["check"] == check)
 
 
+@pytest.mark.slow
 async def test_a_node_whose_certificate_a_dropped_key_signed_is_told_to_renew_it_and_restart(
     homes: dict[str, Home],
 ) -> None:

@@ -169,6 +169,7 @@ async def test_a_receiver_that_is_down_is_told_later(quick: None) -> None:
         assert mine.asked == 4
 
 
+@pytest.mark.slow
 async def test_a_receiver_says_when_it_is_told_again(quick: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.node.notify.webhook.RETRY_AFTER_S_MAX", 0.3)
     began = time.monotonic()
@@ -352,6 +353,7 @@ async def test_news_that_comes_during_a_look_ends_the_next_wait(
     assert not await watch.news(LOOK_AGAIN_S, watch.changed)
 
 
+@pytest.mark.slow
 async def test_a_receiver_that_hangs_holds_up_nothing(place: Path) -> None:
     homes = found(place, (NORTH,))
     with socket.socket() as silent:

@@ -130,6 +130,7 @@ async def test_a_place_names_the_dataset_and_enters_no_record(place: Path) -> No
     ]
 
 
+@pytest.mark.slow
 def test_a_place_from_before_the_endpoint_names_each_later_event() -> None:
     """With the first version's place, the edge to the output stays while the next run works and when it fails."""
     table = DatasetForm("duckdb:///daten/Süd 2.duckdb", "a.b")
@@ -174,6 +175,7 @@ async def test_a_preview_does_not_pass_for_production(place: Path) -> None:
     assert made["job"]["name"] == "preview/pr-1:plain/a"
 
 
+@pytest.mark.slow
 async def test_events_wait_in_the_store_while_the_endpoint_is_down(place: Path) -> None:
     homes = found(place, (NORTH,))
     async with inhabited(homes) as houses:
@@ -215,6 +217,7 @@ async def test_a_refused_event_does_not_block_the_others(
         assert endpoint.asked == 6 + len(statuses)
 
 
+@pytest.mark.slow
 async def test_pruned_records_are_passed_over(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comity.node.notify.lineage_outbox.RECORDS_TOGETHER", 8)
     with receiver() as gone:
@@ -237,6 +240,7 @@ async def test_pruned_records_are_passed_over(place: Path, monkeypatch: pytest.M
             assert kinds(await events(endpoint, 6)) == whole(*"abc")
 
 
+@pytest.mark.slow
 def test_each_coalition_sends_its_own_decision() -> None:
     with receiver() as endpoint, studies() as here:
         north, _ = clinic_and_institute(here)

@@ -343,6 +343,7 @@ async def test_requests_are_bounded(place: Path) -> None:
             assert said[0] == 422, body
 
 
+@pytest.mark.slow
 async def test_who_has_no_session_and_says_half_a_request_holds_up_nobody(place: Path) -> None:
     """Any program of this machine reaches the port."""
     async with pair(place) as houses:

@@ -128,6 +128,7 @@ async def test_the_browser_reads_writes_and_signs_as_the_vectors_say(place: Path
     assert made == [{"id": each["id"], "record": each["record"]} for each in signed]
 
 
+@pytest.mark.slow
 async def test_a_key_from_a_file_is_the_same_key(place: Path, at: Browsers) -> None:
     """A PEM that a command made is imported, and what is no such file is refused with a sentence."""
     create_key(place / "own.pem")

@@ -164,6 +164,7 @@ CASES: list[tuple[Any, str]] = [
 ]
 
 
+@pytest.mark.slow
 async def test_the_sentence_is_true_of_every_request(place: Path, at: Browsers) -> None:
     homes = found(place, (NORTH,))
     with_page(homes[NORTH])

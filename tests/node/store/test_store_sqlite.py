@@ -381,6 +381,7 @@ print(dies_at)
 """
 
 
+@pytest.mark.slow
 def test_a_store_is_sound_whichever_statement_its_process_died_in(memory_disk: Path) -> None:
     """From the making of the tables to a start: before every single statement, a process is killed."""
     said = subprocess.run(program(DYING, memory_disk), capture_output=True, text=True, check=True)

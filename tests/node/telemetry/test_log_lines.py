@@ -146,6 +146,7 @@ PEER = "spiffe://a.example/node/n1"
         ({f"{n:03}{WIDE}": WIDE for n in range(60)}, None),
     ],
 )
+@pytest.mark.mostly_slow(3)
 def test_no_line_is_longer_than_its_bound_and_says_what_it_lacks(
     shape: LogFormat, fields: dict[str, Any], left_out: list[str] | None
 ) -> None:
@@ -308,6 +309,7 @@ def test_lines_about_one_peer_are_few_and_say_how_many_more_there_were() -> None
     assert not bound.filter(line("page_unreadable", peer="a"))
 
 
+@pytest.mark.slow
 def test_a_day_of_one_peers_garbage_is_about_a_line_a_minute() -> None:
     now = Now()
     bound = LineBound(now)

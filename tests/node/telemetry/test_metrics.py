@@ -57,6 +57,7 @@ def test_every_series_is_in_the_catalogue_and_none_else() -> None:
     assert sorted(each.name for group in GROUPS.values() for each in group) == sorted(registered())
 
 
+@pytest.mark.slow
 async def test_a_run_moves_what_it_should(place: Path) -> None:
     homes = found(place, PAIR)
     async with inhabited(homes) as houses:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 
 import msgspec
+import pytest
 import trio.testing
 from rich.console import Console
 
@@ -50,6 +51,7 @@ def text_of(core: Core, target: bytes) -> str:
     return out.getvalue()
 
 
+@pytest.mark.slow
 async def test_a_lineage_of_thousands_is_shown_in_few_lines(autojump_clock: trio.testing.MockClock) -> None:
     world = World()
     async with running(world) as nodes:

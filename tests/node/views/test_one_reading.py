@@ -58,6 +58,7 @@ def refused_offline(bundle: Path, version: str) -> list[str]:
 
 
 @pytest.mark.parametrize("declared", [["name", "days"], None])
+@pytest.mark.mostly_slow(2)
 async def test_all_readers_say_the_same_of_a_version_whose_intent_had_several_permits(
     place: Path, services: list, declared: list[str] | None
 ) -> None:

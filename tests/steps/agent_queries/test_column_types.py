@@ -103,6 +103,7 @@ TABLES = {
 
 
 @pytest.mark.parametrize("table", TABLES.values(), ids=TABLES)
+@pytest.mark.mostly_slow(2)
 def test_a_table_is_queried_as_by_plain_duckdb(tmp_path: Path, plain: Any, table: Any) -> None:
     expected = plain.register("t", table).sql(SHOWN).fetchall()
     assert Extract(tmp_path, table).rows(SHOWN) == expected

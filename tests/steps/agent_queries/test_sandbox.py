@@ -72,6 +72,7 @@ def test_the_walls_hold_against_any_code(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="Landlock and seccomp are of Linux")
 @pytest.mark.parametrize("before", ["", "import duckdb; duckdb.execute('SET threads = 3')"])
+@pytest.mark.mostly_slow(2)
 def test_every_thread_of_the_real_sandbox_is_confined(tmp_path: Path, before: str) -> None:
     """DuckDB 1.4 and 1.5 have a connection with threads as soon as they are imported."""
     for name in ("tables", "work"):
@@ -167,6 +168,7 @@ def answer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., d
     )
 
 
+@pytest.mark.slow
 def test_a_column_has_every_source_that_changes_it(answer: Callable[..., dict]) -> None:
     statements = {form.replace("{0!r}", "'x'").format(item) for form, item in itertools.product(FORMS, ITEMS)}
     for sql in sorted(statements):

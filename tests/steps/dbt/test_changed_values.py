@@ -160,6 +160,7 @@ def in_memory(found: Any) -> tuple[list[Any], int]:
     return [tuple(row.values()) for row in table.to_pylist()], found.rows_withheld
 
 
+@pytest.mark.slow
 def test_every_way_gives_the_same_table(
     databases: dict[str, Database], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -52,9 +52,16 @@ class Warehouse:
             raise DbtRuntimeError(str(exc)) from exc
 
     def build(
-        self, sql: str, config: Settings, *, permitted: str = "id", kind: str = "duckdb", anew: bool = False
+        self,
+        sql: str,
+        config: Settings,
+        *,
+        permitted: str = "id",
+        kind: str = "duckdb",
+        anew: bool = False,
+        withheld_above: str = "",
     ) -> None:
-        """Let a new query be held to a permit for one column, as before dbt builds the model."""
+        """Let a new query be held to a permit for one column, or for all, as before dbt builds the model."""
         relation = Relation("table" if config.materialized == "incremental" else config.materialized)
         connections = SimpleNamespace(
             add_select_query=self.query,
@@ -80,10 +87,15 @@ class Warehouse:
             database="memory",
             schema="main",
             alias="b",
+            depends_on=SimpleNamespace(nodes=["model.a.a"]),
         )
-        context = {"pre_hooks": [], "should_full_refresh": lambda: anew, "model": {}}
-        plan = Plan({"model.a.b": permit_of("north/b", [permitted], [])}, [], str(self.folder / "results"))
-        HeldModels(plan).before(Model(adapter, node, context))
+        context = {"pre_hooks": [], "should_full_refresh": lambda: anew, "model": {}, "graph": {"nodes": {}}}
+        plan = Plan(
+            {"model.a.b": permit_of("north/b", permitted.split(), [])}, [], str(self.folder / "results")
+        )
+        held = HeldModels(plan)
+        held._withheld["model.a.a"].columns.update(withheld_above.split())
+        held.before(Model(adapter, node, context))
         self.narrowed = node.compiled_code
 
 
@@ -134,3 +146,11 @@ def test_a_model_of_another_database_is_refused_before_it_is_built(warehouse: Wa
 def test_the_type_of_an_emptied_column_lists_no_values(warehouse: Warehouse) -> None:
     warehouse.build("select 1 as id, 'Ada'::enum('Ada') as name", Settings("table", indexes="name"))
     assert warehouse.database.sql(warehouse.narrowed).types == ["INTEGER", "VARCHAR"]
+
+
+def test_older_rows_keep_no_unclassed_values_of_a_column_that_is_now_withheld_above(
+    warehouse: Warehouse,
+) -> None:
+    warehouse.build("select 2 as id", Settings("incremental"), permitted="")
+    with pytest.raises(DbtRuntimeError, match="its older rows have values in 'name'"):
+        warehouse.build("select 2 as id", Settings("incremental"), permitted="", withheld_above="name")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import duckdb
 import pyarrow as pa
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -30,6 +31,7 @@ OBLIGED = st.lists(
     [("a", 1.0), ("a", 2.0), ("b", 1.0), ("c", 2.0), ("c", 2.0)],
     [Obliged(MIN_GROUP_ROWS, "group", 2), Obliged(MIN_GROUP_ROWS, "number", 2)],
 )
+@pytest.mark.slow
 def test_sql_keeps_the_rows_that_stay_in_memory(
     rows: list[tuple[str, float]], obliged: list[Obliged]
 ) -> None:

@@ -124,6 +124,7 @@ def test_a_package_that_was_installed_while_it_ran_makes_nothing(
     assert (done.returncode, len(node.discards), bench.released.exists()) == (1, 1, False), done.stderr
 
 
+@pytest.mark.slow
 def test_the_version_before_is_kept(bench: Bench) -> None:
     for added in ("", " + '4,4\\n'"):
         bench.work.write_text(bench.work.read_text().replace("(rows)", f"(rows{added})"))
@@ -214,6 +215,7 @@ def test_what_is_deferred_says_how_to_go_on_and_goes_on_under_the_same_run(
     assert [form.run for form in node.steps] == ["night-7", "night-7"]
 
 
+@pytest.mark.slow
 def test_it_waits_as_long_as_it_is_told(node: FakeNode, bench: Bench) -> None:
     node.decisions["release"] = [deferred, deferred, execute]
     done = bench.run("--wait", 60)
@@ -304,6 +306,7 @@ def test_a_program_that_is_not_there_is_said_before_anything_is_asked(node: Fake
 
 
 @pytest.mark.parametrize("when", ["started", "working", "before the record", "after the record"])
+@pytest.mark.mostly_slow(3)
 def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_says(
     node: FakeNode, bench: Bench, monkeypatch: pytest.MonkeyPatch, when: str
 ) -> None:
@@ -357,6 +360,7 @@ def test_whoever_is_killed_leaves_the_old_version_or_the_new_one_as_the_record_s
     assert bench.left_over() == []
 
 
+@pytest.mark.slow
 def test_the_work_folder_of_a_process_that_lives_is_left_alone(node: FakeNode, bench: Bench) -> None:
     bench.work.write_text("print('ready', flush=True)\ninput()\n" + bench.work.read_text())
     slow = bench.start(stdin=PIPE)
@@ -435,6 +439,7 @@ def test_no_dagster_is_imported() -> None:
         ("[inputs", "[[inputs", "inputs"),
     ],
 )
+@pytest.mark.mostly_slow(3)
 def test_what_is_wrong_in_an_intent_file_is_named(
     node: FakeNode, bench: Bench, old: str, new: str, said: str
 ) -> None:

@@ -36,6 +36,7 @@ def test_the_output_is_the_commands_own(node: FakeNode, bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1])
+@pytest.mark.mostly_slow(4)
 def test_a_signal_reaches_the_command_and_its_end_is_told(
     node: FakeNode, bench: Bench, number: signal.Signals
 ) -> None:

@@ -40,6 +40,7 @@ def making_three(bench: Bench, second: str) -> None:
         "open(p, 'w').truncate(5 * 2**30)",
     ],
 )
+@pytest.mark.mostly_slow(2)
 def test_an_output_that_is_no_plain_file_is_discarded_and_the_others_are_told(
     node: FakeNode, bench: Bench, planted: str
 ) -> None:

@@ -49,6 +49,7 @@ def test_a_version_says_what_its_record_says(clinic, caplog):
 # Decisions
 
 
+@pytest.mark.slow
 def test_a_deferred_script_goes_on_after_its_approval(clinic):
     deferred = caught(comity.StepDeferred, copy, "patients", "own/approved", wait_max_s=1)
     assert [need.code for need in deferred.needs] == ["approval"]
@@ -106,6 +107,7 @@ def test_an_error_in_the_block_leaves_the_version_before(clinic, store):
         assert step.read("own/kept").equals(patients())
 
 
+@pytest.mark.slow
 def test_a_killed_block_records_nothing_and_the_next_step_deletes_what_it_staged(clinic):
     before = copy("patients", "released").versions[0].record
     program = """
@@ -193,6 +195,7 @@ def test_the_record_names_the_version_that_was_read_if_the_input_is_made_anew(cl
 
 
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
+@pytest.mark.mostly_slow(2)
 def test_an_output_can_be_an_input_of_its_own_step(store):
     make("own/log", store=store)
     for rows in (6, 12):
@@ -214,6 +217,7 @@ def test_a_step_without_outputs_verifies_what_it_reads():
 # Orchestrators
 
 
+@pytest.mark.slow
 def test_a_task_runs_again_under_its_run_after_a_failure_and_after_success(clinic):
     def task(rows):
         names = {"job": "my dag.v2", "run": "manual__2026-01-01T00:00:00.123+00:00"}
@@ -232,6 +236,7 @@ def test_a_task_runs_again_under_its_run_after_a_failure_and_after_success(clini
     assert clinic.node.version("released")["actuation"] == made[-1].record
 
 
+@pytest.mark.slow
 def test_steps_run_in_threads():
     def work(number):
         asset = comity.Asset(f"out/t{number}", store="data" if number % 2 else "study.duckdb")
@@ -248,6 +253,7 @@ def open_as(descriptor):
         return ""
 
 
+@pytest.mark.slow
 def test_many_steps_in_one_process_get_no_slower_and_keep_no_file_open(thorough):
     took = []
     for _ in range(200 if thorough else 12):
@@ -347,6 +353,7 @@ def test_no_report_of_a_step_sends_its_reader_to_dagster(clinic):
     assert "dagster" not in text.replace("a Dagster project can also", "").lower()
 
 
+@pytest.mark.slow
 def test_openlineage_gets_the_events_of_a_step(clinic):
     copy("patients", "out/posted", job="posted")
     events = []
@@ -396,6 +403,7 @@ def test_code_that_is_edited_during_the_block_makes_nothing(module):
 
 
 @pytest.mark.parametrize("namespace", [{}, {"In": [""]}, {"__file__": "<stdin>"}])
+@pytest.mark.mostly_slow(3)
 def test_an_approval_counts_only_for_the_same_code_without_a_file(namespace):
     def intent(days):
         cell = f"with comity.step(outputs=['own/approved'], wait_max_s=0.05): days = {days}"

@@ -46,6 +46,7 @@ def here(project):
     return {"code_root": project}
 
 
+@pytest.mark.slow
 def test_results_stay_in_the_folder_of_the_node_whichever_place_is_named(project, here):
     held, saved = files(), []
     places = [{}, {"store": "study.duckdb"}, {"file": "out.csv"}, {"load": patients, "save": saved.append}]
@@ -58,6 +59,7 @@ def test_results_stay_in_the_folder_of_the_node_whichever_place_is_named(project
     assert NAMES[0].encode() not in (local_node_for(project).data / "released").read_bytes()
 
 
+@pytest.mark.slow
 def test_a_written_file_and_a_query_are_taken_as_in_production(here, tmp_path):
     patients().to_csv(tmp_path / "written.csv", index=False)
     for table in (comity.WrittenFile(tmp_path / "written.csv"), pl.from_pandas(patients()).lazy()):
@@ -83,6 +85,7 @@ def test_a_tampered_result_is_not_unpickled(project, here):
 
 
 @pytest.mark.parametrize("partition", ["", "a"])
+@pytest.mark.mostly_slow(2)
 def test_a_script_and_dagster_share_results_and_a_lineage(project, here, partition):
     parts = {"partitions_def": dg.StaticPartitionsDefinition(["a"])} if partition else {}
     first, second = f"first{partition}", f"second{partition}"

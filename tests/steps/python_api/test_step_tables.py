@@ -48,6 +48,7 @@ def read(asset, kind=pd.DataFrame):
 
 
 @pytest.mark.parametrize("place", PLACES)
+@pytest.mark.mostly_slow(2)
 def test_each_kind_of_table_is_read_restricted_and_read_back(place, thorough):
     asset = placed("released", place)
     for kind in KINDS if place in ("files", "saved") or thorough else KINDS[1::4]:
@@ -62,6 +63,7 @@ def test_each_kind_of_table_is_read_restricted_and_read_back(place, thorough):
 
 @pytest.mark.parametrize("name", ["released", "free"])
 @pytest.mark.parametrize("place", ["files", "duckdb", "saved"])
+@pytest.mark.mostly_slow(2)
 def test_a_written_file_is_taken_when_it_is_written(place, name):
     asset, scratch = placed(name, place), Path("scratch.parquet")
     with comity.step(outputs=[asset]) as step:
@@ -303,6 +305,7 @@ def managers():
 
 @pytest.mark.parametrize("partition", ["", "a"])
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
+@pytest.mark.mostly_slow(4)
 def test_a_script_and_dagster_share_a_store_and_a_lineage(clinic, store, partition):
     first, second, third = (f"{name}_{partition}" for name in ("own/first", "own/second", "out/third"))
     copy(comity.Asset("patients", store="data"), comity.Asset(first, partition=partition), store=store)
@@ -329,6 +332,7 @@ def fields(value, path=""):
 
 
 @pytest.mark.parametrize("store", ["data", "study.duckdb"])
+@pytest.mark.slow
 def test_the_records_are_those_of_dagster(clinic, store):
     def recorded():
         version = clinic.node.version("released")

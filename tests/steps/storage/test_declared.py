@@ -72,6 +72,7 @@ def schema(**types: str) -> dict[str, Any]:
         ({"n": "BIGINT", "name": "some text"}, True),
     ],
 )
+@pytest.mark.mostly_slow(2)
 def test_a_column_is_of_the_type_that_is_declared(
     node: FakeNode, tmp_path: Path, declared: dict[str, str], *, fits: bool
 ) -> None:
@@ -153,6 +154,7 @@ BY_DAY: dict[str, Any] = {"partitions_def": DAYS, "metadata": {"partition_expr":
         (day(), 0),
     ],
 )
+@pytest.mark.mostly_slow(3)
 def test_every_row_is_of_the_time_of_its_partition(
     node: FakeNode, tmp_path: Path, table: pd.DataFrame, outside: int
 ) -> None:
@@ -183,6 +185,7 @@ def test_a_time_in_the_hour_that_comes_twice_belongs_to_either_partition() -> No
 
 @pytest.mark.parametrize("form", ["parquet", "csv"])
 @pytest.mark.parametrize(("clinics", "fits"), [(["north", "north"], True), (["north", "south"], False)])
+@pytest.mark.mostly_slow(2)
 def test_every_row_is_of_the_key_of_its_partition(
     node: FakeNode, tmp_path: Path, form: str, clinics: list[str], *, fits: bool
 ) -> None:

@@ -127,6 +127,7 @@ def test_an_upload_that_is_cut_at_any_call_leaves_the_old_version_or_the_new_one
     assert there(store) == 1
 
 
+@pytest.mark.slow
 def test_an_upload_in_pieces_is_whole_or_is_not_there(
     store: BucketExchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -409,6 +409,7 @@ def passed_on(node: FakeNode, frame: pd.DataFrame, manager: dg.ConfigurableIOMan
 
 
 @pytest.mark.parametrize("store", ["parquet", "csv", "duckdb"])
+@pytest.mark.mostly_slow(3)
 def test_an_identifier_is_the_same_in_the_next_step(node: FakeNode, tmp_path: Path, store: str) -> None:
     manager = (
         GovernedDuckDBIOManager(database=str(tmp_path / "study.duckdb"))

@@ -163,6 +163,7 @@ def columns(draw: st.DrawFn, rows_min: int = 0) -> dict[str, Any]:
 
 
 @given(columns(), st.lists(st.integers(0, 20), max_size=4))
+@pytest.mark.slow
 def test_chunks_and_slices_make_no_difference(made: dict[str, Any], cuts: list[int]) -> None:
     table = pa.table(made)
     ends = sorted({0, *(cut for cut in cuts if cut < len(table)), len(table)})
