@@ -345,6 +345,7 @@ def test_a_colleague_types_only_dagster_dev(project: Path, monkeypatch: pytest.M
         end_processes([child])
 
 
+@pytest.mark.slow
 def test_proposed_rules_drop_personal_columns_that_only_a_run_shows(project: Path) -> None:
     @dg.asset
     def people() -> pd.DataFrame:

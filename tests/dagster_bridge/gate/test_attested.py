@@ -207,6 +207,7 @@ def test_a_confidential_machine_signs_its_output_and_a_stranger_verifies_it(
 MEASURED = ("distributions", "code", "lock")
 
 
+@pytest.mark.slow
 def test_the_same_intent_waits_again_after_a_package_was_changed(here: Studies) -> None:
     north, institute = study(here)
     bare = north.step("measured", context=None, wait_s=0.3)
@@ -264,6 +265,7 @@ def test_alone_nothing_is_fresh_and_the_step_does_not_wait_for_it(here: Studies)
     assert "A coalition of one has nobody who could give a challenge." in north.says("why", "fresh")
 
 
+@pytest.mark.slow
 def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(here: Studies, monkeypatch: Any) -> None:
     north, institute = study(here)
     tpm = MadeTpm()

@@ -146,6 +146,7 @@ def test_a_step_that_no_intent_could_hold_runs_where_no_policy_is_enforced(home:
     assert "comity" not in str(stripped(result))
 
 
+@pytest.mark.slow
 def test_while_the_node_is_down_what_is_under_observation_runs_as_before(home: Path) -> None:
     node = FakeNode(home)
     node.observes("*/**")

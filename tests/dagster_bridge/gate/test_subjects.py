@@ -194,6 +194,7 @@ async def test_each_partition_has_its_own_index(place: Path, monkeypatch: pytest
     await beside_a_node(place, test)
 
 
+@pytest.mark.slow
 async def test_a_version_that_cannot_be_indexed_is_not_promoted(place: Path) -> None:
     lung = pd.DataFrame({name: [1] * 5 for name in COLUMNS})
     ran: list[str] = []

@@ -182,6 +182,7 @@ def test_a_cancelled_call_stops(clinic: Clinic, tool: str, more: dict[str, str])
     assert not list((clinic.member.home / "results").rglob("endless*"))
 
 
+@pytest.mark.slow
 def test_a_new_wait_replaces_an_old_one(clinic: Clinic) -> None:
     request, intent = clinic.deferred("query")
     with ThreadPoolExecutor() as pool:

@@ -285,6 +285,7 @@ def test_make_leaves_the_assets_of_other_programs_alone(clinic: Clinic) -> None:
     assert (said["code"], said["message"]) == ("asset_wrong", "another program makes drafts/nightly")
 
 
+@pytest.mark.slow
 def test_wait_goes_on_after_an_approval_and_a_restart(clinic: Clinic) -> None:
     who = [f"spiffe://clinic.example/{clinic.officer.name}"]
     before = clinic.intents()

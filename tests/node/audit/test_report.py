@@ -93,6 +93,7 @@ async def test_a_report_tells_every_outcome_and_a_stranger_checks_it(place: Path
     assert b"These roots came with the folder" in said.stdout
 
 
+@pytest.mark.slow
 async def test_conditions_names_and_templates(place: Path) -> None:
     async with month(place) as m:
         for words, expected in (

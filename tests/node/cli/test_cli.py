@@ -506,6 +506,7 @@ def test_what_does_not_verify_is_status_1(bundle: tuple[Path, Path], story: Pool
     assert "nonsense" in comity("verify", path, "--roots", roots, status=2).errors
 
 
+@pytest.mark.slow
 def test_verify_needs_neither_home_nor_node(bundle: tuple[Path, Path]) -> None:
     path, roots = bundle
     done = subprocess.run(

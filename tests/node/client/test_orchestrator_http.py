@@ -187,6 +187,7 @@ def test_what_is_made_by_partition_is_launched_for_one_that_there_is() -> None:
         web.require_partition(PLACE, "")
 
 
+@pytest.mark.slow
 def test_a_run_that_is_held_when_the_waiting_ends_is_no_failure() -> None:
     """As with `comity exec`: 75 for what is not decided yet, 1 for what came to nothing."""
     listed = {"name": PLACE.repository, "location": {"name": PLACE.location}, "jobs": [{"name": PLACE.job}]}

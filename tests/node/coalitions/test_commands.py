@@ -37,6 +37,7 @@ LISTS = (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_people_get_an_answer_without_naming_a_coalition(here: Studies) -> None:
     north, _ = clinic_and_institute(here)
     north.make("secret_patients")

@@ -97,6 +97,7 @@ async def test_what_a_permit_leaves_out_for_something_missing_is_told_from_what_
         assert [each.asset for each in said.left_waiting] == [f"{NORTH}/pooled"]
 
 
+@pytest.mark.slow
 async def test_what_is_made_only_together_waits_for_an_approval_of_a_part(place: Path) -> None:
     both = LaunchedStep("both", [*unit("plain/a").outputs, *unit("pooled").outputs], together=True)
     async with solo(place) as house:

@@ -386,6 +386,7 @@ def test_what_is_shown_as_observed_is_what_holds() -> None:
     assert Observed().start("a.example/x").start("a.example/y").end("a.example/x").words() == "a.example/y"
 
 
+@pytest.mark.slow
 def test_the_last_command_for_an_asset_counts() -> None:
     patterns = (EVERYTHING, "a/**", "a/*", "a/x/*", "*/x/y", "a/*/y", "a/x/y")
     assets = ("a/x", "a/x/y", "a/x/z", "a/w/y", "b/x/y", "b/x")

@@ -314,6 +314,7 @@ async def test_people_are_told_what_waits_and_what_came_of_it(place: Path) -> No
                 again[said["intent"]] = said["event"]
 
 
+@pytest.mark.slow
 async def test_the_writer_is_told_what_was_taken_back_and_what_stands(place: Path) -> None:
     homes = found(place, (NORTH,))
     with receiver() as mine:

@@ -125,6 +125,7 @@ LOST_IN_ARROW = {"'01:00:00+02'::TIMETZ": pa.string(), "'101'::BIT": pa.string()
 
 
 @pytest.mark.parametrize(("value", "kind"), (VALUES | LOST_IN_ARROW).items(), ids=str)
+@pytest.mark.mostly_slow(2)
 def test_types_of_duckdb_outlast_make_and_a_store(tmp_path: Path, plain: Any, value: str, kind: Any) -> None:
     sql = f"SELECT unnest([{value}, NULL]) AS x"
     expected = plain.sql(f"WITH t AS ({sql}) {SHOWN}").fetchall()
@@ -260,6 +261,7 @@ def test_a_table_of_duckdb_is_found_under_an_alias_and_keeps_its_types(tmp_path:
         extract.rows("SELECT bits FROM t")
 
 
+@pytest.mark.slow
 def test_an_agent_reads_what_it_has_made_in_the_same_types() -> None:
     with studies() as here:
         member = serving(here)

@@ -25,6 +25,7 @@ from comity.steps.evidence import measurement
 from comity.steps.evidence.loaded_files import LoadedFiles
 from comity.steps.evidence.measurement import CodeMeasurement, DistributionsMeasurement, measure_context
 from dagster_runs import failure
+from studies import eventually
 
 pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
 
@@ -49,6 +50,9 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str,
         importlib.import_module(name)
     measurement.own_distributions.cache_clear()
     measurement.own_distributions()
+    # A file that was written a moment before the work counts as touched.
+    written_ns = time.time_ns()
+    eventually(lambda: time.time_ns() - written_ns > measurement.COARSE_NS)
     yield found
     measurement.own_distributions.cache_clear()
     for name in found:

@@ -67,6 +67,7 @@ def test_a_written_file_and_a_query_are_taken_as_in_production(here, tmp_path):
         assert copy("own/taken", "own/next", **here).versions[0].rows == 3
 
 
+@pytest.mark.slow
 def test_an_input_that_was_not_made_there_is_read_from_its_place(project, here, tmp_path, caplog):
     patients().to_parquet(tmp_path / "real.parquet")
     assert copy(comity.Asset("own/real", file=tmp_path / "real.parquet"), "own/next", **here).versions

@@ -254,6 +254,7 @@ def test_a_folder_that_cannot_be_listed_is_not_empty(
             list(shared.names())
 
 
+@pytest.mark.slow
 def test_large_tables_travel_in_pieces_and_within_the_limit(
     store: BucketExchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
