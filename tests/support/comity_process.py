@@ -190,7 +190,7 @@ def _ask(program: Path, said: bytes, handles: Sequence[int]) -> None:
 @functools.cache
 def _started(path: Path) -> socket.socket:
     ours, theirs = socket.socketpair()
-    purpose = ["tests"] if "pytest" in sys.modules else []
+    purpose = ["tests"] if "_pytest" in sys.modules else []
     with theirs:
         program = subprocess.Popen(
             [sys.executable, "-P", str(path), str(theirs.fileno()), *purpose],

@@ -93,7 +93,10 @@ def test_one_function_works_for_one_purpose(node: FakeNode) -> None:
     for definitions, message in (
         (
             pair(left="care", right="audit"),
-            "both makes .* purposes .audit in the metadata of right; care in the metadata of left.: write a function",
+            (
+                "both materializes .* purposes .audit in the metadata of right;"
+                " care in the metadata of left.: write a function"
+            ),
         ),
         (
             pair({"comity/purpose": "audit"}, left="care"),

@@ -199,7 +199,7 @@ def test_a_partner_reads_the_sql_only_to_approve_it(clinic: Clinic, monkeypatch:
     stored = b"".join(each.read_bytes() for each in clinic.institute.home.rglob("*") if each.is_file())
     assert b"institute.example/pooled" in stored
     assert not any(word in stored for word in (b"'wanted'", b"'hidden'", b"example/notes"))
-    assert "partner's" in clinic.institute.says("agent", "suspend", one.name, status=2)
+    assert "belongs to a partner" in clinic.institute.says("agent", "suspend", one.name, status=2)
 
 
 def test_an_extract_never_becomes_a_version(clinic: Clinic) -> None:

@@ -74,6 +74,13 @@ def test_only_other_bytes_are_a_change(files: dict[str, Path], name: str, change
     assert loaded.changed() == ("" if change in ("touched", "linked") else str(path))
 
 
+def test_an_edit_with_the_same_size_and_an_older_time_is_found(files: dict[str, Path]) -> None:
+    loaded = LoadedFiles()
+    files["a_package"].write_text("a = 2\n")
+    os.utime(files["a_package"], (0, 0))
+    assert loaded.changed() == str(files["a_package"])
+
+
 def test_a_package_counts_once_it_is_loaded_and_an_installer_cannot_cover_a_change(
     files: dict[str, Path],
 ) -> None:

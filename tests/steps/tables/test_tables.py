@@ -236,5 +236,5 @@ def test_a_withheld_column_that_cannot_be_written_does_not_matter() -> None:
     ],
 )
 def test_bytes_that_are_no_table_are_an_error_with_a_name(form: Format, data: bytes) -> None:
-    with pytest.raises(UnwritableError, match=f"no {form} table"):
+    with pytest.raises(UnwritableError, match=f"not a {form} table"):
         parse_table(data, form, as_arrow=False)
