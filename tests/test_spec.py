@@ -435,7 +435,7 @@ def test_files_and_functions_of_the_stages_are_there() -> None:
     paths = set(re.findall(r"`((?:[a-z_]+/)+[a-z0-9_]+\.py)`", text))
     assert paths
     assert [path for path in sorted(paths) if not (ROOT / path).exists()] == []
-    stages = text.partition("## The stages")[2].partition("\n## ")[0]
+    stages = text.partition("## The stages")[2].partition("\nFurther words")[0]
     for row in re.findall(r"^\| (?!from|---)(.+) \|$", stages, re.MULTILINE):
         cells = row.split(" | ")
         sources = "".join(

@@ -237,7 +237,7 @@ def test_nobody_is_told_to_install_comity_from_an_index() -> None:
     """It is on none, so the package of this name could be anybody's."""
     pages = [
         ROOT / "README.md",
-        *(path for path in (ROOT / "docs").rglob("*.md") if path.parent.name != "adr"),
+        *(ROOT / "docs").rglob("*.md"),
     ]
     told = re.compile(r"(?<![/\w])comity\[|install ['\"]?comity\b")
     found = [

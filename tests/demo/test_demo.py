@@ -78,7 +78,7 @@ def test_two_organizations_run_a_pipeline_and_a_stranger_verifies_it(place: Path
     assert done.returncode == 0, done.stdout + done.stderr
     for said in (
         "defs = govern(defs)",
-        "by one vote where 1 decide: clinic.example execute",
+        "by one vote (quorum 1): clinic.example execute",
         "because Columns that name a patient stay in the clinic. [names-stay-home] [names_a_patient]",
         "needs an approval by somebody who holds data-protection-officer",
         "Level: re-judged",

@@ -31,7 +31,7 @@ from surface import (
 def main() -> None:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     pages = [Path("README.md"), *sorted(Path("docs").rglob("*.md"))]
-    # Decision records tell what was true when they were written.
+    # Decision records of older releases tell what was true when they were written.
     text = "\n".join(page.read_text(encoding="utf-8") for page in pages if "adr" not in page.parts)
     with short_folder() as place:
         routes = route_surface(trio.run(api_document, place))

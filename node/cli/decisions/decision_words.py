@@ -43,7 +43,7 @@ def say_decided(
     lost = len(decided["votes_missing"])
     total = len(decided["votes"]) + lost
     count = "one vote" if total == 1 else f"{total} votes"
-    needed = f" where {quorum} decide" if quorum else ""
+    needed = f" (quorum {quorum})" if quorum else ""
     elsewhere = f"{lost} not held here" if lost else ""
     named_votes = ", ".join(filter(None, (voters, elsewhere)))
     out.print(f"  decided: {decided['outcome']}, {when(decided['t'])}, by {count}{needed}: {named_votes}")

@@ -76,7 +76,7 @@ async def test_an_asset_names_the_decision_behind_its_newest_actuation(place: Pa
         text = (await asked(house, f"{NORTH}/released", "--full")).output
         assert f"newest committed version known here is {said['actuation'][:16]}, generation 1" in text
         assert "decided: restrict, " in text
-        assert f"by one vote where 1 decide: {NORTH} restrict" in text
+        assert f"by one vote (quorum 1): {NORTH} restrict" in text
         assert f"committed: {NORTH}/released, {said['actuation'][:16]}" in text
         assert f": permitted, and written {when(each['work'][1]['at'])} by run run-1" in text
         assert "a rule of the policy; its text: comity coalition show --full" in text
@@ -354,7 +354,7 @@ async def test_votes_that_are_not_held_are_counted(place: Path, monkeypatch: pyt
         answer = await submit(house, step("plain/a"))
         monkeypatch.setattr(NodeClient, "why", lacking)
         text = (await asked(house, answer.intent)).output
-        assert f"by 3 votes where 1 decide: {NORTH} execute, 2 not held here" in text
+        assert f"by 3 votes (quorum 1): {NORTH} execute, 2 not held here" in text
 
 
 async def test_of_several_partitions_one_is_named(place: Path) -> None:
