@@ -86,6 +86,6 @@ def undone_by(restore: Restore) -> str:
     backup = f"a backup of {date_of(restore.backup)}" if restore.backup else "a backup"
     return (
         f"The node was restored at {date_of(restore.at)} from {backup}. These changes in between are undone, unless a"
-        " partner holds them: new versions of lists, revocations, suspensions, reports of wrong versions, changes of"
-        " the organization's own rules, and ends of observation."
+        " partner holds them: new versions of lists, revocations, suspensions, invalidations, changes of"
+        " the settings and of the organization's own rules, and ends of audit mode."
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -11,11 +12,13 @@ import msgspec
 from comity.attestation.authority.epochs import quorum_of
 from comity.attestation.authority.signing import key_id
 from comity.attestation.bundles.engine import ENGINES
+from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER
 from comity.node.client.observed import read_observed
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition
 from comity.node.coalition.founding import certificate_for, epoch_of
+from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.governance_names import epoch_warnings
 from comity.node.coalition.successors import ballot_key_of
 from comity.node.coalition.verifying import verified
@@ -335,6 +338,23 @@ def policies(examined: Examination) -> Iterator[DoctorFinding]:
         yield ok("policies", f"{len(held)} in force; they name only members, and every entry can apply")
 
 
+def unpublished_policy(examined: Examination) -> Iterator[DoctorFinding]:
+    """Warn if the policy in the current folder's project differs from the organization's own policy in force."""
+    path = Path(RULES_FOLDER, POLICY_FILE)
+    if examined.file is None or len(examined.file.in_force) > 1 or not path.is_file():
+        return
+    try:
+        held = policies_of(examined.file, examined.file.epochs[-1])
+        edited = read_policy(path).policy
+    except (ConfigError, DecodeError) as exc:
+        yield warning("policies", exc, f"comity policy lint {path}")
+        return
+    if all(msgspec.structs.replace(edited, salt=policy.salt) != policy for policy in held.values()):
+        said = f"{path} or its rules differ from the policy in force: edits count only after you publish them"
+        publish = f"comity policy publish {path} --out next.toml --force"
+        yield warning("policies", said, f"{publish} && comity coalition join next.toml")
+
+
 def observation(examined: Examination) -> Iterator[DoctorFinding]:
     """Name the assets for which no policy is enforced, in case somebody has forgotten them."""
     try:
@@ -350,7 +370,14 @@ def observation(examined: Examination) -> Iterator[DoctorFinding]:
 
 
 CHECKS_OF_FILES: Final[tuple[Check, ...]] = (settings, keys, organization_key, tokens, card, observation)
-CHECKS_OF_COALITION: Final[tuple[Check, ...]] = (coalition, membership, certificate, engine, policies)
+CHECKS_OF_COALITION: Final[tuple[Check, ...]] = (
+    coalition,
+    membership,
+    certificate,
+    engine,
+    policies,
+    unpublished_policy,
+)
 
 
 def published(examined: Examination) -> Iterator[DoctorFinding]:

@@ -220,7 +220,8 @@ def _schema_of(path: Path) -> DoctorFinding:
         found = _facts(path)
     except sqlite3.Error as exc:
         said = (
-            f"{path}: {exc}. If you have a backup, use `comity node restore`. Otherwise move the store away: the node"
+            f"{path}: {exc}. If you have a backup, use `comity node restore` (docs/recovery.md#restore)."
+            " Only if you have none, move the store away with the command below: the node"
             " then starts with an empty store, and records that no partner holds are lost"
         )
         return wrong("store", said, f"mv {word(path)} {word(f'{path}.damaged')}")

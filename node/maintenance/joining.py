@@ -87,7 +87,7 @@ def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> Joined:
     require_joinable(given, card, now())
     require_successor(held, given)
     if left is not None and joined and len(given.epochs) == len(held.epochs):
-        raise left.refusal(path, f": this home stays at epoch {len(held.epochs) - 1}")
+        raise left.refusal(path, f": this node stays at epoch {len(held.epochs) - 1}")
     merged = merged_records(held, given)
     if fingerprint is not None:
         require_fingerprint(fingerprint, merged.roots(), f"do not join with {path}")

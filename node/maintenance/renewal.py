@@ -221,7 +221,7 @@ def _author(signer: Author, file: CoalitionFile) -> Author:
     keys = file.keys_of(author.member)
     if not keys:
         raise ConfigError(
-            f"{author.member} is no member in epoch {len(file.epochs) - 1}, so nothing that it signs counts. To come "
+            f"{author.member} is not a member in epoch {len(file.epochs) - 1}, so its signatures do not count. To come "
             "back, send this node's card to a member, which runs: comity coalition admit CARD"
         )
     if author.signer.public not in keys:

@@ -130,7 +130,8 @@ def fixed_value(kind: Any, change: Change) -> Any:
             return pa.array([Decimal(change.amount) if pa.types.is_decimal(kind) else change.amount], kind)[0]
         except (pa.ArrowException, OverflowError):
             pass
-    raise unfit(change, f"its type {kind} cannot hold {change.amount}")
+    advice = "Convert the column to strings, or remove `value=` from the rule to mask it with nulls"
+    raise unfit(change, f"its type {kind} cannot hold {change.amount}. {advice}")
 
 
 def replaced(distinct: Any, change: Change, values: PermitValues) -> Any:

@@ -180,9 +180,18 @@ def _why_in_each(at: Here, what: str, column: str, subject: str | None, *, full:
         here = replace(at, coalition=one)
         # Commands in the text name the coalition of the home that was opened last.
         here.hand()
-        _say_why(out, answers.get(one) or _ask(here, what, column), full=full, said=said)
+        found = answers.get(one) or _ask(here, what, column)
+        if _knows_nothing(found) and not all(map(_knows_nothing, answers.values())):
+            out.print("This coalition has no record of it.")
+        else:
+            _say_why(out, found, full=full, said=said)
 
     run_in_each(home, say_part)
+
+
+def _knows_nothing(found: Reasons) -> bool:
+    known = (found["intents"], found["unasked"], found["refused"])
+    return found["what"] == "asset" and not (any(known) or found["actuation"] or found["observed"])
 
 
 def _explained(found: Reasons) -> Iterable[tuple[str, tuple[CausePage, ...]]]:
@@ -208,7 +217,8 @@ def _say_why(out: Console, found: Reasons, *, full: bool, said: str = "") -> Non
     """Print the answer of one coalition. Its first line is left out if it was `said` for all coalitions."""
     from comity.node.messages.catalogue import page_for
 
-    if (answer := first_line([found])) != said:
+    # One coalition alone cannot tell why a column is missing.
+    if (answer := first_line([found])) != said and not (said and found.get("column")):
         out.print(answer)
     if "undecidable" in found:
         out.print(f"No decision is possible: {found['undecidable']}.")
@@ -274,7 +284,7 @@ def _say_asset(out: Console, found: Reasons, *, full: bool) -> None:
             f" {found['generation']}."
         )
     for mark in found["marks"]:
-        out.print(f"  tainted: {mark['message']}")
+        out.print(f"  {'outdated' if mark['kind'] == 'epoch' else 'tainted'}: {mark['message']}")
     _say_wrong(out, found["wrong"], found["actuation"])
     if found["actuation"] or found["wrong"] is not None or found["observed"]:
         return

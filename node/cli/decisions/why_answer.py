@@ -161,7 +161,9 @@ def _of_column(verdict: Verdict, column: str) -> str:
             )
         said += f" {_UNSEEN}" if is_written else " No write is recorded."
     elif fate:
-        said = _because(f"The column {name} of {asset} was {fate}", reasons)
+        # No record says whether the step returned a column that its permit drops.
+        became = "is withheld" if fate == DROPPED else f"was {fate}"
+        said = _because(f"The column {name} of {asset} {became}", reasons)
     elif key in {each.casefold() for each in verdict.columns}:
         said = f"The column {name} of {asset} was kept."
     else:

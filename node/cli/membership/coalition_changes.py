@@ -110,7 +110,14 @@ def admit(
         warn([ALL_RECORDS], strict=False)
     value = _draft(at, hand, out, partial(draft_successor, cards=cards), force=force)
     value["warnings"] = [*doubts, *value["warnings"]]
-    show(value, at.as_json, lambda out_: say_drafted(out_, hand, value))
+
+    def say(console: Console) -> None:
+        say_drafted(console, hand, value)
+        console.print(
+            "The newcomer signs before you propose, and counts for the quorum at once (docs/join.md)."
+        )
+
+    show(value, at.as_json, say)
 
 
 @command(

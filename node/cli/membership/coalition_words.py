@@ -65,7 +65,7 @@ def say_standing(out: Console, said: Any) -> None:
         out.print(f"No certificate yet for {', '.join(alone)}: its organization signs the file again.")
     if said["missing"]:
         out.print(f"The file lacks {', '.join(said['missing'])}.")
-    if said["complete"]:
+    if said["complete"] and len(said["members"]) > 1:
         out.print("It is complete: everyone can join with it (comity coalition join FILE).")
     if said["fingerprint"] and said["state"] == "founded":
         out.print(f"Fingerprint of its roots, to compare through another channel: {said['fingerprint']}")

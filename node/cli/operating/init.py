@@ -145,8 +145,13 @@ def _say_made(out: Console, made: dict[str, Any], home: Home) -> None:
         f"Created the node of {made['member']} in {home.path}. Your organization is a coalition of one."
     )
     out.print(f"Keep a copy of {home.key(ORGANIZATION_KEY)} elsewhere: it speaks for your organization.")
-    out.print(f"The rules in force are in {made['policy']}" + ("." if made["written"] else ", as they were."))
+    out.print(
+        f"The rules of {made['policy']} are now in force" + ("." if made["written"] else ", as they were.")
+    )
     say_proposals(out, made)
+    out.print("An edit of the rules counts only after you publish it:")
+    out.print(f"  comity policy publish {word(made['policy'])} --out next.toml --force")
+    out.print("  comity coalition join next.toml")
     if os.environ.get(HOME_VARIABLE) != str(home.path):
         out.print("Next, say where the node is. Dagster needs this, too:")
         out.print(f"  export {HOME_VARIABLE}={word(home.path.absolute())}")

@@ -157,7 +157,7 @@ def _restore(hand: Hand, file: Path, organization_key: Path | None, *, days: int
         out.print("Then:")
         out.print(f"  comity node doctor --home {hand.home.word}")
         out.print(f"  comity node start --home {hand.home.word}")
-        out.print("Make the undone changes again. Then let the other lists and credentials count:")
+        out.print("Make the undone changes again. Then confirm the lists and credentials that still wait:")
         out.print(f"  {confirming(hand.home)}")
 
     show(value, as_json, say)
@@ -173,11 +173,11 @@ def _confirm(hand: Hand, *, as_json: bool) -> None:
         if (found.lists or found.credentials) and sys.stdin.isatty():
             require_yes("Is each list up to date, and may each credential count again?")
     is_new = confirm(hand.home)
-    said = (
-        "Confirmed: the lists and credentials that waited count again."
-        if is_new
-        else "Nothing waits for a confirmation in this node directory."
-    )
+    said = "Nothing waits for a confirmation in this node directory."
+    if is_new and (found.lists or found.credentials):
+        said = "Confirmed: the lists and credentials that waited count again."
+    elif is_new:
+        said = "Confirmed. No list or credential was waiting."
     value = {"home": str(hand.home.path), "confirmed": is_new} | asdict(found)
     show_lines(value, as_json, said)
 

@@ -321,7 +321,8 @@ def _say_found(
         place = f"{rules}:{problem.line}:{problem.column}"
         out.print(f"{place}: {problem.severity}: {problem.message} [{problem.code}]{hint}")
     for each in obligations:
-        out.print(f"{each['rule']}, for {each['pattern'] or 'its assets'}: {each['message']}")
+        assets = f"the assets of {each['pattern']} that it matches" if each["pattern"] else "its assets"
+        out.print(f"{each['rule']}, for {assets}: {each['message']}")
 
 
 def _say_compared(out: Console, members: Sequence[str] | None, compared: dict[str, Any] | None) -> None:

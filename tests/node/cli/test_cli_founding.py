@@ -376,7 +376,7 @@ def test_an_epoch_that_lacks_a_signature_is_not_joined(place: Path, homes: dict[
         assert comity("coalition", "join", file, "--home", home.path, status=1).output == ""
         said = comity("coalition", "join", file, "--home", home.path, "--json", status=1)
         assert f"epoch 1 is not in force: {SOUTH} has not signed it" in said.errors
-        assert "Nothing changed: this home stays at epoch 0" in said.errors
+        assert "Nothing changed: this node stays at epoch 0" in said.errors
         assert said.json["error"]["code"] == "epoch_unsigned"
         # The next command can be typed at the home that has to sign.
         own = f"Next: comity coalition sign {file} --home {home.path}; then"

@@ -162,7 +162,7 @@ def readmit(members: dict[str, Organization], hospital: Organization, tmp_path: 
     """The dismissed member comes back with a new home. Its node took part in ballots of before, under the same name."""
     north, south, institute, board = (members[name] for name in (NORTH, SOUTH, INSTITUTE, BOARD))
     said = board.comity("key", "renew", status=2)["error"]["message"]
-    assert f"{BOARD} is no member in epoch 3" in said
+    assert f"{BOARD} is not a member in epoch 3" in said
     board.kill()
     key = ("--organization-key", board.home / "keys/organization.pem")
     back = newcomer(north, BOARD, *key)

@@ -155,7 +155,8 @@ def test_why_gives_no_cause_that_is_about_other_columns(here: Studies) -> None:
     assert first.startswith(f"{NORTH}/released was written without the columns email, ward: the rule ")
     assert second == "== home =="
     said = north.says("why", "released", "--column", "email")
-    assert said.startswith(f"The column email of {NORTH}/released was dropped: the rule ")
+    assert said.startswith(f"The column email of {NORTH}/released is withheld: the rule ")
+    assert "no rule drops it" not in said
 
 
 def test_a_backup_brings_back_every_coalition(here: Studies) -> None:

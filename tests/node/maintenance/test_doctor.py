@@ -15,9 +15,11 @@ from typing import Any
 
 import pytest
 import trio
+from typer.testing import CliRunner
 
 from api_calls import equip, released, submit_record
 from comity.node.api.socket_server import open_socket
+from comity.node.cli.app import app
 from comity.node.client import NodeClient
 from comity.node.client.observed import EVERYTHING, Observed
 from comity.node.clock import DAY_S, SystemClock
@@ -622,3 +624,15 @@ async def test_a_second_start_beside_a_node_makes_no_tokens(place: Path) -> None
         assert "Stop that node and start it again" in said
         assert f"To stop it: `kill {os.getpid()}`, or `systemctl stop" in said
         assert contents(home.path) == before
+
+
+def test_an_edit_of_the_policy_that_nobody_published_is_warned_of(place, monkeypatch) -> None:
+    monkeypatch.chdir(place)
+    home = Home(place / "node")
+    made = CliRunner().invoke(app, ["init", NORTH, "--home", str(home.path), "--listen", "127.0.0.1:0"])
+    assert made.exit_code == 0, made.output
+    assert the(looked(home), "policies").verdict == "ok"
+    with (place / "comity/policy.cedar").open("a") as rules:
+        rules.write('@id("more") permit(principal, action == Action::"include", resource is Column);\n')
+    (warned,) = [each for each in looked(home) if each.check == "policies" and each.verdict == "warning"]
+    assert warned.command.startswith("comity policy publish comity/policy.toml")

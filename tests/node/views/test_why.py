@@ -132,7 +132,7 @@ async def test_a_column_that_is_missing_names_its_rule(place: Path) -> None:
         for what in ("released.inst", f"{NORTH}/released.inst"):
             text = (await asked(house, what)).output
             assert text.startswith(
-                f"The column inst of {NORTH}/released was dropped: Nobody is to be recognised. [quasi-identifiers]\n"
+                f"The column inst of {NORTH}/released is withheld: Nobody is to be recognised. [quasi-identifiers]\n"
             )
         assert "released was kept" in (await asked(house, "released.time")).output
         assert "has no column other: neither the definition" in (await asked(house, "released.other")).output

@@ -78,7 +78,7 @@ async def test_a_dropped_column_from_the_permit_to_the_write(place: Path) -> Non
             == f"Run run-1 has a recorded write for 2 of 2 requested assets. {line}"
         )
         assert (await why(house, "out/a", "--column", "email"))[:2] == [
-            f"The column email of out/a was dropped: {BECAUSE}",
+            f"The column email of out/a is withheld: {BECAUSE}",
             "  It has the class personal, from the column email of patients.",
         ]
         assert await first(house, "out/a.days") == "The column days of out/a was kept."
@@ -101,7 +101,7 @@ async def test_a_class_is_traced_through_a_renamed_column(place: Path) -> None:
             house, await submit(house, step("out/b", "cleaned", purpose="care", outputs=outputs)), b"b"
         )
         assert (await why(house, "out/b.contact"))[:2] == [
-            f"The column contact of out/b was dropped: {BECAUSE}",
+            f"The column contact of out/b is withheld: {BECAUSE}",
             "  It has the class personal, from the column email of patients.",
         ]
 
