@@ -129,7 +129,9 @@ async def test_a_search_for_the_words_of_the_field_finds_their_pages(copy: Path)
         def search(page):
             page.on("request", lambda request: requested.append(request.url))
             page.goto(address)
-            page.keyboard.press("Control+k")
+            # The search takes keys only after its index has loaded.
+            page.wait_for_load_state("networkidle")
+            page.locator(".md-search__button").click()
             for words, found in wanted.items():
                 page.get_by_role("combobox").fill(words)
                 page.locator(

@@ -71,6 +71,10 @@ def _rule_files(records: Iterable[Stored]) -> Iterator[tuple[str, bytes]]:
             name, value = _rule_name(each), plain(each.body)
             if rules := value.pop("rules", ""):
                 yield f"{name}.cedar", rules.encode()
+            for entry in value["assets"] if each.header.kind == "policy" else ():
+                # Reports of earlier releases are compared with this text, and their entries lack this key.
+                if not entry["column_classes"]:
+                    del entry["column_classes"]
             value |= {"published_by": each.header.member} if each.header.kind == "owner_policy" else {}
             yield f"{name}.json", msgspec.json.format(msgspec.json.encode(value, order="sorted")) + b"\n"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from pathlib import Path
 from typing import Final
@@ -15,7 +16,9 @@ def build_site(root: Path) -> str | None:
     """Write `site/` below a root. Returns Zensical's report if the build fails, such as for a dead link."""
     command = [str(ZENSICAL), "build", "--strict", "--clean"]
     built = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
-    return built.stdout + built.stderr if built.returncode else None
+    report = re.sub(r"\x1b\[[0-9;]*m", "", built.stdout + built.stderr)
+    # After its findings, Zensical ends a strict build with a traceback.
+    return re.sub(r"(?s)Traceback .*--strict flag is set", "", report) if built.returncode else None
 
 
 def serve_site(root: Path, port: int) -> int:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from comity.node.client import PermittedOutput
 from comity.node.client.sql.columns import ALL_COLUMNS
 from comity.node.client.sql.sources import sql_sources
-from comity.protocol.column_classes import KEY_BYTES, column_key, keys_of
+from comity.protocol.column_classes import KEY_BYTES, column_key, keys_of_name
 from comity.protocol.spelling import column_spelled
 from comity.steps.dbt.narrowing import require_anew
 from comity.steps.tables.formats import unwritable
@@ -120,7 +120,7 @@ def _key(name: str) -> str:
 
 
 def _all_keys(name: str) -> set[str]:
-    return {key.hex() for key in keys_of(column_spelled(name))}
+    return {key.hex() for key in keys_of_name(column_spelled(name))}
 
 
 def _keys(joined: str) -> set[str]:

@@ -145,10 +145,10 @@ def test_a_list_counts_only_in_its_newest_version(clinic: Member, asking: Holder
     assert asking.rows('SELECT b.days FROM "both/b" b JOIN "both/a" USING (id) ORDER BY 1') == [(3,), (8,)]
     withdraw(clinic, 12, 13)
     assert asking.rows("SELECT days FROM listed.a") == [(3,)]
-    assert "make both/a again" in error(asking, 'FROM "both/a"')
-    assert "make both/a again" in refusal(clinic, "both/b", first, "both/a")
+    assert "materialize both/a again" in error(asking, 'FROM "both/a"')
+    assert "materialize both/a again" in refusal(clinic, "both/b", first, "both/a")
     coarse = made(clinic, "cut/a", PATIENTS)
-    assert "make cut/a again" in refusal(clinic, "listed/b", coarse, "cut/a")
+    assert "materialize cut/a again" in refusal(clinic, "listed/b", coarse, "cut/a")
 
 
 @pytest.mark.slow
@@ -184,7 +184,7 @@ def test_an_agent_reads_its_drafts_of_an_extract(clinic: Member, asking: Holder)
     assert asking.rows("SELECT count(*) FROM read.draft JOIN read.patients USING (id)") == [(2,)]
     assert make(asking, "FROM read.patients", "both/draft")["rows_made"] == 2
     withdraw(clinic, 13)
-    assert "make read/draft again" in error(asking, "FROM read.draft")
+    assert "materialize read/draft again" in error(asking, "FROM read.draft")
 
 
 @pytest.mark.slow
@@ -196,12 +196,12 @@ def test_a_preview_has_its_own_keys(clinic: Member) -> None:
         real = made(clinic, f"{kind}/real", PATIENTS)
         assert set(real["id"]).isdisjoint(made(clinic, f"{kind}/tried", PATIENTS, **preview)["id"])
         said = refusal(clinic, "joined", real, f"{kind}/real", f"{kind}/tried", **preview)
-        assert f"make {kind}/real again in preview/pr-1" in said
+        assert f"materialize {kind}/real again in preview/pr-1" in said
     assert "the same `key=`" in warning(clinic, "joined", PATIENTS, "hidden/real", "common/real")
     made(clinic, "hidden/gone", {"id": [12]}, subject="id")
     assert made(clinic, "secret/a", made(clinic, "hidden/real", PATIENTS), "hidden/real")["days"] == [3, 8]
     tried = made(clinic, "hidden/tried", PATIENTS, **preview)
-    assert "make hidden/gone again in preview/pr-1" in refusal(
+    assert "materialize hidden/gone again in preview/pr-1" in refusal(
         clinic, "secret/a", tried, "hidden/tried", **preview
     )
     answer = clinic.step("hidden/late", **preview)
@@ -215,20 +215,22 @@ def test_a_preview_has_its_own_keys(clinic: Member) -> None:
 def test_pseudonyms_of_two_keys_are_never_joined_silently(clinic: Member, asking: Holder) -> None:
     care = made(clinic, "hidden/care", PATIENTS, purpose="care")
     old = made(clinic, "hidden/old", PATIENTS)
-    cure = "make hidden/care again for the purpose study"
+    cure = "materialize hidden/care again for the purpose study"
     assert cure in warning(clinic, "joined", old, "hidden/old", "hidden/care")
     assert cure in error(asking, "FROM hidden.old JOIN hidden.care USING (id)")
     assert asking.rows("SELECT count(*) FROM hidden.old") == [(3,)]
     assert cure in refusal(clinic, "hidden/unclear", care, "hidden/care", "patients")
     assert made(clinic, "hidden/twice", care, "hidden/care")["id"] != care["id"]
-    assert "make hidden/care and then hidden/twice again" in error(asking, "FROM hidden.old, hidden.twice")
+    assert "materialize hidden/care and then hidden/twice again" in error(
+        asking, "FROM hidden.old, hidden.twice"
+    )
     made(clinic, "renamed", {"pid": old["id"]}, "hidden/old")
     Home(clinic.home).data_secret.rename(clinic.home / "old.secret")
     made(clinic, "hidden/new", PATIENTS)
-    assert "make hidden/old again" in error(asking, "FROM hidden.old")
-    assert "make hidden/old again" in refusal(clinic, "hidden/later", old, "hidden/old")
-    assert "make hidden/old again" in refusal(clinic, "joined", old, "hidden/new", "hidden/old")
-    cure = "make hidden/old and then renamed again"
+    assert "materialize hidden/old again" in error(asking, "FROM hidden.old")
+    assert "materialize hidden/old again" in refusal(clinic, "hidden/later", old, "hidden/old")
+    assert "materialize hidden/old again" in refusal(clinic, "joined", old, "hidden/new", "hidden/old")
+    cure = "materialize hidden/old and then renamed again"
     assert cure in error(asking, "FROM hidden.new JOIN renamed ON id = pid")
     assert cure in warning(clinic, "joined", old, "hidden/new", "renamed")
 
@@ -256,7 +258,7 @@ def test_a_shared_key_serves_one_coalition() -> None:
         north.comity("key", "share", "study", "--new", "--out", here.place / "new.key", "--coalition", "a")
         made(north, "a/t", PATIENTS)
         said = refusal(clinic, "a/joined", PATIENTS, "a/t", "north.example/a/t")
-        assert "have north.example make north.example/a/t again under the same shared key" in said
+        assert "have north.example materialize north.example/a/t again under the same shared key" in said
 
 
 @pytest.mark.slow
