@@ -67,6 +67,8 @@ def say_standing(out: Console, said: Any) -> None:
         out.print(f"The file lacks {', '.join(said['missing'])}.")
     if said["complete"] and len(said["members"]) > 1:
         out.print("It is complete: everyone can join with it (comity coalition join FILE).")
+    elif said["complete"]:
+        out.print("It is complete.")
     if said["fingerprint"] and said["state"] == "founded":
         out.print(f"Fingerprint of its roots, to compare through another channel: {said['fingerprint']}")
 
