@@ -21,6 +21,7 @@ from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.heads import replaced
 from comity.node.facts.standings import newest_decision
+from comity.protocol.column_classes import keys_of_name
 from comity.protocol.execution import (
     Actuation,
     Ask,
@@ -117,6 +118,14 @@ def require_within(made: Actuation, permitted: PermittedItem) -> None:
     """Refuse a version with a column that is not permitted, or without the signature of the attested context."""
     if beyond := permitted.columns_beyond(made.content.columns):
         raise Refused("column_not_permitted", f"{beyond[0]} is outside of the permitted extent")
+    # A step of an earlier release knows no wildcards, and other members compare exact names only.
+    withheld = permitted.keys_withheld()
+    for name in made.content.columns if withheld else ():
+        if not withheld.isdisjoint(keys_of_name(name)):
+            hint = "upgrade Comity in the environment of the step"
+            raise Refused(
+                "column_not_permitted", f"{name} is withheld by a wildcard of the policy", hint=hint
+            )
     if lacks_signature(made, permitted.claim):
         said = (
             f"the context that was attested for tier {permitted.claim.state.tier} has not signed {made.asset}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -157,6 +158,18 @@ def test_why_gives_no_cause_that_is_about_other_columns(here: Studies) -> None:
     said = north.says("why", "released", "--column", "email")
     assert said.startswith(f"The column email of {NORTH}/released is withheld: the rule ")
     assert "no rule drops it" not in said
+
+
+def test_a_step_that_ignores_a_wildcard_gets_no_record(here: Studies) -> None:
+    """Steps of earlier releases do that."""
+    north = here.member(NORTH)
+    entry = 'out\ncolumn_classes = { personal = ["*email"] }'
+    here.found("home", [north], policy({"*/released": entry}), NOTHING_PERSONAL)
+    answer = north.step("released")
+    (output,) = answer.outputs
+    with pytest.raises(NodeError, match="contact_email is withheld by a wildcard"):
+        north.work(replace(answer, outputs=[replace(output, columns=["contact_email", "days"])]))
+    assert north.work(replace(answer, outputs=[replace(output, columns=["days"])]))
 
 
 def test_a_backup_brings_back_every_coalition(here: Studies) -> None:

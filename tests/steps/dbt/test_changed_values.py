@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import random
+import re
 from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, date, datetime
@@ -188,6 +189,8 @@ def test_every_way_gives_the_same_table(
         seen.update(term.code for term in permitted.obligations if rows)
     assert len(+seen) == 9, "each obligation has to meet rows that stay"
     logged = "".join(databases["duckdb"].logged + databases["postgres"].logged)
+    # The random name of a temporary table can contain a year.
+    logged = re.sub(r"comity_[0-9a-f]{16}", "comity", logged)
     assert not any(each in logged for each in (UUIDS[0], "1984", "it's", "p_", VALUES.keys["own"].hex()))
     tables = "select count(*) from information_schema.tables where table_name like 'comity%'"
     assert [each.run(tables).fetchall() for each in databases.values()] == [[(0,)], [(0,)]]
