@@ -347,7 +347,7 @@ def unpublished_policy(examined: Examination) -> Iterator[DoctorFinding]:
         held = policies_of(examined.file, examined.file.epochs[-1])
         edited = read_policy(path).policy
     except (ConfigError, DecodeError) as exc:
-        yield warning("policies", exc, f"comity policy lint {path}")
+        yield warning("policies", str(exc), f"comity policy lint {path}")
         return
     if all(msgspec.structs.replace(edited, salt=policy.salt) != policy for policy in held.values()):
         said = f"{path} or its rules differ from the policy in force: edits count only after you publish them"
