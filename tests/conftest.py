@@ -129,3 +129,9 @@ def gossip(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> b
     """The nodes of `nodes.running` do not gossip, and in a slow case they do: nothing may depend on it."""
     monkeypatch.setattr("nodes.GOSSIP", request.param)
     return bool(request.param)
+
+
+def pytest_sessionfinish() -> None:
+    """Stop the engines that tests have started."""
+    if "warehouses" in sys.modules:
+        sys.modules["warehouses"].stop_all()

@@ -230,8 +230,12 @@ def declared_of(context: StepExecutionContext, key: dg.AssetKey, partition: str)
     """
     node = context.job_def.asset_layer.get(key)
     types = {column.name: column.type for column in schema_columns(node.metadata) if column.type != UNTYPED}
-    belongs = _belongs(node.partitions_def, node.metadata.get(PARTITION_EXPR), partition, key)
-    return Declared(types, belongs, subject_column(node.metadata))
+    return Declared(types, belongs_in(node, partition), subject_column(node.metadata))
+
+
+def belongs_in(node: Any, partition: str, column: str = "") -> dict[str, str | Window]:
+    """The rows of one partition of an asset, by a column or by `partition_expr`. Raises as `declared_of`."""
+    return _belongs(node.partitions_def, column or node.metadata.get(PARTITION_EXPR), partition, node.key)
 
 
 def _belongs(

@@ -96,6 +96,10 @@ class Stores(Protocol):
         """Return what Dagster's event log may see of an output. The IO manager still gets all its metadata."""
         ...
 
+    def keeps(self, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
+        """Whether `stored` keeps an output by itself, so that no IO manager gets it."""
+        ...
+
     def before_storing(
         self, gate: ComputeGate, context: StepExecutionContext, output: dg.Output[Any]
     ) -> dg.Output[Any]:
@@ -377,10 +381,20 @@ def place_step_gates(stores: Stores) -> None:
         store: Any, context: StepExecutionContext, handle: Any, output: dg.Output[Any]
     ) -> Iterator[Any]:
         gate = gate_of(context.op_def)
+        given: Any = context
         try:
-            yield from store(
-                context, handle, output if gate is None else stores.before_storing(gate, context, output)
-            )
+            if gate is not None and stores.keeps(context, output):
+                yield from getattr(execute_step, SAYING)(
+                    step_context=context,
+                    output_context=given.get_output_context(handle, output.metadata),
+                    output=output,
+                    output_def=context.op_def.output_def_named(handle.output_name),
+                    manager_metadata={},
+                )
+            else:
+                yield from store(
+                    context, handle, output if gate is None else stores.before_storing(gate, context, output)
+                )
         finally:
             stores.left(context)
 

@@ -17,6 +17,7 @@ from typing import Any, Final, get_origin
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, function_of, gate_of
+from comity.steps.engines.table import Query
 
 _LITERALS: Final[dict[type, type]] = {
     ast.JoinedStr: str,
@@ -29,6 +30,8 @@ _BESIDE: Final = frozenset({"AssetCheckResult", "AssetObservation", "Expectation
 """Results that belong to no output of an asset."""
 _OF_PIPES: Final = frozenset({"get_materialize_result", "get_results"})
 _WITHOUT_TYPE: Final = re.compile(r"MaterializeResult(?!\[(?!(typing\.)?Any\]))")
+TELLING: Final = (NoneType, int, float)
+"""Classes of values by which a function only tells of a table that it has written, such as by its number of rows."""
 _SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
 
 
@@ -39,6 +42,13 @@ class Origin:
     key: dg.AssetKey
     op: dg.OpDefinition
     output: dg.OutputDefinition
+
+    def writes_itself(self) -> bool:
+        """Whether the function of an asset that has a table in an engine shows no sign of a query or a data frame."""
+        kind = self.kind()
+        if kind is object:
+            return Query.__name__ not in _source_of(function_of(self.op))
+        return issubclass(kind, TELLING)
 
     def kind(self) -> type:
         """The class of the value: `NoneType` if there is no value, and `object` if nothing says it."""
@@ -143,6 +153,8 @@ class _Source:
             return set()
         if name in _OF_PIPES and self._uses_pipes:
             return {NoneType}
+        if name == Query.__name__:
+            return {Query}
         if name == "Output":
             given |= dict(zip(("value", "output_name"), call.args, strict=False))
             named, own = given.get("output_name"), self._origin.output.name

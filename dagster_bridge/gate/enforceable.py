@@ -40,6 +40,9 @@ def unseen_assets(definitions: dg.Definitions, places: Mapping[str, DataPlace]) 
 def require_enforceable(context: StepExecutionContext, held_of: Callable[[dg.AssetKey], Held | None]) -> None:
     """Refuse a step before its work if it, or the graph around it, has an output that cannot be held to its permit.
 
+    Args:
+        held_of: gives None for an output that needs no such check.
+
     Raises:
         WriteRefused: it has one.
     """

@@ -11,10 +11,12 @@ import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, reports_values
 from comity.dagster_bridge.dagster_facts.project_managers import newest_value, place_of_output
+from comity.dagster_bridge.dagster_facts.returned_values import origins_of
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in, named_inputs, partitions_of
 from comity.dagster_bridge.gate.check_reports import CheckReports
 from comity.dagster_bridge.gate.dbt_models import DbtModels, dbt_models, say_left_out
 from comity.dagster_bridge.gate.enforceable import require_enforceable
+from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.gate.failures import INTENT, OUTCOME, Metadata, term_values
 from comity.dagster_bridge.gate.output_stores import BindsContent, Unbound, manager_of, place_of, writer_of
 from comity.dagster_bridge.gate.preview_writes import written_in_place
@@ -22,11 +24,13 @@ from comity.dagster_bridge.gate.subject_columns import require_tables
 from comity.dagster_bridge.gate.withheld_metadata import without_metadata
 from comity.node.client import PermittedOutput, TermForm
 from comity.protocol.errors import ConfigError
+from comity.protocol.identifiers import sha256
 from comity.protocol.spelling import asset_spelled
 from comity.steps.course.asking import PERMITTED
 from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, StepRefused, WriteRefused, missing
 from comity.steps.course.versions import NewVersion
+from comity.steps.engines.table import Query, Table
 from comity.steps.permits.obligations import withholds
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import DATA, DataPlace, KeptInput, declared_content
@@ -78,6 +82,7 @@ class GovernedStep(Course):
     dbt: DbtModels | None = None
     """The models that the step makes with dbt; None if it does not use dbt."""
     checks: CheckReports = field(init=False)
+    tables: EngineTables = field(init=False)
     _held_more: bool = False
     """Whether a result has had columns that its permit does not list."""
     _keys: dict[str, dg.AssetKey] | None = None
@@ -89,6 +94,7 @@ class GovernedStep(Course):
 
     def __post_init__(self) -> None:
         self._made_from = {each.asset: each.reads for each in self.form.outputs}
+        self.tables = EngineTables(self.data)
         self.checks = CheckReports(self.client, self.reads, frozenset(self._made_from))
 
     @property
@@ -131,7 +137,7 @@ class GovernedStep(Course):
             WriteRefused: the store cannot keep it apart, or the definitions do not allow data that no digest binds.
         """
         asset = name_in(context, key)
-        self._require_in_place(asset, writer_of(context, output_name))
+        self.require_in_place(asset, writer_of(context, output_name))
         outputs = [self.permitted(asset, partition) for partition in partitions_of(context, key)]
         if not has_value and self.data_place(context, key) is None:
             self.require_recordable(outputs[0], context, output_name)
@@ -143,9 +149,12 @@ class GovernedStep(Course):
         if not outputs:
             return None
         declared = next((each.columns for each in self.form.outputs if each.asset == name), None) or ()
-        return Held(self.answer, max(outputs, key=withholds), declared, self.data_place(context, key))
+        place = self.data_place(context, key)
+        return Held(
+            self.answer, max(outputs, key=withholds), declared, None if isinstance(place, Table) else place
+        )
 
-    def _require_in_place(self, asset: str, writer: str) -> None:
+    def require_in_place(self, asset: str, writer: str) -> None:
         """Check that an output may take the place of the version before.
 
         Raises:
@@ -306,8 +315,9 @@ class GovernedStep(Course):
         """Have the node record the start of everything that this op may make."""
         begins: list[PermittedOutput] = []
         own = list(self.outputs_of(context))
-        require_tables(context, own, self.answer)
         self.dbt = dbt_models(context, [key for _, key in own])
+        in_engines = self._in_engines(context) if self.dbt is None else {}
+        require_tables(context, [each for each in own if each[1] not in in_engines], self.answer)
         if self.dbt is not None:
             begins = self._permitted_models(context, [key for _, key in own])
             self.dbt.plan(begins)
@@ -315,15 +325,22 @@ class GovernedStep(Course):
             if self.answer.apart and self.unbound.previews == "refuse":
                 for name, writer in written_in_place(context):
                     self.require_apart(name, writer)
-            require_enforceable(context, partial(self.held, context))
+            require_enforceable(context, lambda key: None if key in in_engines else self.held(context, key))
+            for key, has_query in in_engines.items():
+                self._look_at_table(context, key, has_query=has_query)
         for output_name, key in own if self.dbt is None else ():
             manager = manager_of(context, output_name)
-            if isinstance(manager, BindsContent):
+            if key in in_engines:
+                outputs = [
+                    self.permitted(name_in(context, key), each) for each in partitions_of(context, key)
+                ]
+            elif isinstance(manager, BindsContent):
                 outputs = self._permitted_of(context, key)
                 manager.before_work(self, key, outputs)
             else:
                 outputs = self.require_storable(context, output_name, key, has_value=manager is not None)
-                self._note_place(context, output_name, key, manager)
+                place = place_of_output(context, output_name, manager)
+                self._note_place(context, key, place, writer_of(context, output_name))
             begins += outputs
         if not own:
             # An op within a graph: its results become a part of what the graph makes.
@@ -336,18 +353,34 @@ class GovernedStep(Course):
         has_read = any(self.verifies(each.asset) for each in self.form.inputs)
         self.start(begins, has_read=has_read, goes_on=goes_on)
 
-    def _note_place(
-        self, context: StepExecutionContext, output_name: str, key: dg.AssetKey, manager: object
-    ) -> None:
+    def _in_engines(self, context: StepExecutionContext) -> dict[dg.AssetKey, bool]:
+        """The outputs of the step, or of the graph around it, that stay in an engine: whether each will be a query."""
+        found: dict[dg.AssetKey, bool] = {}
+        for origin in origins_of(context):
+            if self.tables.table(context, origin.key) is None:
+                found |= {origin.key: True} if origin.output.dagster_type.typing_type is Query else {}
+            elif (writes_itself := origin.writes_itself()) or origin.kind() in (Query, object):
+                found[origin.key] = not writes_itself
+        return found
+
+    def _look_at_table(self, context: StepExecutionContext, key: dg.AssetKey, *, has_query: bool) -> None:
+        """Check an output in an engine before the work. Raises: WriteRefused: it cannot be held to its permit."""
+        if (held := self.held(context, key)) is not None:
+            writer = "its query" if has_query else "its function"
+            self.require_in_place(name_in(context, key), writer)
+            place = self.tables.before_work(context, key, held, has_query=has_query)
+            self._note_place(context, key, place and sha256(place.encode()).hex(), writer)
+
+    def _note_place(self, context: StepExecutionContext, key: dg.AssetKey, place: str, writer: str) -> None:
         """Note the place of an output, and check that a preview has another one than production.
 
         Raises:
             WriteRefused: the definitions say that previews have stores of their own, and this one has not.
         """
-        asset, place = name_in(context, key), place_of_output(context, output_name, manager)
+        asset = name_in(context, key)
         if place and self.answer.apart and newest_value(context, key, PLACE, without=REALM) == place:
             raise WriteRefused(
-                f"{asset} is materialized in {self.answer.apart}, and {writer_of(context, output_name)} keeps it where"
+                f"{asset} is materialized in {self.answer.apart}, and {writer} keeps it where"
                 " production's version is stored: configure another folder or database for this preview",
                 [TermForm("preview_not_apart", {"realm": self.answer.apart})],
                 self.answer,
@@ -363,7 +396,7 @@ class GovernedStep(Course):
         for key in keys:
             found = self._permitted_of(context, key)
             if len(found) == len(partitions_of(context, key)):
-                self._require_in_place(name_in(context, key), "dbt")
+                self.require_in_place(name_in(context, key), "dbt")
                 permitted += found
             else:
                 left_out.append(name_in(context, key))
@@ -389,11 +422,12 @@ class GovernedStep(Course):
         }
         places = {name: self.data_place(context, key) for name, key in named.items() if self.verifies(name)}
         for name, place in places.items():
-            if place is not None and self.unbound.reads != "allow":
+            partitions = sorted(each.partition for each in self.form.inputs if each.asset == name)
+            if isinstance(place, Table) and self.unbound.reads != "allow":
+                self.tables.verify(self, context, named[name], partitions)
+            elif place is not None and self.unbound.reads != "allow":
                 try:
-                    for partition in sorted(
-                        each.partition for each in self.form.inputs if each.asset == name
-                    ):
+                    for partition in partitions:
                         self.read(KeptInput(name, partial(declared_content, place)), partition)
                 except FileNotFoundError as exc:
                     raise missing(f"{name} is not in its declared place: {exc}", name) from exc

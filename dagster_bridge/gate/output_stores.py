@@ -15,6 +15,7 @@ from comity.dagster_bridge.dagster_facts.project_managers import files_of, parti
 from comity.node.client import PermittedOutput
 from comity.protocol.errors import ConfigError
 from comity.steps.course.course import Course
+from comity.steps.engines.table import Table
 from comity.steps.project_stores.kept_content import DATA, UNREAD, DataPlace, file_content, loaded_content
 from comity.steps.storage.port import Measured
 
@@ -121,6 +122,8 @@ def place_of(name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, Da
         return next((where for pattern, where in by_pattern.items() if fnmatchcase(name, pattern)), None)
     if isinstance(place, (dg.TextMetadataValue, dg.PathMetadataValue)):
         place = place.value
-    if not isinstance(place, (str, Path)) and not callable(place):
-        raise ConfigError(f"{DATA} of {name} is {place!r:.80}, neither a path nor a function")
+    if not isinstance(place, (str, Path, Table)) and not callable(place):
+        raise ConfigError(
+            f"{DATA} of {name} is {place!r:.80}, neither a comity.Table, nor a path, nor a function"
+        )
     return place

@@ -31,9 +31,11 @@ from comity.dagster_bridge.dagster_facts.project_managers import (
     replace_at_once,
     replaces_whole,
 )
+from comity.dagster_bridge.dagster_facts.returned_values import TELLING
 from comity.dagster_bridge.dagster_facts.step_facts import input_key, name_in, partitions_of
 from comity.dagster_bridge.gate.dbt_models import content_of, restriction_of, say_set_aside
 from comity.dagster_bridge.gate.enforceable import refused_late
+from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.gate.failures import Metadata, as_failures
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import CONTENT, NOT_BOUND, GovernedStep
@@ -43,7 +45,12 @@ from comity.dagster_bridge.gate.subject_columns import require_no_subjects, say_
 from comity.dagster_bridge.gate.watched_results import RESERVED
 from comity.dagster_bridge.gate.withheld_metadata import bare_output
 from comity.dagster_bridge.gate.written import say_left_out, written_metadata
-from comity.steps.course.errors import ReadRefused, WriteRefused
+from comity.dagster_bridge.ungoverned_tests import in_test
+from comity.node.client import TermForm
+from comity.node.client.engine_types import is_in_engine
+from comity.node.client.local_node import REALM, LocalNode
+from comity.steps.course.errors import ReadRefused, WriteRefused, refusing
+from comity.steps.engines.table import Query
 from comity.steps.permits.obligations import NOT_ENFORCEABLE
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput, data_at, declared_content
@@ -90,6 +97,8 @@ class ProjectStores:
         step = cast("Gate", gate).step(context.step_context)
         key = input_key(context.step_context, context.name)
         if step is None or key is None:
+            return manager.load_input(context)
+        if _verified_in_engine(step, context, key):
             return manager.load_input(context)
         if isinstance(manager, BindsContent):
             beside = manager.beside(context.step_context.instance)
@@ -138,6 +147,11 @@ class ProjectStores:
         step.metadata_withheld += taken + sum(not key.startswith(RESERVED) for key in drop_attached(context))
         return bare
 
+    def keeps(self, context: StepExecutionContext, output: dg.Output[Any]) -> bool:
+        """Whether an output is a query, whose table `stored` writes."""
+        named = context.step.step_output_named(output.output_name)
+        return isinstance(output.value, Query) and named.properties.asset_key is not None
+
     @as_failures()
     def before_storing(
         self, gate: ComputeGate, context: StepExecutionContext, output: dg.Output[Any]
@@ -150,6 +164,8 @@ class ProjectStores:
         step, key = _judged(gate, context, output)
         if step is None or key is None:
             say_not_indexed(context, output.output_name)
+            return output
+        if _is_written_by_function(step, context, key, output):
             return output
         manager, held = _keeper(context, key, output), step.held(context, key)
         if step.dbt is None and held is not None:
@@ -201,7 +217,19 @@ class ProjectStores:
         step_context = context.step_context
         step, key = _judged(gate, step_context, output)
         if step is None or key is None:
+            if self.keeps(step_context, output):
+                _publish_ungoverned(cast("Gate", gate), context, output.value)
             return
+        if isinstance(output.value, Query) or _is_written_by_function(step, step_context, key, output):
+            _record_in_engine(step, context, key, output.value)
+        else:
+            self._record_kept(step, context, key, output)
+
+    def _record_kept(
+        self, step: GovernedStep, context: dg.OutputContext, key: dg.AssetKey, output: dg.Output[Any]
+    ) -> None:
+        """Record what an IO manager, dbt or the function has stored."""
+        step_context = context.step_context
         manager = _keeper(step_context, key, output)
         if isinstance(manager, BindsContent):
             return
@@ -256,6 +284,69 @@ class ProjectStores:
         else:
             said = _recorded(step, context, dict(zip(partitions, found, strict=True)), restricted)
         say_of_partitions(step_context, key, said)
+
+
+def _verified_in_engine(step: GovernedStep, context: dg.InputContext, key: dg.AssetKey) -> bool:
+    """Verify an input in its engine, if its records have the digests of an engine. Returns whether it is verified."""
+    step_context, partitions = context.step_context, partitions_in(context)
+    name = name_in(step_context, key)
+    if (
+        step.tables.table(step_context, key) is None
+        or step.unbound.reads == "allow"
+        or not step.verifies(name)
+    ):
+        return False
+    recorded = (step.recorded_as(name, partition) for partition in partitions)
+    if not any(is_in_engine(each) or not each for each in recorded):
+        return False
+    step.tables.verify(step, step_context, key, partitions)
+    return True
+
+
+def _is_written_by_function(
+    step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]
+) -> bool:
+    """Whether an output is a table in an engine that its function has written by itself."""
+    tells = output.value is NoValueSentinel or isinstance(output.value, TELLING)
+    return tells and step.dbt is None and step.tables.table(context, key) is not None
+
+
+def _record_in_engine(step: GovernedStep, context: dg.OutputContext, key: dg.AssetKey, value: object) -> None:
+    """Write the table of a query, or look at the table that the function has written. Then have it recorded."""
+    step_context, restricted = context.step_context, None
+    name = name_in(step_context, key)
+    step.require_in_place(name, "its query" if isinstance(value, Query) else "its function")
+    permitted = [step.begun(step.permitted(name, each)).permitted for each in partitions_in(context)]
+    with refusing(WriteRefused, f"{name} is not recorded", step.answer):
+        step.require_same_code()
+        step.checks.require_none_bars(name)
+    if isinstance(value, Query):
+        published = step.tables.publish(step_context, key, value, permitted, step.answer)
+        found, restricted = published.contents, published.restricted
+    else:
+        found = step.tables.after_work(step_context, key, cast("Held", step.held(step_context, key)))
+    say_of_partitions(step_context, key, _recorded(step, context, found, restricted))
+
+
+def _publish_ungoverned(gate: Gate, context: dg.OutputContext, query: Query) -> None:
+    """Write the whole table of a query that no policy covers.
+
+    Raises:
+        WriteRefused: it would replace production's data from a developer's machine.
+    """
+    home, key = gate.options.home, context.asset_key
+    if (
+        isinstance(home, LocalNode)
+        and home.ruled
+        and gate.options.unbound.previews == "refuse"
+        and not in_test()
+    ):
+        text = (
+            f"{key.to_user_string()} is materialized on a developer's machine, and its query could replace production's"
+            " data: give previews stores of their own, and say so with govern(defs, preview_writes='allow')"
+        )
+        raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": REALM})])
+    EngineTables(gate.options.data).publish(context.step_context, key, query, (), None)
 
 
 def _recorded(

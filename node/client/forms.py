@@ -195,6 +195,8 @@ class PermittedOutput:
     """If the output declares no columns: the classes that follow into it."""
     ended: dict[str, str] = field(default_factory=dict[str, str], compare=False)
     """The classed columns of the inputs and of the policy that `columns` lacks, with a class. A name may be empty."""
+    unbound: bool = field(default=False, compare=False)
+    """Whether the policy's entry of the asset has `unbound = true`, so that a large table may go without a digest."""
 
     def allowed(self, names: Iterable[str]) -> list[str]:
         """The names of a table's columns that may be written."""
@@ -363,6 +365,8 @@ class ReadAnswer:
     """False if the record names no content, so that nobody can tell whether the data are those that were made."""
     unrecorded_in: list[str] = field(default_factory=list[str])
     """The names of coalitions whose policy covers the asset, and that have no record of this version."""
+    media_type: str = ""
+    """If the digest is not that of the wanted version: the media type of that version. It says how to hash the data."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -193,6 +193,8 @@ def claimed_outputs(
         keys = b"".join(sorted(permitted.keys_withheld()))
         obligations = [each for each in claim.obligations if not keys or each.code != WITHOUT_CLASS]
         classed = classed_keys(governance, group, claim.state) if governance is not None else []
+        bundles = governance.bundles if governance is not None else ()
+        said = {rule.reads_unbound() for each in bundles if (rule := each.rule_for(group.asset)) is not None}
         outputs.extend(
             PermittedOutput(
                 asset=group.asset,
@@ -203,6 +205,7 @@ def claimed_outputs(
                 obligations=[obligation_for_bridge(obligation) for obligation in obligations],
                 withheld_keys=keys.hex(),
                 classed=classed,
+                unbound=True in said and False not in said,
             )
             for index in sorted(indices_of(claim.extent.items))
         )

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
         StepRefused,
         WriteRefused,
     )
+    from comity.steps.engines.table import Query, Table
     from comity.steps.python_api.assets import Asset
     from comity.steps.python_api.step import Step, Version, step
     from comity.steps.storage.duckdb.store import DuckDB
@@ -36,11 +37,13 @@ __all__ = [
     "Files",
     "InputMissing",
     "NodeUnavailable",
+    "Query",
     "ReadRefused",
     "Step",
     "StepDeferred",
     "StepError",
     "StepRefused",
+    "Table",
     "Version",
     "WriteRefused",
     "WrittenFile",
@@ -53,6 +56,7 @@ _MODULES = {
     "DuckDB": "steps.storage.duckdb.store",
     "Files": "steps.storage.files.store",
     "WrittenFile": "steps.storage.port",
+    **dict.fromkeys(("Query", "Table"), "steps.engines.table"),
     **dict.fromkeys(("Step", "Version", "step"), "steps.python_api.step"),
 }
 

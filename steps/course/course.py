@@ -6,13 +6,14 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from comity.node.client import (
     InputRead,
     NodeError,
     PermittedOutput,
+    ReadForm,
     RefusalForm,
     StepAnswer,
     StepForm,
@@ -22,18 +23,21 @@ from comity.node.client.forms import FailureForm
 from comity.protocol.spelling import asset_spelled
 from comity.steps.course import versions
 from comity.steps.course.asking import PERMITTED, say_refused
-from comity.steps.course.errors import StepRefused, WriteRefused, unanswered
+from comity.steps.course.errors import ReadRefused, StepRefused, WriteRefused, missing, unanswered
 from comity.steps.course.reading import verified
 from comity.steps.course.starts import BegunOutput, begin_work
 from comity.steps.course.versions import NewVersion
+from comity.steps.engines.connections import Belongs, Target
+from comity.steps.engines.contents import recorded_content
 from comity.steps.evidence.loaded_files import LoadedFiles, require_unchanged
 from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import PREVIEW, is_branch_deployment, preview_of
 from comity.steps.permits.obligations import require_known
+from comity.steps.project_stores.kept_content import UNREAD, KeptInput
 from comity.steps.storage.declared_columns import NOTHING, Declared
 from comity.steps.storage.input_asset import InputAsset, finish_recorded
-from comity.steps.storage.port import Found, Measured, Slot, portions
+from comity.steps.storage.port import UNBOUND, FileMissingError, Found, Measured, Slot, portions, words_of
 from comity.steps.storage.store import Store
 from comity.steps.storage.unpromoted import IN_PLACE, kept_in, sample_of
 from comity.steps.tables.formats import UnwritableError
@@ -146,12 +150,41 @@ class Course:
 
     def read(self, asset: InputAsset[C], partition: str) -> Found[C]:
         """The version of one partition on which the decision rests. Raises as `reading.verified`."""
-        only_checks = bool(self.form.checks) and not self.form.outputs and not self.has_permit
-        found = verified(lambda: self.client, asset, partition, self.answer, to_check=only_checks)
+        found = verified(lambda: self.client, asset, partition, self.answer, to_check=self._only_checks)
         self.reads[asset.name, partition] = found.actuation
         if asset.partners:
             self.partner_reads.add(asset.name)
         return found
+
+    def recorded_as(self, asset: str, partition: str) -> str:
+        """The media type of the version that `read` will want. It says how to hash the data.
+
+        It is empty if no digest will be compared: the record names none, or no record counts.
+
+        Raises:
+            StepError: the node gives no answer.
+        """
+        form = ReadForm(self.answer.intent, asset, UNBOUND.digest, 0, partition, realm=self.answer.apart)
+        try:
+            return self.client.read(replace(form, to_check=self._only_checks)).media_type
+        except NodeError as exc:
+            raise unanswered(ReadRefused, f"{words_of(asset, partition)} cannot be verified", exc) from exc
+
+    def verify_table(self, asset: str, target: Target, parts: Mapping[str, Belongs]) -> None:
+        """Compare partitions of a table with their records, in its engine. Raises as `read`."""
+
+        def content(partition: str) -> tuple[Measured, object]:
+            return recorded_content(target, parts[partition], self.recorded_as(asset, partition)), UNREAD
+
+        try:
+            for partition in parts:
+                self.read(KeptInput(asset, content), partition)
+        except FileMissingError as exc:
+            raise missing(f"{asset} is not in its declared place: {exc}", asset) from exc
+
+    @property
+    def _only_checks(self) -> bool:
+        return bool(self.form.checks) and not self.form.outputs and not self.has_permit
 
     # The start
 

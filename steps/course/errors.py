@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import contextlib
+from collections.abc import Generator, Mapping, Sequence
 from typing import Final
 
 from comity.node.client import (
@@ -13,7 +14,9 @@ from comity.node.client import (
     StepAnswer,
     TermForm,
 )
-from comity.protocol.errors import ComityError
+from comity.protocol.errors import ComityError, ConfigError
+from comity.steps.storage.port import FileError
+from comity.steps.tables.formats import UnwritableError
 
 DENIED: Final = (NotPermittedError, FormInvalidError, NotFoundError)
 """Errors by which the node denies a request. After any other error it may have acted on it."""
@@ -111,6 +114,17 @@ def missing(message: str, asset: str) -> InputMissing:
 def unusable(kind: type[StepRefused], what: str, error: ComityError) -> StepRefused:
     """The error for a file, a database or a setting of a store that cannot be used."""
     return kind(f"{what}: {error}", [TermForm("file_unusable", message=str(error))])
+
+
+@contextlib.contextmanager
+def refusing(kind: type[StepRefused], what: str, answer: StepAnswer | None) -> Generator[None]:
+    """Turn the errors of tables and stores into an error of the step; `what` says what they prevent."""
+    try:
+        yield
+    except UnwritableError as exc:
+        raise kind(f"{what}: {exc}", [exc.cause], answer) from exc
+    except (FileError, ConfigError) as exc:
+        raise unusable(kind, what, exc) from exc
 
 
 def unanswered(

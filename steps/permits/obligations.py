@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -75,6 +75,18 @@ def require_met_by_work(permitted: PermittedOutput) -> None:
             ' these rows are gone: return the table with that column, or remove `beyond_permit = "discard"`'
         )
         raise unwritable("obligation_column_missing", said, column=each.column)
+
+
+def require_alike(permitted: Sequence[PermittedOutput]) -> None:
+    """Check that one table can be restricted for several partitions together.
+
+    Raises:
+        UnwritableError: the permit leaves out rows, or differs by partition.
+    """
+    kinds = {(each.mode, tuple(each.columns), each.all_columns, each.withheld_keys) for each in permitted}
+    if len(permitted) > 1 and (len(kinds) > 1 or any(each.obligations for each in permitted)):
+        message = "the permit withholds rows of single partitions: materialize one partition at a time"
+        raise unwritable("partitions_not_mapped", message)
 
 
 def changes_in(terms: Iterable[TermForm]) -> list[Change]:

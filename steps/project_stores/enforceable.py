@@ -59,7 +59,7 @@ class Held:
     Attributes:
         permitted: its strictest partition.
         declared: the columns that its definition declares. Without any, the permit's columns are a policy's list.
-        place: the declared place of its data.
+        place: the declared place of its data, unless that is a table in an engine.
     """
 
     answer: StepAnswer

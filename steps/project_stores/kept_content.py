@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from comity.protocol.encoding import pack
+from comity.steps.engines.table import Table
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.port import UNBOUND, Found, Measured
 from comity.steps.tables.formats import FORMATS, is_spark, is_table, unwritable
@@ -24,9 +25,10 @@ if TYPE_CHECKING:
     from comity.steps.permits.restriction import Restricted
 
 DATA: Final = "comity/data"
-"""You set it as metadata of an asset whose function stores its own data: a file, a folder or a function. A path may
-contain `{partition}`, and starts in the run's working directory if it is relative. A function gets the partition, if
-there is one, and returns a `Path`, the data, or a value that changes with them, such as an ETag."""
+"""You set it as metadata of an asset whose function stores its own data, or returns a `comity.Query`: a `comity.Table`,
+a file, a folder or a function. A path may contain `{partition}`, and starts in the run's working directory if it is
+relative. A function gets the partition, if there is one, and returns a `Path`, the data, or a value that changes with
+them, such as an ETag."""
 FILE: Final = "application/octet-stream"
 PICKLE: Final = "application/vnd.python.pickle"
 FOLDER: Final = "application/vnd.comity.folder.v1"
@@ -41,7 +43,7 @@ _URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]{0,30}://\S+")
 UNREAD: Final = object()
 """Stands for the value of an input that was hashed as bytes, and is not loaded yet."""
 
-DataPlace: TypeAlias = "Path | str | Callable[..., object]"
+DataPlace: TypeAlias = "Path | str | Table | Callable[..., object]"
 """The place of an asset's data. A path can contain `{partition}`. A function is called with the partition."""
 
 

@@ -20,7 +20,7 @@ from comity.node.client.value_forms import PermitValues
 from comity.protocol.value_obligations import CONDITIONS, REPLACEMENTS, Change, columns_of
 from comity.steps.permits.checking import Result, require_within
 from comity.steps.permits.names import allowed_names, any_case, as_permitted, named
-from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE, limits
+from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE, limits, require_alike
 from comity.steps.permits.replacing import meets
 from comity.steps.permits.restriction import restricted
 from comity.steps.permits.same_kind import arranged
@@ -68,22 +68,13 @@ def narrowed(
         # The step lasts as long as its run, and the table does not have to.
         value, given = part.value, replace(given, restricted=replace(part, table=None, value=None))
     if part.table is not None:
-        if len(permitted) > 1 and (first.obligations or not _alike(permitted)):
-            message = "the permit withholds rows of single partitions: materialize one partition at a time"
-            raise unwritable("partitions_not_mapped", message)
+        require_alike(permitted)
         given = replace(given, rows=part.table.num_rows, distinct=distinct_values(part.table, first))
     kept = table_kept(part.columns_withheld) if is_known else None
     if kept is None:
         return value, given
     fitted = _fitted(value, kept, part.columns_withheld, has_rows=bool(given.rows) or is_relation(value))
     return fitted, replace(given, had_data=True)
-
-
-def _alike(permitted: Sequence[PermittedOutput]) -> bool:
-    return (
-        len({(each.mode, tuple(each.columns), each.all_columns, each.withheld_keys) for each in permitted})
-        == 1
-    )
 
 
 def _fitted(value: Any, kept: KeptTable, withheld: Sequence[str], *, has_rows: bool) -> Any:

@@ -10,6 +10,7 @@ from typing import Any, Final, TypeAlias
 
 from comity.node.client import ColumnNoteForm
 from comity.protocol.errors import ConfigError
+from comity.steps.engines.table import Table
 from comity.steps.node_access.asset_names import name_problem
 from comity.steps.node_access.preview_choice import require_filled
 from comity.steps.permits.names import named
@@ -32,7 +33,7 @@ StoreOrPath: TypeAlias = Store | Path | str
 
 @dataclass(frozen=True, slots=True)
 class Asset:
-    """An input or an output that needs more than its name. It has at most one place: `store`, `file`, or `load`.
+    """An input or an output that needs more than its name. It has at most one of `store`, `file`, `table`, `load`.
 
     Attributes:
         name: the asset, such as `patients` or `raw/orders`. A partner's asset begins with the partner's domain, and is
@@ -41,6 +42,10 @@ class Asset:
         store: the store that keeps it, if that is not the step's.
         file: the path of a `.parquet` or `.csv` file that is the asset. Its records lie beside it, so `comity exec` can
             share it. An output replaces a file without records, and refuses the file of another asset.
+        table: a `comity.Table` in a database, a warehouse or Spark. As an input, it is verified there before the block.
+            As an output, it takes a `comity.Query`.
+        writes_itself: whether the block writes the `table` of this output by itself, with SQL or a loader. Comity then
+            checks the table before and after the block, and withholds nothing. Commit before the block ends.
         load: for any other store: returns the whole table, as the store holds it now.
         save: for an output in such a store: gets the permitted table when the block ends, and stores it. The table has
             the class that the block wrote; a relation or a file comes as a pandas data frame, a reader as an Arrow
@@ -65,6 +70,8 @@ class Asset:
     partition: str = ""
     store: StoreOrPath | None = None
     file: Path | str | None = None
+    table: Table | None = None
+    writes_itself: bool = False
     load: Callable[[], object] | None = None
     save: Callable[[Any], object] | None = None
     columns: Sequence[str] | None = None
@@ -77,8 +84,10 @@ class Asset:
         require_texts("the name and the partition of an asset", [self.name, self.partition])
         if problem := name_problem(self.name, None):
             raise ConfigError(problem)
-        if sum(place is not None for place in (self.store, self.file, self.load)) > 1:
-            raise ConfigError(f"{self.name} has several places: give one of store, file and load")
+        if sum(place is not None for place in (self.store, self.file, self.table, self.load)) > 1:
+            raise ConfigError(f"{self.name} has several places: give one of store, file, table and load")
+        if (self.table is not None or self.writes_itself) and not isinstance(self.table, Table):
+            raise ConfigError(f"{self.name} needs table=comity.Table(name, connection)")
         if self.save is not None and self.load is None:
             raise ConfigError(f"{self.name} needs load beside save: Comity records what the store holds")
         if self.file is not None and Path(self.file).suffix[1:].lower() not in FORMATS:

@@ -5,16 +5,16 @@ from __future__ import annotations
 import copy
 import logging
 import pickle
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from comity.node.client import TermForm
-from comity.node.client.local_node import OUTSIDE, LocalNode
+from comity.node.client.local_node import OUTSIDE, REALM, LocalNode
 from comity.protocol.errors import ConfigError
-from comity.protocol.spelling import asset_spelled, is_whole
+from comity.protocol.spelling import is_whole
 from comity.steps.course.course import Course
 from comity.steps.course.errors import WriteRefused, missing
 from comity.steps.course.versions import NewVersion
@@ -25,78 +25,20 @@ from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import PICKLE, KeptInput, loaded_content
 from comity.steps.project_stores.stored_table import distinct_values, placed_content
 from comity.steps.python_api.assets import Asset, StoreOrPath, store_at
+from comity.steps.python_api.in_engine import InEngine
+from comity.steps.python_api.place import Place, require_table
 from comity.steps.storage.declared_columns import Declared
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file
-from comity.steps.storage.files.store import Files
 from comity.steps.storage.input_asset import InputAsset
-from comity.steps.storage.port import FileMissingError, Found, Measured, WrittenFile, with_older_rows
+from comity.steps.storage.port import FileMissingError, Found, Measured, with_older_rows
 from comity.steps.storage.store import Store
-from comity.steps.storage.unpromoted import IN_PLACE, kept_in
-from comity.steps.tables.arrow import Table, arrow_table, gives_table
+from comity.steps.tables.arrow import Table, arrow_table
 from comity.steps.tables.batches import whole
 from comity.steps.tables.data_frames import in_kind, is_lazy, kind_of
-from comity.steps.tables.formats import FORMATS, is_spark, unwritable
+from comity.steps.tables.formats import FORMATS, unwritable
 from comity.steps.tables.subjects import subjects_in
 
 log = logging.getLogger("comity")
-
-
-class Place(ABC):
-    """One partition of an asset in its place. An output is written, and later verified and committed, or dropped.
-
-    Attributes:
-        name: the asset as the intent names it.
-        is_partners: whether it is a partner's, whose bytes are always verified.
-    """
-
-    def __init__(self, asset: Asset) -> None:
-        self.asset, self.name = asset, asset_spelled(asset.name)
-        self.is_partners = is_whole(asset.name)
-
-    @property
-    def store(self) -> Store | None:
-        """The store of Comity that keeps the asset; None if the place cannot stage a version."""
-        return None
-
-    @abstractmethod
-    def input(self) -> InputAsset[Any]:
-        """The asset, to be found and verified."""
-
-    @abstractmethod
-    def parsed(self, found: Found[Any]) -> object:
-        """The table that was found, of Arrow or of pandas."""
-
-    def require_room(self, course: Course) -> None:  # noqa: B027  # most places have room
-        """Check before the work that the output could be kept."""
-
-    def table_of(self, value: object) -> object:
-        """A value that the block writes, as `write` takes it. Raises: UnwritableError: it is no table."""
-        if isinstance(value, WrittenFile):
-            form = "csv" if Path(value.path).suffix.lower() == ".csv" else "parquet"
-            if isinstance(self.store, Files) and (self.store.form == "csv" or form == "parquet"):
-                return value
-            return Files(Path(value.path).parent, format=form).table_written(value)
-        if self.store is not None and self.store.is_written(value):
-            return value
-        return _require_table(value, "what the step writes")
-
-    @abstractmethod
-    def write(self, course: Course, table: object) -> None:
-        """Take the permitted part of a table. No reader sees it yet, and later changes of the table do not reach it."""
-
-    def verify(self, course: Course) -> NewVersion | None:
-        """Check what was written, before any output is committed. Returns the version if it has a problem."""
-        if course.has_permit:
-            course.require_same_code()
-        return None
-
-    @abstractmethod
-    def commit(self, course: Course) -> NewVersion | None:
-        """Have what was written recorded, and put it in place. Returns None if no policy covers it."""
-
-    @abstractmethod
-    def drop(self, course: Course) -> None:
-        """Forget what was written. A version that the node may have recorded stays for the next process."""
 
 
 class InStore(Place):
@@ -112,7 +54,8 @@ class InStore(Place):
     def store(self) -> Store:
         return self._store
 
-    def input(self) -> InputAsset[Any]:
+    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
+        del course, loads
         return self._store.input(self.name, self.asset.slot.path, partners=self.is_partners)
 
     def parsed(self, found: Found[Any]) -> object:
@@ -171,7 +114,8 @@ class Unstaged(Place):
     def _stored(self, course: Course, kept: Restricted) -> Measured:
         """The content that the place holds after `_save`. Raises `UnwritableError` if it is beyond the permit."""
 
-    def input(self) -> InputAsset[Any]:
+    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
+        del course, loads
         return KeptInput(self.name, lambda _: self._content(), partners=self.is_partners)
 
     def write(self, course: Course, table: object) -> None:
@@ -216,17 +160,10 @@ class WithCaller(Unstaged):
         return arrow_table(found.content)
 
     def require_room(self, course: Course) -> None:
-        if kept_in(course.answer) != IN_PLACE:
-            text = (
-                f"{self.name} is materialized in {kept_in(course.answer)}, and `save` would put it in the place of"
-                " production's data: keep it in a store of Comity there"
-            )
-            raise WriteRefused(
-                text, [TermForm("preview_not_apart", {"realm": course.answer.apart})], course.answer
-            )
+        self.require_in_place(course, "`save`")
 
     def _content(self) -> tuple[Measured, object]:
-        table = _require_table(self._load(), "what `load` returns")
+        table = require_table(self._load(), "what `load` returns")
         # A query is executed once, so that the block gets the rows that were hashed.
         return loaded_content(arrow_table(table) if is_lazy(table) else table)
 
@@ -298,11 +235,16 @@ def places_of(
     default = store_at(store)
     if isinstance(node, LocalNode) and node.ruled:
         reading = [_local_input(asset, default, node) for asset in inputs]
+        for asset in (each for each in outputs if each.table is not None):
+            text = f"under the rules of a local node, results stay in its folder, and {asset.table} may be production's"
+            raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": REALM})])
         return reading, [WithLocalNode(asset, node.data) for asset in outputs]
     return [_own_place(asset, default) for asset in inputs], [_own_place(asset, default) for asset in outputs]
 
 
 def _own_place(asset: Asset, default: Store) -> Place:
+    if asset.table is not None:
+        return InEngine(asset, asset.table)
     return (
         WithCaller(asset, asset.load) if asset.load is not None else InStore(asset, asset.store_or(default))
     )
@@ -339,11 +281,3 @@ def _own_copy(table: object) -> Table:
 
 def _is_name(part: str) -> bool:
     return part not in ("", ".", "..")
-
-
-def _require_table(value: object, what: str) -> object:
-    """Raises: UnwritableError: the value is no table that this process can hold."""
-    if not gives_table(value) or is_spark(type(value)):
-        message = f"{what} is a {type(value).__name__}, and not a table of pandas, polars, Arrow or DuckDB"
-        raise unwritable("not_a_table", message)
-    return value

@@ -23,6 +23,7 @@ from comity.steps.course.errors import (
     StepRefused,
     WriteRefused,
     missing,
+    refusing,
     unavailable,
     unusable,
 )
@@ -38,12 +39,12 @@ from comity.steps.node_access.preview_choice import authority
 from comity.steps.node_access.requester import TicketFacts, encoded_ticket, who_asks
 from comity.steps.permits.names import replaced_names
 from comity.steps.python_api.assets import Asset, StoreOrPath, assets_of, require_texts
-from comity.steps.python_api.places import Place, WithCaller, places_of
+from comity.steps.python_api.place import Place
+from comity.steps.python_api.places import WithCaller, places_of
 from comity.steps.storage.exchange.partner_copies import CopyFailedError, tell_not_copied
 from comity.steps.storage.files.named_file import NamedFile
 from comity.steps.storage.port import FileError, FileMissingError, Found
 from comity.steps.tables.data_frames import PANDAS, Wanted
-from comity.steps.tables.formats import UnwritableError
 from comity.steps.tables.seen_tables import columns_in
 
 if TYPE_CHECKING:
@@ -232,7 +233,7 @@ class Step:
             )
         places = self._named(self._inputs, "inputs", asset, partition)
         with _refusing(ReadRefused, f"{asset} is not read", self._course):
-            tables: list[Any] = [place.parsed(self._found(place)) for place in places]
+            tables: list[Any] = [place.parsed(self._found(place, loads=True)) for place in places]
             names = (
                 name for table in tables for name in getattr(table, "column_names", None) or table.columns
             )
@@ -244,9 +245,9 @@ class Step:
 
         Args:
             asset: the name of one of the step's outputs. If it is written again, the last table counts.
-            table: a table of pandas, polars, Arrow or DuckDB, or a `comity.WrittenFile`. Later changes to it do not
-                reach the output. The index of a data frame may hold only row numbers. The cells of a CSV file stay
-                strings if the store does not keep CSV.
+            table: a table of pandas, polars, Arrow or DuckDB, a `comity.WrittenFile`, or a `comity.Query`, which runs
+                when the block ends. Later changes to a table do not reach the output. The index of a data frame may
+                hold only row numbers. The cells of a CSV file stay strings if the store does not keep CSV.
             partition: the partition, if the step names several of this asset.
 
         Raises:
@@ -276,20 +277,29 @@ class Step:
             )
         return named
 
-    def _found(self, place: Place) -> Found[Any]:
+    def _found(self, place: Place, *, loads: bool = False) -> Found[Any]:
         """The version of an input, verified if a policy covers it."""
-        asset, partition = place.input(), place.asset.partition
+        asset, partition = place.input(self._course, loads=loads), place.asset.partition
         try:
             return self._course.read(asset, partition) if self._is_verified(place) else asset.find(partition)
         except FileMissingError as exc:
-            advice = "If it lies elsewhere, name its store with store=... or COMITY_STORE"
-            raise missing(f"{place.asset.name} is not read: {exc}. {advice}", place.asset.name) from exc
+            advice = ". If it lies elsewhere, name its store with store=... or COMITY_STORE"
+            text = f"{place.asset.name} is not read: {exc}{'' if place.asset.table else advice}"
+            raise missing(text, place.asset.name) from exc
 
     def _is_verified(self, place: Place) -> bool:
         return place.is_partners or self._course.verifies(place.name)
 
+    def _verify_tables(self) -> None:
+        """Verify the inputs in engines. The block reads them with its own SQL."""
+        for place in self._inputs:
+            if place.asset.table is not None and self._is_verified(place):
+                with _refusing(ReadRefused, f"{place.name} is not verified", self._course):
+                    self._found(place)
+
     def _commit(self) -> None:
         """Check all outputs, and only then record them."""
+        self._written |= {id(place): place for place in self._outputs if place.asset.writes_itself}
         course, written = self._course, list(self._written.values())
         for place in self._outputs:
             if id(place) not in self._written:
@@ -307,6 +317,8 @@ class Step:
         # A place that cannot stage is checked only once it has the table. No staged version is recorded before that.
         for place in sorted(written, key=lambda place: place.store is not None):
             what = "is not written" if place.store is not None else "may be stored, and is not recorded"
+            if place.asset.table is not None:
+                what = "is not recorded" if place.asset.writes_itself else "is not written"
             with _refusing(WriteRefused, f"{place.name} {what}", course):
                 version = place.commit(course)
             if version is not None:
@@ -366,8 +378,9 @@ def _governed(
         for place in outputs:
             with _refusing(WriteRefused, f"{place.name} is not materialized", course):
                 place.require_room(course)
+        block._verify_tables()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         if permitted:
-            course.start(permitted, has_read=False)
+            course.start(permitted, has_read=bool(course.reads))
         course.client.work_begins(log.warning)
         yield block
         block._commit()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
@@ -430,15 +443,12 @@ def _asked(
 
 @contextlib.contextmanager
 def _refusing(kind: type[StepRefused], what: str, course: Course) -> Generator[None]:
-    """Turn the errors of tables and stores into an error of the step; `what` says what they prevent."""
-    try:
-        yield
-    except UnwritableError as exc:
-        raise kind(f"{what}: {exc}", [exc.cause], course.answer) from exc
-    except CopyFailedError as exc:
-        raise unusable(kind, "the asset is materialized, but partners do not get it yet", exc) from exc
-    except (FileError, ConfigError) as exc:
-        raise unusable(kind, what, exc) from exc
+    """As `refusing`. A version stays recorded if its copy for partners fails."""
+    with refusing(kind, what, course.answer):
+        try:
+            yield
+        except CopyFailedError as exc:
+            raise unusable(kind, "the asset is materialized, but partners do not get it yet", exc) from exc
 
 
 def _with_authority(
@@ -465,5 +475,5 @@ def _output_form(place: Place) -> OutputForm:
         external_effect=asset.external_effect,
         column_notes=asset.column_notes(),
         # Nobody can tell beforehand whether `save` replaces the table.
-        keeps_rows=isinstance(place, WithCaller),
+        keeps_rows=isinstance(place, WithCaller) or asset.writes_itself,
     )

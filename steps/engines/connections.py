@@ -1,0 +1,147 @@
+"""From the connection that a project gives to the adapter of its engine."""
+
+from __future__ import annotations
+
+import importlib
+import pkgutil
+from collections.abc import Generator, Mapping
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import cache
+from typing import Any, Final, TypeAlias, cast
+
+from comity.protocol.errors import ComityError, ConfigError
+from comity.steps.engines import adapters
+from comity.steps.engines.port import ERROR_CHARS, Engine, EngineError
+from comity.steps.engines.table import Name, Table
+from comity.steps.permits.names import as_permitted
+from comity.steps.tables.formats import unwritable
+
+Belongs: TypeAlias = Mapping[str, str | tuple[datetime, datetime]]
+"""The rows of one partition: by column, its key or its window of time. Without an entry, these are all rows."""
+
+_LEADS: Final = ("spark_session", "get_connection", "get_engine", "get_client", "connect", "connection")
+"""The attributes by which resources lead to their connection."""
+_STEPS_MAX: Final = 8
+"""Most steps from a resource to its connection. An object that returns itself ends here."""
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A table, which may not exist yet, with an open connection to its engine."""
+
+    engine: Engine
+    name: Name
+    table: Table
+
+    def __str__(self) -> str:
+        return f"the table {self.sql}"
+
+    @property
+    def sql(self) -> str:
+        return self.engine.named(self.name)
+
+    def place(self) -> str:
+        """A text that tells this table from those of other servers and databases; empty if it does not exist."""
+        with self.engine.shielded(f"{self} cannot be looked at"), self.engine.transaction(writes=False):
+            name = self.engine.found(self.name)
+            dataset = self.engine.dataset(name) if name is not None else None
+            return f"{dataset.namespace} {dataset.name}" if dataset is not None else ""
+
+    def rows(self, belongs: Belongs, within: str = "") -> str:
+        """The rows of one partition, in the table or in other rows with its columns."""
+        rows = within or self.sql
+        return f"(select * from {rows} comity_rows where {self.where(belongs, rows)})" if belongs else rows
+
+    def where(self, belongs: Belongs, rows: str) -> str:
+        """The condition that a row is of one partition. A local time counts in the zone of the partitions.
+
+        Raises:
+            UnwritableError: the rows lack the column.
+        """
+        engine, types, tests = self.engine, self.engine.columns(rows), list[str]()
+        for given, wanted in belongs.items():
+            (name,) = as_permitted([given], list(types), engine.folded)
+            if name not in types:
+                said = (
+                    f"the column {given!r} tells partitions apart, and the table lacks it, or it is withheld"
+                )
+                raise unwritable("partitions_not_mapped", said)
+            column, kind = engine.quote(name), engine.kind(types[name])
+            if isinstance(wanted, str):
+                text = column if kind == "text" else f"cast({column} as {engine.types['text']})"
+                tests.append(f"{text} = {engine.literal(wanted)}")
+                continue
+            to = engine.types["zoned" if kind == "zoned" else "time"]
+            times = [
+                each.astimezone(UTC) if kind == "zoned" else each.replace(tzinfo=None) for each in wanted
+            ]
+            start, end = (f"cast('{each.isoformat(' ')}' as {to})" for each in times)
+            time = column if kind in ("time", "zoned") else f"cast({column} as {to})"
+            tests.append(f"{time} >= {start} and {time} < {end}")
+        return " and ".join(tests)
+
+
+@contextmanager
+def opened(table: Table, asset: str) -> Generator[Target]:
+    """Connect to the engine of an asset's table.
+
+    Raises:
+        ConfigError: the table's connection leads to no engine.
+        EngineError: the engine cannot be reached.
+    """
+    with connected(table.connection, str(table)) as engine:
+        yield Target(engine, table.parts(engine.unquoted, asset), table)
+
+
+@contextmanager
+def connected(given: object, what: str) -> Generator[Engine]:
+    """The engine behind a connection, a resource or a function. Raises as `opened`."""
+    with ExitStack() as stack:
+        try:
+            engine = _engine(given, what, stack)
+        except ComityError:
+            raise
+        except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
+            said = f"{type(exc).__name__}: {str(exc).strip()[:ERROR_CHARS]}"
+            raise EngineError(f"the connection of {what} cannot be opened: {said}") from None
+        try:
+            yield engine
+        finally:
+            # A traceback may keep the engine, and DuckDB locks its file for as long as a connection lives.
+            engine.connection = None
+
+
+def _engine(given: Any, what: str, stack: ExitStack) -> Engine:
+    if isinstance(given, str):
+        raise ConfigError(
+            f"{what} names the resource {given!r}, and only Dagster has resources: give a connection"
+        )
+    for _ in range(_STEPS_MAX):
+        if adapter := next((each for each in all_engines() if each.takes(given)), None):
+            return adapter(given)
+        if hasattr(given, "raw_connection"):
+            given = stack.enter_context(closing(given.raw_connection())).driver_connection
+        elif hasattr(given, "driver_connection"):
+            given = given.driver_connection
+        elif lead := next((name for name in _LEADS if hasattr(given, name)), None):
+            given = getattr(given, lead)
+        elif isinstance(given, AbstractContextManager):
+            given = stack.enter_context(cast("AbstractContextManager[object]", given))
+        elif callable(given):
+            given = given()
+        else:
+            break
+    raise ConfigError(
+        f"the connection of {what} is a {type(given).__name__}, which Comity cannot use: give a function that opens a"
+        " connection, or name the resource's method, as in 'warehouse.open'"
+    )
+
+
+@cache
+def all_engines() -> list[type[Engine]]:
+    """The adapters. The one that takes any connection comes last."""
+    names = (f"{adapters.__name__}.{each.name}" for each in pkgutil.iter_modules(adapters.__path__))
+    found: list[type[Engine]] = [importlib.import_module(name).ENGINE for name in names]
+    return sorted(found, key=lambda each: not each.drivers)

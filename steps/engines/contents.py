@@ -1,0 +1,169 @@
+"""The content of a table in its engine: its digest, its subjects, and its check against a permit.
+
+Spec: docs/spec/table.md section 6.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from comity.node.client import PermittedOutput
+from comity.node.client.engine_types import engine_type, is_in_engine, is_only_checked
+from comity.node.client.value_forms import PermitValues
+from comity.protocol.encoding import pack
+from comity.protocol.value_obligations import FIXED, PSEUDONYM, Change
+from comity.steps.engines.connections import Belongs, Target
+from comity.steps.engines.port import Engine
+from comity.steps.engines.restricting import too_few
+from comity.steps.engines.table import Name
+from comity.steps.permits.checking import Result, Rows
+from comity.steps.permits.obligations import Obliged, unfit
+from comity.steps.storage.port import UNBOUND, FileMissingError, Measured
+from comity.steps.tables.formats import unwritable
+
+if TYPE_CHECKING:
+    from comity.node.client.subject_index import Subjects
+    from comity.steps.tables.arrow import Table
+
+NESTED: Final = "__"
+"""Loaders such as dlt join the names of nested fields with it, in the names of columns and of child tables."""
+_NO_CHILDREN: Final = ("dbt_tmp", "dbt_backup", "comity_withheld")
+"""Endings of tables that lie beside a table, and are no part of it."""
+
+
+class EngineRows(Result):
+    """Rows in an engine, as a result. A column without values only keeps the shape of its table.
+
+    Attributes:
+        types: the columns, with the engine's names of their types.
+    """
+
+    def __init__(self, engine: Engine, rows: str, origin: Rows, what: str = "the table") -> None:
+        self.engine, self.source, self.types = engine, rows, engine.columns(rows)
+        super().__init__(list(self.types), self._distinct, origin, engine.folded, what=what)
+
+    def filled(self, names: Sequence[str]) -> list[str]:
+        """Those of some columns that have a value."""
+        counts = [f"count({self.engine.quote(name)})" for name in names]
+        found = self.engine.numbers(self.source, counts) if names else []
+        return [name for name, count in zip(names, found, strict=True) if count]
+
+    def require_without(self, names: Sequence[str]) -> None:
+        for name in self.filled(sorted(names)):
+            said = f"{self.what} has values in the column {name!r}, which the permit withholds"
+            raise unwritable("staged_column_not_permitted", said, column=name)
+
+    def meets(self, change: Change, values: PermitValues) -> bool:
+        engine, kind = self.engine, self.types[change.column]
+        if change.code == FIXED and not change.how:
+            return not self.filled([change.column])
+        if change.code == PSEUDONYM and engine.kind(kind) == "text":
+            others = (
+                f"sum(case when not ({engine.is_pseudonym(engine.quote(change.column))}) then 1 else 0 end)"
+            )
+            return not engine.numbers(self.source, [others])[0]
+        if engine.example(self.source, change.column) is None:
+            raise unfit(change, f"its type is {kind}")
+        return super().meets(change, values)
+
+    def too_few(self, obliged: Obliged) -> int:
+        return too_few(self.engine, self.source, self.types, [obliged])
+
+    def subjects(self, column: str) -> Subjects:
+        """Raises: UnwritableError: the column is missing, or its values name nobody."""
+        from comity.steps.permits.names import as_permitted
+        from comity.steps.tables.subjects import subjects_in
+
+        (name,) = as_permitted([column], self.names, self.folded)
+        return replace(subjects_in(name, self.names, self.parts_of), column=column)
+
+    def _distinct(self, names: Sequence[str]) -> Iterator[Table]:
+        from comity.steps.tables.arrow import pa
+
+        (name,) = names
+        return (pa.table({name: values}) for values in self.engine.distinct(self.source, name))
+
+
+def children_of(engine: Engine, name: Name) -> dict[str, str]:
+    """The quoted names of the tables that hold the nested lists of a table, by the path of each list."""
+    begins = name[-1] + NESTED
+    paths = (each[len(begins) :] for each in engine.beside(name) if each.startswith(begins))
+    return {
+        path: engine.named((*name[:-1], begins + path))
+        for path in sorted(paths)
+        if not path.lower().startswith(_NO_CHILDREN)
+    }
+
+
+def measured(
+    engine: Engine,
+    rows: str,
+    *,
+    is_applied: bool,
+    hashes: bool = True,
+    children: Mapping[str, str] | None = None,
+) -> Measured:
+    """The digest, the number of rows and the columns of some rows. The digest also covers their child tables.
+
+    Args:
+        is_applied: whether Comity has applied the permit to them.
+        hashes: whether a digest is wanted. Without one, no more than the rows are counted.
+    """
+    media_type, types = engine_type(engine.dialect, is_applied=is_applied), engine.columns(rows)
+    if not (hashes and engine.can_restrict):
+        return replace(UNBOUND, media_type=media_type, rows=engine.count(rows), columns=tuple(types))
+    tables = {"": (rows, types)} | {
+        path: (each, engine.columns(each)) for path, each in (children or {}).items()
+    }
+    groups = {path: sorted(engine.group_hashes(*each)) for path, each in tables.items()}
+    described = [
+        [path, list(map(list, tables[path][1].items())), list(map(list, groups[path]))] for path in tables
+    ]
+    hashed = pack([engine.dialect, described])
+    count = sum(rows for _, rows in groups[""])
+    return Measured(hashlib.sha256(hashed).hexdigest(), len(hashed), media_type, count, tuple(types), "table")
+
+
+def content_as(target: Target, belongs: Belongs, media_type: str) -> Measured:
+    """The content of one partition, in the way of the record that it is compared with. Call it in a transaction.
+
+    Raises:
+        FileMissingError: there is no such table.
+    """
+    engine = target.engine
+    if (name := engine.found(target.name)) is None:
+        raise FileMissingError(f"{target} does not exist")
+    rows = target.rows(belongs)
+    if not is_in_engine(media_type):
+        # An IO manager has stored a data frame there, or dbt has built a small model.
+        from comity.steps.storage.content_digest import content_digest
+
+        return content_digest(engine.loaded(rows))
+    is_checked = is_only_checked(media_type)
+    children = children_of(engine, name) if is_checked and not belongs else {}
+    return measured(engine, rows, is_applied=not is_checked, children=children)
+
+
+def recorded_content(target: Target, belongs: Belongs, media_type: str) -> Measured:
+    """As `content_as`, for a reader. If the record names no content, there is no media type, and nothing is read.
+
+    Raises:
+        FileError: there is no such table, or the engine fails.
+    """
+    if not media_type:
+        return UNBOUND
+    with (
+        target.engine.shielded(f"{target} cannot be read", hides=False),
+        target.engine.transaction(writes=False),
+    ):
+        return content_as(target, belongs, media_type)
+
+
+def require_hashable(target: Target, permitted: PermittedOutput) -> None:
+    """Check that policy allows a table that is to go without a digest. Raises: UnwritableError: it does not."""
+    if not target.table.digest and not permitted.unbound:
+        said = f"{target} has digest=False, and the policy has to allow that: set `unbound = true` in the asset's entry"
+        raise unwritable("output_not_bound", said, asset=permitted.asset)

@@ -1,0 +1,246 @@
+"""The port for engines: the statements in which they differ.
+
+`rows` is always the quoted name of a table, or a query in parentheses. Statements call these rows `comity_rows`.
+"""
+
+from __future__ import annotations
+
+import secrets
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from string import ascii_lowercase, ascii_uppercase
+from typing import Any, ClassVar, Final, Literal, TypeAlias
+
+from comity.node.client.forms import DatasetForm
+from comity.protocol.errors import ComityError
+from comity.steps.engines.table import Name
+from comity.steps.storage.port import FileError
+
+Kind: TypeAlias = Literal["text", "whole", "fraction", "time", "zoned", "nested", "other"]
+"""The family of a type. `fraction` may have a NaN, `time` includes dates, and `nested` has named fields somewhere."""
+Function: TypeAlias = Callable[[Any], Any]
+"""Gives an array of Arrow for an array of values, with one result for each value. It may hold a key."""
+
+PSEUDONYM_FORM: Final = "^(p_[0-9a-f]{32})?$"
+ERROR_CHARS: Final = 500
+"""Most characters of an engine's own error that a message repeats."""
+LOWER: Final = str.maketrans(ascii_uppercase, ascii_lowercase)
+"""Engines take other letters for different ones: `Ä` and `ä` are two names."""
+
+
+class EngineError(FileError):
+    """An engine cannot be reached, or a statement has failed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Computed:
+    """The result of a function for each of `comity_rows`: an expression, and the join that it needs, if any."""
+
+    expression: str
+    join: str = ""
+
+
+class Engine(ABC):
+    """One connection to an engine. The methods that are not abstract use standard SQL."""
+
+    dialect: str
+    """Its name in records."""
+    drivers: ClassVar[Sequence[str]] = ()
+    """The top-level packages whose connections it takes."""
+    parser: ClassVar[str] = ""
+    """Its name in sqlglot."""
+    can_restrict: ClassVar[bool] = True
+    """Whether it has what obligations and digests need."""
+    joins: ClassVar[bool] = False
+    """Whether `computed` reads the rows by itself, so that they must not change afterwards."""
+    types: ClassVar[Mapping[str, str]] = {
+        "text": "text",
+        "whole": "bigint",
+        "fraction": "double precision",
+        "time": "timestamp",
+        "zoned": "timestamp with time zone",
+    }
+    """The widest type of each family."""
+
+    def __init__(self, connection: Any) -> None:
+        self.connection = connection
+        self.temporaries: list[str] = []
+
+    @classmethod
+    def takes(cls, given: object) -> bool:
+        """Whether an object is an open connection to this engine."""
+        packages = {each.__module__.partition(".")[0] for each in type(given).__mro__}
+        return not packages.isdisjoint(cls.drivers) and hasattr(given, "cursor")
+
+    # Names and texts
+
+    def quote(self, name: str) -> str:
+        return '"' + name.replace('"', '""') + '"'
+
+    def named(self, name: Name) -> str:
+        return ".".join(map(self.quote, name))
+
+    def literal(self, text: str) -> str:
+        return "'" + text.replace("'", "''") + "'"
+
+    def unquoted(self, word: str) -> str:
+        """The name that a word without quotes means."""
+        return word
+
+    def folded(self, name: str) -> str:
+        """The form in which the name of a column is compared with the names in a policy."""
+        return name.translate(LOWER)
+
+    # Statements
+
+    @abstractmethod
+    def run(self, sql: str) -> list[tuple[Any, ...]]:
+        """Run one statement. Returns its rows, if it has any."""
+
+    def numbers(self, rows: str, expressions: Iterable[str]) -> list[int]:
+        """The values of some aggregates over rows. A missing value is 0."""
+        return [
+            int(each or 0) for each in self.run(f"select {', '.join(expressions)} from {rows} comity_rows")[0]
+        ]
+
+    def count(self, rows: str) -> int:
+        return self.numbers(rows, ["count(*)"])[0]
+
+    def temporary(self, query: str) -> str:
+        """Run a query once, into a table that only this connection sees. It ends with the transaction."""
+        name = new_name()
+        self.run(f"create temporary table {name} as {query}")
+        self.temporaries.append(name)
+        return name
+
+    def drop_temporaries(self) -> None:
+        while self.temporaries:
+            self.run(f"drop table if exists {self.temporaries.pop()}")
+
+    @contextmanager
+    def transaction(self, *, writes: bool) -> Generator[None]:
+        """Readers see all changes of the block, or none. A block that only reads sees one state of the tables."""
+        del writes
+        self.run("begin")
+        try:
+            yield
+            self.drop_temporaries()
+            self.run("commit")
+        except BaseException:
+            self.temporaries.clear()
+            # A lost connection has undone everything already.
+            with suppress(Exception):
+                self.run("rollback")
+            raise
+
+    def said(self, error: Exception, *, hides: bool) -> str:
+        """An error in words. If values are to be hidden, its text is left out, because it may quote one."""
+        if hides:
+            return f"{type(error).__name__}. Its text is not shown, because it may quote a withheld value"
+        return f"{type(error).__name__}: {str(error).strip()[:ERROR_CHARS]}"
+
+    @contextmanager
+    def shielded(self, what: str, *, hides: bool = False) -> Generator[None]:
+        """Turn the errors of the driver into an `EngineError`. `what` says what has failed."""
+        try:
+            yield
+        except ComityError:
+            raise
+        except Exception as exc:  # noqa: BLE001  # each driver has errors of its own
+            failure = EngineError(f"{what}: {self.said(exc, hides=hides)}")
+            try:
+                raise failure from None
+            finally:
+                failure.__context__ = None
+
+    # Columns
+
+    @abstractmethod
+    def columns(self, rows: str) -> dict[str, str]:
+        """The columns of some rows, with the engine's names of their types. No row is read."""
+
+    @abstractmethod
+    def kind(self, name: str) -> Kind:
+        """The family of a type."""
+
+    def without_labels(self, rows: str) -> dict[str, str]:
+        """The columns whose type would show values of rows that are left out, each with a type that shows none."""
+        del rows
+        return {}
+
+    # Values
+
+    @abstractmethod
+    def example(self, rows: str, column: str) -> Any:
+        """An empty array of Arrow in the type that a function gets for a column; None if there is no such type."""
+
+    @abstractmethod
+    def distinct(self, rows: str, column: str) -> Iterator[Any]:
+        """Yield the distinct values of a column, in arrays of bounded size."""
+
+    @abstractmethod
+    def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
+        """Apply a function of Python to a column. Neither SQL text, nor a plan, nor a log gets what the function holds.
+
+        An `UnwritableError` of the function arrives as itself, from this call or from the statement that uses it.
+
+        Args:
+            result: the engine's type of the results.
+        """
+
+    @abstractmethod
+    def is_pseudonym(self, text: str) -> str:
+        """The condition that an expression has the form `PSEUDONYM_FORM`."""
+
+    @abstractmethod
+    def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
+        """The SHA-256 (hex) and the number of rows of each group of row hashes, whatever the session has set."""
+
+    @abstractmethod
+    def loaded(self, rows: str) -> object:
+        """All rows, as a table of Arrow or pandas: the one that the engine's usual IO manager would load."""
+
+    # Tables
+
+    @abstractmethod
+    def found(self, name: Name) -> Name | None:
+        """The whole name of a table or view, as the catalogue spells it; None if there is none."""
+
+    @abstractmethod
+    def beside(self, name: Name) -> list[str]:
+        """The tables in the schema of a table that `found` has named."""
+
+    @abstractmethod
+    def obstacle(self, name: Name) -> str:
+        """Why the rows of a table cannot be replaced, or not without a change of another table; empty if they can."""
+
+    @abstractmethod
+    def required(self, name: Name) -> set[str]:
+        """The columns of a table that take no missing value."""
+
+    def dataset(self, name: Name) -> DatasetForm | None:
+        """The name of a table in OpenLineage. It has no user and no password."""
+        del name
+        return None
+
+    def lock(self, name: Name) -> None:  # noqa: B027  # most engines find a conflict by themselves
+        """Make other writers of a table wait until the transaction ends. The table may not exist yet."""
+
+    def create(self, name: Name, query: str) -> None:
+        """Make a table of the rows of a query, and its schema if there is none."""
+        if len(name) > 1:
+            self.run(f"create schema if not exists {self.named(name[:-1])}")
+        self.run(f"create table {self.named(name)} as {query}")
+
+    def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
+        """Replace the rows of a table that meet a condition, or all if it is empty, by those of a temporary table."""
+        table, listed = self.named(name), ", ".join(map(self.quote, columns))
+        self.run(f"delete from {table}" + (f" where {where}" if where else ""))
+        self.run(f"insert into {table} ({listed}) select {listed} from {staged}")
+
+
+def new_name() -> str:
+    """A name for something temporary, which no other session uses."""
+    return f"comity_{secrets.token_hex(8)}"

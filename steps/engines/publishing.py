@@ -1,0 +1,206 @@
+"""Replaces the rows of a table by the permitted rows of a query, in one transaction of its engine.
+
+The table itself stays, and with it the rights, views and indexes of its readers. Only permitted rows are ever in it.
+The node records the version after the commit. If that fails, governed steps refuse the table until it is written again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from comity.node.client import PermittedOutput
+from comity.steps.engines.connections import Belongs, Target
+from comity.steps.engines.contents import EngineRows, measured, require_hashable
+from comity.steps.engines.port import Engine
+from comity.steps.engines.restricting import Narrowed, narrowed, require_flat, taken_out
+from comity.steps.engines.statements import as_rows
+from comity.steps.engines.table import Name, Query
+from comity.steps.permits.checking import require_within
+from comity.steps.permits.names import allowed_names, any_case, as_permitted, replaced_names
+from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE, require_known, withholds
+from comity.steps.storage.port import Measured
+from comity.steps.tables.formats import UnwritableError, unwritable
+
+if TYPE_CHECKING:
+    from comity.steps.permits.restriction import Restricted
+
+_WHOLE = PermittedOutput("", "", "execute", [], all_columns=True)
+"""Stands for the permit of an asset that no policy covers."""
+
+
+@dataclass(frozen=True, slots=True)
+class Published:
+    """The content of each partition that was replaced, and what was withheld. Both are empty without a permit."""
+
+    contents: Mapping[str, Measured]
+    restricted: Restricted | None = None
+
+
+def require_publishable(
+    target: Target, permitted: PermittedOutput | None, parts: Mapping[str, Belongs]
+) -> None:
+    """Check all that is known before there is a query.
+
+    Args:
+        parts: the rows of each partition that is to be replaced. An asset without partitions has one empty name.
+
+    Raises:
+        UnwritableError: the permit cannot be applied in this engine, or the table cannot be replaced.
+        EngineError: the engine fails.
+    """
+    engine = target.engine
+    with engine.shielded(f"{target} cannot be looked at"), engine.transaction(writes=False):
+        _existing(target, permitted or _WHOLE, parts)
+
+
+def publish(
+    target: Target,
+    query: Query,
+    permitted: PermittedOutput | None,
+    parts: Mapping[str, Belongs],
+    subject: str = "",
+) -> Published:
+    """Replace the rows of some partitions. After an error, the table is as it was.
+
+    Args:
+        permitted: the permit of each of these partitions; None if no policy covers the asset.
+        subject: the column that names the person whom a row is about.
+
+    Raises:
+        UnwritableError: as `require_publishable`, or the query does not fit the permit, the table or the partitions.
+        EngineError: the engine fails.
+    """
+    engine, permit = target.engine, permitted or _WHOLE
+    rows = as_rows(engine, query.sql)
+    failing = f"{target} stays as it was, unless the connection was lost in the commit. The engine has failed"
+    with engine.shielded(failing), engine.transaction(writes=True):
+        with engine.shielded("the engine does not accept the query"):
+            require_flat(engine, engine.columns(rows), permit)
+        engine.lock(target.name)
+        name = _existing(target, permit, parts)
+        with engine.shielded(failing, hides=withholds(permit)):
+            if name is not None:
+                # Without rows, the same steps give the types of the result.
+                empty = narrowed(engine, f"(select * from {rows} comity_rows where 1 = 0)", permit)
+                _require_fit(target, name, empty)
+            part = narrowed(engine, rows, permit)
+            if not engine.can_restrict and part.withheld:
+                raise _unsupported(engine, f"the permit does not list the column {min(part.withheld)!r}")
+            staged = _staged(target, name, part)
+            checked = EngineRows(engine, staged, "restricted", "the result of the query")
+            columns = require_within(checked, permit)
+            where = _within_partitions(target, staged, permit, parts)
+            subjects = {
+                each: EngineRows(engine, target.rows(belongs, staged), "restricted").subjects(subject)
+                for each, belongs in (parts.items() if subject and permitted else ())
+            }
+            removed = 0 if part.before is None else part.before - engine.count(staged)
+            if name is None:
+                engine.create(target.name, f"select * from {staged} comity_rows")
+            else:
+                engine.replace(name, list(checked.types), staged, where)
+            if permitted is None:
+                return Published({})
+            contents = {
+                each: replace(_content(target, belongs), columns=columns, subjects=subjects.get(each))
+                for each, belongs in parts.items()
+            }
+    return Published(contents, taken_out(part.withheld, removed, permit))
+
+
+def _content(target: Target, belongs: Belongs) -> Measured:
+    engine = target.engine
+    found = measured(engine, target.rows(belongs), is_applied=True, hashes=target.table.digest)
+    return replace(found, dataset=engine.dataset(engine.found(target.name) or target.name))
+
+
+def _existing(target: Target, permitted: PermittedOutput, parts: Mapping[str, Belongs]) -> Name | None:
+    """The whole name of the table, if it exists. Raises as `require_publishable`."""
+    engine = target.engine
+    require_known(permitted.obligations)
+    if permitted is not _WHOLE:
+        require_hashable(target, permitted)
+    if not engine.can_restrict and withholds(permitted):
+        raise _unsupported(engine, "the permit withholds a part of the table")
+    if any(partition and not belongs for partition, belongs in parts.items()):
+        said = f"each partition replaces its own rows of {target}: name their column in `partition_column`"
+        raise unwritable("partitions_not_mapped", said)
+    name = engine.found(target.name)
+    if name is not None and (why := engine.obstacle(name)):
+        raise unwritable("table_not_replaceable", f"Comity does not replace the rows of {target}: {why}")
+    return name
+
+
+def _unsupported(engine: Engine, why: str) -> UnwritableError:
+    said = f"{why}, and Comity cannot restrict a query in {engine.dialect}: return a data frame, or use another engine"
+    return unwritable(NOT_ENFORCEABLE, said)
+
+
+def _require_fit(target: Target, name: Name, part: Narrowed) -> None:
+    """Check that the table takes the permitted rows as they are. Withheld columns get missing values."""
+    engine = target.engine
+    old, new = engine.columns(target.sql), engine.columns(f"({part.select()})")
+    sources = dict(zip(old, as_permitted(list(old), part.names, engine.folded), strict=True))
+    cure = f"Change the table first, or drop it and materialize the asset again (DROP TABLE {target.sql})"
+    lacks = [column for column, source in sources.items() if source not in part.names]
+    adds = [column for column in new if column not in sources.values()]
+    if lacks or adds:
+        said = " and ".join(
+            f"{what} {_listed(some)}" for what, some in (("lacks", lacks), ("adds", adds)) if some
+        )
+        raise unwritable("columns_changed", f"the query {said}, compared with {target}. {cure}")
+    for column, source in sources.items():
+        if source in new and not _fits(engine, new[source], old[column]):
+            said = f"the column {column!r} is of type {old[column]} in {target}, and {new[source]} in the new rows"
+            raise unwritable("columns_changed", f"{said}. {cure}")
+    required = engine.required(name) if part.withheld else set[str]()
+    if strict := [
+        column for column, source in sources.items() if source in part.withheld and column in required
+    ]:
+        allow = f"ALTER TABLE {target.sql} ALTER COLUMN {engine.quote(strict[0])} DROP NOT NULL"
+        said = f"the permit withholds {_listed(strict)}, and {target} declares that NOT NULL"
+        raise unwritable("columns_changed", f"{said}. Allow missing values first ({allow})")
+
+
+def _fits(engine: Engine, new: str, old: str) -> bool:
+    """Whether a column keeps the values of a type. Engines refuse a text or a whole number that is too long."""
+    return new == old or (engine.kind(new) == engine.kind(old) and engine.kind(new) in ("text", "whole"))
+
+
+def _staged(target: Target, name: Name | None, part: Narrowed) -> str:
+    """The permitted rows in a temporary table, with the columns of the table that exists. The query may read that."""
+    engine = target.engine
+    if name is None:
+        return engine.temporary(part.select())
+    old = engine.columns(target.sql)
+    sources = as_permitted(list(old), part.names, engine.folded)
+    listed = (
+        f"{f'cast(null as {kind})' if source in part.withheld else engine.quote(source)} as {engine.quote(column)}"
+        for (column, kind), source in zip(old.items(), sources, strict=True)
+    )
+    return engine.temporary(f"select {', '.join(listed)} from ({part.select()}) comity_rows")
+
+
+def _within_partitions(
+    target: Target, staged: str, permitted: PermittedOutput, parts: Mapping[str, Belongs]
+) -> str:
+    """The condition for the rows that are replaced; empty for all. Raises: UnwritableError: a new row breaks it."""
+    engine, named = target.engine, {any_case(name) for each in parts.values() for name in each}
+    if not named:
+        return ""
+    names = list(engine.columns(staged))
+    kept = set(allowed_names(names, permitted, engine.folded)) - replaced_names(names, permitted)
+    for name in (each for each in names if any_case(each) in named and each not in kept):
+        said = f"the permit withholds or replaces the column {name!r}, which tells partitions apart: use another column"
+        raise unwritable(NOT_ENFORCEABLE, said)
+    where = " or ".join(f"({target.where(each, staged)})" for each in parts.values())
+    if outside := engine.numbers(staged, [f"sum(case when {where} then 0 else 1 end)"])[0]:
+        said = f"rows of no partition of this run, by {_listed(sorted(named))}: {outside}"
+        raise unwritable("staged_rows_of_another_partition", said, rows=outside)
+    return where
+
+
+def _listed(names: Collection[str]) -> str:
+    return ", ".join(map(repr, list(names)[:NAMED_MAX]))

@@ -1,0 +1,234 @@
+"""The permitted part of a query, in any engine. It has the same rows as `permits/restriction.py` gives in memory.
+
+`permits/replacing.py` decides about values, and the engine applies these functions in its own way. So no key and no
+entry of a list stands in a statement. Only a permit with such obligations imports pandas and pyarrow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from comity.node.client import PermittedOutput, WithheldForm
+from comity.node.client.value_forms import PermitValues
+from comity.protocol.value_obligations import CONDITIONS, FIXED, PSEUDONYM, Change
+from comity.steps.engines.port import Computed, Engine
+from comity.steps.permits.names import allowed_names, changes_for, groups_for, require_columns
+from comity.steps.permits.obligations import (
+    MIN_COUNT,
+    PASSES_MAX,
+    Obliged,
+    all_obliged,
+    changes_in,
+    endless,
+    unfit,
+)
+from comity.steps.tables.formats import unwritable
+
+if TYPE_CHECKING:
+    from comity.steps.permits.restriction import Restricted
+
+PASSES: Final = 8
+"""Passes over the groups of several columns that a view gets at a time. Its rows may need more tomorrow."""
+
+
+@dataclass(frozen=True, slots=True)
+class Narrowed:
+    """The rows that a permit leaves of a query. Only `select` takes the withheld columns out.
+
+    Attributes:
+        names: all columns of the query.
+        before: the number of rows that the query had; None if the permit leaves out no rows.
+    """
+
+    engine: Engine
+    rows: str
+    names: Sequence[str]
+    withheld: Collection[str]
+    before: int | None
+    casts: Mapping[str, str]
+
+    def select(self, shape: Collection[str] = ()) -> str:
+        """The permitted query. Withheld columns that are in `shape` stay, without values."""
+        columns = {name: _column(self.engine, name) for name in self.names}
+        columns |= {name: f"cast({columns[name]} as {kind})" for name, kind in self.casts.items()}
+        columns |= {name: _without_value(columns[name]) for name in self.withheld}
+        names = [name for name in self.names if name not in self.withheld or name in shape]
+        return _select(self.engine, {name: columns[name] for name in names}, self.rows)
+
+
+def narrowed(engine: Engine, rows: str, permitted: PermittedOutput, *, lasts: bool = False) -> Narrowed:
+    """Apply a permit to some rows. If it has obligations, their query may run now, into temporary tables.
+
+    Args:
+        lasts: whether the result has to work without temporary tables, as the query of a view does. The permit must
+            then have no obligations about values.
+
+    Raises:
+        UnwritableError: no permitted column is left, or an obligation cannot be met.
+    """
+    types = engine.columns(rows)
+    names, groups = list(types), groups_for(list(types), permitted, engine.folded)
+    require_columns(names, groups)
+    allowed = allowed_names(names, permitted, engine.folded)
+    if not allowed:
+        raise unwritable("columns_none_permitted", "the permit allows none of the table's columns")
+    needed = {*allowed, *(each.column for each in groups)}
+    changes = changes_for(names, permitted, needed)
+    conditions = [each for each in changes if each.code in CONDITIONS]
+    withheld = [name for name in names if name not in allowed]
+    labelled = engine.without_labels(rows) if withheld or permitted.obligations else {}
+    if not lasts and (groups or conditions or (engine.joins and any(each.code != FIXED for each in changes))):
+        # The rows are read several times, and a query may give other rows each time.
+        read = needed.union(each.column for each in changes)
+        columns = {name: _column(engine, name) for name in names}
+        columns |= {name: _without_value(columns[name]) for name in names if name not in read}
+        rows = engine.temporary(_select(engine, columns, rows))
+    before = engine.count(rows) if groups or conditions else None
+    rows = _changed(engine, rows, types, changes, (permitted.values or PermitValues()).of(permitted.asset))
+    if groups:
+        rows = engine.temporary(f"select * from {rows} comity_rows") if changes else rows
+        rows = without_small_groups(engine, rows, engine.columns(rows), groups, lasts=lasts)
+    replaced = {each.column for each in changes if each.code not in CONDITIONS and each.how}
+    casts = {
+        name: kind
+        for name, kind in labelled.items()
+        if name not in replaced and (permitted.obligations or name in withheld)
+    }
+    return Narrowed(engine, rows, names, withheld, before, casts)
+
+
+def require_flat(engine: Engine, types: Mapping[str, str], permitted: PermittedOutput) -> None:
+    """Refuse columns with named fields under a permit that withholds columns: a field might have to be withheld."""
+    allowed = allowed_names(list(types), permitted, engine.folded)
+    for name in allowed if permitted.mode == "restrict" and not permitted.all_columns else ():
+        if engine.kind(types[name]) == "nested":
+            said = f"column {name!r} holds fields of its own, which a permit for columns cannot withhold"
+            raise unwritable("column_not_restrictable", f"{said}: make each a column", column=name)
+
+
+def taken_out(columns: Collection[str], rows: int, permitted: PermittedOutput) -> Restricted:
+    """The report of what was withheld. An engine counts the rows of all obligations together, in one entry."""
+    from comity.steps.permits.restriction import Restricted
+
+    conditions = [each for each in changes_in(permitted.obligations) if each.code in CONDITIONS]
+    obligations: list[Change | Obliged] = [*conditions, *all_obliged(permitted.obligations)]
+    codes = ", ".join(dict.fromkeys(each.code for each in obligations))
+    named = ", ".join(dict.fromkeys(each.column for each in obligations))
+    return Restricted(None, tuple(sorted(columns)), (WithheldForm(codes, named, rows),) if rows else ())
+
+
+def _changed(
+    engine: Engine, rows: str, types: Mapping[str, str], changes: Sequence[Change], values: PermitValues
+) -> str:
+    """The rows that meet all conditions, with their values replaced. No function sees a row that is left out."""
+    if not changes:
+        return rows
+    columns = {name: _column(engine, name) for name in types}
+    for change in (each for each in changes if each.code in CONDITIONS):
+        stays = _computed(engine, rows, types[change.column], change, values)
+        rows = f"({_select(engine, columns, rows)} {stays.join} where {stays.expression})"
+    new = {
+        each.column: _computed(engine, rows, types[each.column], each, values)
+        for each in changes
+        if each.code not in CONDITIONS
+    }
+    columns |= {name: each.expression for name, each in new.items()}
+    return f"({_select(engine, columns, rows)} {' '.join(each.join for each in new.values())})"
+
+
+def _computed(engine: Engine, rows: str, kind: str, change: Change, values: PermitValues) -> Computed:
+    """Whether each row stays under a condition, or its new value under a replacement."""
+    if change.code == FIXED and not change.how:
+        return Computed(_without_value(_column(engine, change.column)))
+    from comity.steps.permits.replacing import fixed_value, replaced, row_test
+    from comity.steps.tables.arrow import shows_no_value
+    from comity.steps.tables.pandas_types import TEXTS
+
+    example = engine.example(rows, change.column)
+    if example is None:
+        raise unfit(change, f"its type is {kind}")
+    if change.code in CONDITIONS:
+        return engine.computed(rows, change.column, shows_no_value(row_test(change, values)), "boolean")
+    if change.code == FIXED:
+        is_text = fixed_value(example.type, change).type in TEXTS
+        return Computed(
+            f"cast({engine.literal(str(change.amount))} as {engine.types['text'] if is_text else kind})"
+        )
+    function = shows_no_value(partial(replaced, change=change, values=values))
+    if function(example).type in TEXTS or change.code == PSEUDONYM:
+        kind = engine.types["text"]
+    elif change.how == "to":
+        kind = engine.types["whole"]
+    return engine.computed(rows, change.column, function, kind)
+
+
+def without_small_groups(
+    engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[Obliged], *, lasts: bool
+) -> str:
+    """The rows that meet obligations about groups and counts, after as many passes as they need.
+
+    Raises:
+        UnwritableError: the rows lack a column, or the passes do not end.
+    """
+    groups = [each for each in obligations if each.code != MIN_COUNT]
+    if len(groups) <= 1:
+        return within_obligations(engine, rows, types, obligations)
+    passes = PASSES if lasts else 1
+    for _ in range(PASSES_MAX // passes):
+        rows = within_obligations(engine, rows, types, [*obligations, *groups * (passes - 1)])
+        rows = rows if lasts else engine.temporary(f"select * from {rows} comity_rows")
+        if not too_few(engine, rows, types, groups):
+            return rows
+    raise endless()
+
+
+def within_obligations(
+    engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[Obliged]
+) -> str:
+    """The rows that are left after one pass of each obligation. Raises: UnwritableError: they lack a column."""
+    require_columns(types, obligations)
+    names = ", ".join(map(engine.quote, types))
+    for each in sorted(obligations, key=lambda each: each.code != MIN_COUNT):
+        judged = (
+            f"select comity_rows.*, {_stays(engine, types, each)} as comity_stays from {rows} comity_rows"
+        )
+        rows = f"(select {names} from ({judged}) comity_rows where comity_stays = 1)"
+    return rows
+
+
+def too_few(engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[Obliged]) -> int:
+    """The number of rows in small groups, or with low counts."""
+    stays = " * ".join(_stays(engine, types, each) for each in obligations)
+    judged = f"(select {stays} as comity_stays from {rows} comity_rows)"
+    return engine.numbers(judged, ["sum(1 - comity_stays)"])[0]
+
+
+def _stays(engine: Engine, types: Mapping[str, str], obliged: Obliged) -> str:
+    """An expression that is 1 for a row that meets an obligation, and otherwise 0."""
+    column, double = _column(engine, obliged.column), engine.types["fraction"]
+    if obliged.code == MIN_COUNT:
+        # A missing number is no proof that it is enough. Engines take NaN for the largest number.
+        test = f"cast({column} as {double}) between {obliged.least} and cast('infinity' as {double})"
+    else:
+        # A row without a value is in no group. NaN counts as a missing value.
+        test = f"count({column}) over (partition by {column}) >= {obliged.least}"
+        if engine.kind(types[obliged.column]) == "fraction":
+            test += f" and lower(cast({column} as {engine.types['text']})) <> 'nan'"
+    return f"(case when {test} then 1 else 0 end)"
+
+
+def _column(engine: Engine, name: str) -> str:
+    return f"comity_rows.{engine.quote(name)}"
+
+
+def _without_value(column: str) -> str:
+    """A missing value of a column's type. The engine never computes the column."""
+    return f"case when 1 = 0 then {column} end"
+
+
+def _select(engine: Engine, columns: Mapping[str, str], rows: str) -> str:
+    listed = ", ".join(f"{column} as {engine.quote(name)}" for name, column in columns.items())
+    return f"select {listed} from {rows} comity_rows"

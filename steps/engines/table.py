@@ -1,0 +1,102 @@
+"""`comity.Table` and `comity.Query`: a table in an engine, and the query that fills it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import KW_ONLY, dataclass, field
+from typing import Final, TypeAlias
+
+from comity.protocol.errors import ConfigError
+
+Name: TypeAlias = tuple[str, ...]
+"""The name of a table as its engine spells it: perhaps a database, perhaps a schema, and the table."""
+
+PARTS_MAX: Final = 3
+"""Database, schema and table."""
+ASSET_NAME: Final = "{name}"
+_PART: Final = re.compile(r'"((?:[^"]|"")+)"|`((?:[^`]|``)+)`|((?:[\w$]|\{name\})+)')
+_DOTTED: Final = re.compile(rf"(?:{_PART.pattern})(?:\.(?:{_PART.pattern}))*")
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """A table in a database, a warehouse or Spark. Comity writes and checks it there, through your own connection.
+
+    Attributes:
+        name: the name as you write it in SQL, such as `analytics.export` or `analytics."Q3.final"`. A tuple gives the
+            exact parts, without quotes. `{name}` stands for the last part of the asset's name.
+        connection: in Dagster, the key of a resource, such as `"warehouse"`. If the resource has its own way to
+            connect, add that attribute or method: `"warehouse.open"`. Anywhere, also an open connection, an engine of
+            SQLAlchemy, a Spark session, or a function that returns one of these or a context manager. Comity closes
+            only context managers. The node never gets the connection.
+        partition_column: the column that tells partitions apart. In Dagster, `partition_expr` also names it.
+        digest: with `False`, records name the columns and no content hash, and no step reads all rows to verify them.
+            The asset's entry in the policy has to allow that with `unbound = true`.
+
+    Raises:
+        ConfigError: the name is not that of a table, or the connection is a URL.
+    """
+
+    name: str | Sequence[str]
+    connection: object = field(repr=False)
+    _: KW_ONLY
+    partition_column: str = ""
+    digest: bool = True
+
+    def __post_init__(self) -> None:
+        parts = self.parts(str)
+        if not 0 < len(parts) <= PARTS_MAX or not all(each and "\0" not in each for each in parts):
+            raise ConfigError(
+                f"{self.name!r:.80} is not the name of a table: write it as in SQL, such as 'analytics.export', or give"
+                " its parts, such as ('analytics', 'Q3 final')"
+            )
+        given = self.connection
+        if given is None or (isinstance(given, str) and not all(map(str.isidentifier, given.split(".")))):
+            # The text may hold a password.
+            raise ConfigError(
+                f"the connection of {self} is neither the key of a resource, nor a connection, nor a function that"
+                " opens one"
+            )
+
+    def __str__(self) -> str:
+        return f"the table {self.name if isinstance(self.name, str) else '.'.join(self.name)}"
+
+    def parts(self, unquoted: Callable[[str], str], asset: str = ASSET_NAME) -> Name:
+        """The exact parts of the name; none if it is malformed.
+
+        Args:
+            unquoted: gives the name that the engine means by a word without quotes.
+            asset: the name of the asset.
+        """
+        own = asset.rpartition("/")[2]
+        if not isinstance(self.name, str):
+            given: Sequence[object] = self.name if isinstance(self.name, (tuple, list)) else ()
+            return tuple(each.replace(ASSET_NAME, own) if isinstance(each, str) else "" for each in given)
+        return tuple(
+            unquoted(word.replace(ASSET_NAME, own))
+            if word
+            else (quoted.replace('""', '"') or ticked.replace("``", "`")).replace(ASSET_NAME, own)
+            for quoted, ticked, word in (_PART.findall(self.name) if _DOTTED.fullmatch(self.name) else ())
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Query:
+    """A `SELECT` statement whose rows become the new version of an asset that has a `comity.Table`.
+
+    Comity runs the permitted part of it in the table's engine, and replaces the table's rows in one transaction.
+
+    Attributes:
+        sql: one statement that only reads, in the engine's own dialect.
+
+    Raises:
+        ConfigError: it is not a string.
+    """
+
+    sql: str = field(repr=False)
+
+    def __post_init__(self) -> None:
+        given: object = self.sql
+        if not isinstance(given, str):
+            raise ConfigError(f"a Query takes SQL as a string, and not a {type(given).__name__}")

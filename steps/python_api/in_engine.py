@@ -1,0 +1,99 @@
+"""An asset of `comity.step` that is a table in an engine."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from comity.steps.course.course import Course
+from comity.steps.course.versions import NewVersion
+from comity.steps.engines.connections import Belongs, opened
+from comity.steps.engines.contents import content_as, recorded_content
+from comity.steps.engines.looking import look_after, look_before, require_checkable
+from comity.steps.engines.publishing import publish, require_publishable
+from comity.steps.engines.table import Query, Table
+from comity.steps.project_stores.kept_content import UNREAD, KeptInput
+from comity.steps.python_api.assets import Asset
+from comity.steps.python_api.place import Place
+from comity.steps.storage.input_asset import InputAsset
+from comity.steps.storage.port import UNBOUND, Found, Measured
+from comity.steps.tables.arrow import arrow_table
+from comity.steps.tables.formats import unwritable
+
+
+class InEngine(Place):
+    """A table that Comity fills from a query, or that the block writes by itself."""
+
+    def __init__(self, asset: Asset, table: Table) -> None:
+        super().__init__(asset)
+        self._table = table
+        self._query: Query | None = None
+        self._had_rows = True
+        column = table.partition_column
+        self._belongs: Belongs = {column: asset.partition} if column and asset.partition else {}
+        self._parts = {asset.partition: self._belongs}
+
+    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
+        def content(partition: str) -> tuple[Measured, object]:
+            media_type = course.recorded_as(self.name, partition) if course.verifies(self.name) else ""
+            with opened(self._table, self.asset.name) as target:
+                engine = target.engine
+                if not loads:
+                    return recorded_content(target, self._belongs, media_type), UNREAD
+                # The block gets the rows that were hashed.
+                with engine.shielded(f"{target} cannot be read"), engine.transaction(writes=False):
+                    found = content_as(target, self._belongs, media_type) if media_type else UNBOUND
+                    return found, engine.loaded(target.rows(self._belongs))
+
+        return KeptInput(self.name, content, partners=self.is_partners)
+
+    def parsed(self, found: Found[Any]) -> object:
+        return arrow_table(found.content)
+
+    def require_room(self, course: Course) -> None:
+        self.require_in_place(course, f"a write to {self._table}")
+        permitted = course.permitted(self.name, self.asset.partition) if course.has_permit else None
+        if not self.asset.writes_itself:
+            with opened(self._table, self.asset.name) as target:
+                require_publishable(target, permitted, self._parts)
+        elif permitted is not None:
+            require_checkable(permitted, self.asset.columns or ())
+            with opened(self._table, self.asset.name) as target:
+                self._had_rows = look_before(target, permitted, self._parts)
+
+    def table_of(self, value: object) -> object:
+        if self.asset.writes_itself:
+            raise unwritable(
+                "not_a_table", "it has writes_itself=True, so the block writes its table, and not Comity"
+            )
+        if not isinstance(value, Query):
+            said = f"{self._table} takes a comity.Query, and not a {type(value).__name__}"
+            raise unwritable("not_a_table", f"{said}. To store a data frame, give the asset load and save")
+        return value
+
+    def write(self, course: Course, table: object) -> None:
+        del course
+        self._query = table if isinstance(table, Query) else None
+
+    def commit(self, course: Course) -> NewVersion | None:
+        asset, restricted = self.asset, None
+        permitted = (
+            course.begun(course.permitted(self.name, asset.partition)).permitted
+            if course.has_permit
+            else None
+        )
+        if self._query is not None:
+            with opened(self._table, asset.name) as target:
+                published = publish(target, self._query, permitted, self._parts, asset.subject)
+            contents, restricted = published.contents, published.restricted
+        elif permitted is not None:
+            with opened(self._table, asset.name) as target:
+                contents = look_after(target, permitted, self._parts, asset.subject, had_rows=self._had_rows)
+        else:
+            contents = {}
+        return (
+            course.record_kept({asset.slot: contents[asset.partition]}, restricted)[0] if contents else None
+        )
+
+    def drop(self, course: Course) -> None:
+        del course
+        self._query = None

@@ -1,0 +1,98 @@
+"""The base of the places in which `comity.step` reads and writes assets."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from pathlib import Path
+from typing import Any
+
+from comity.node.client import TermForm
+from comity.protocol.spelling import asset_spelled, is_whole
+from comity.steps.course.course import Course
+from comity.steps.course.errors import WriteRefused
+from comity.steps.course.versions import NewVersion
+from comity.steps.python_api.assets import Asset
+from comity.steps.storage.files.store import Files
+from comity.steps.storage.input_asset import InputAsset
+from comity.steps.storage.port import Found, WrittenFile
+from comity.steps.storage.store import Store
+from comity.steps.storage.unpromoted import IN_PLACE, kept_in
+from comity.steps.tables.arrow import gives_table
+from comity.steps.tables.formats import is_spark, unwritable
+
+
+class Place(ABC):
+    """One partition of an asset in its place. An output is written, and later verified and committed, or dropped.
+
+    Attributes:
+        name: the asset as the intent names it.
+        is_partners: whether it is a partner's, whose bytes are always verified.
+    """
+
+    def __init__(self, asset: Asset) -> None:
+        self.asset, self.name = asset, asset_spelled(asset.name)
+        self.is_partners = is_whole(asset.name)
+
+    @property
+    def store(self) -> Store | None:
+        """The store of Comity that keeps the asset; None if the place cannot stage a version."""
+        return None
+
+    @abstractmethod
+    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
+        """The asset, to be found and verified. Unless the block `loads` it, its rows may stay where they are."""
+
+    @abstractmethod
+    def parsed(self, found: Found[Any]) -> object:
+        """The table that was found, of Arrow or of pandas."""
+
+    def require_room(self, course: Course) -> None:  # noqa: B027  # most places have room
+        """Check before the work that the output could be kept."""
+
+    def require_in_place(self, course: Course, writer: str) -> None:
+        """Raises: WriteRefused: the output has to be kept apart from production's, and its writer cannot do that."""
+        if kept_in(course.answer) != IN_PLACE:
+            text = (
+                f"{self.name} is materialized in {kept_in(course.answer)}, and {writer} would put it in the place of"
+                " production's data: keep it in a store of Comity there"
+            )
+            raise WriteRefused(
+                text, [TermForm("preview_not_apart", {"realm": course.answer.apart})], course.answer
+            )
+
+    def table_of(self, value: object) -> object:
+        """A value that the block writes, as `write` takes it. Raises: UnwritableError: it is no table."""
+        if isinstance(value, WrittenFile):
+            form = "csv" if Path(value.path).suffix.lower() == ".csv" else "parquet"
+            if isinstance(self.store, Files) and (self.store.form == "csv" or form == "parquet"):
+                return value
+            return Files(Path(value.path).parent, format=form).table_written(value)
+        if self.store is not None and self.store.is_written(value):
+            return value
+        return require_table(value, "what the step writes")
+
+    @abstractmethod
+    def write(self, course: Course, table: object) -> None:
+        """Take the permitted part of a table. No reader sees it yet, and later changes of the table do not reach it."""
+
+    def verify(self, course: Course) -> NewVersion | None:
+        """Check what was written, before any output is committed. Returns the version if it has a problem."""
+        if course.has_permit:
+            course.require_same_code()
+        return None
+
+    @abstractmethod
+    def commit(self, course: Course) -> NewVersion | None:
+        """Have what was written recorded, and put it in place. Returns None if no policy covers it."""
+
+    @abstractmethod
+    def drop(self, course: Course) -> None:
+        """Forget what was written. A version that the node may have recorded stays for the next process."""
+
+
+def require_table(value: object, what: str) -> object:
+    """Raises: UnwritableError: the value is no table that this process can hold."""
+    if not gives_table(value) or is_spark(type(value)):
+        message = f"{what} is a {type(value).__name__}, and not a table of pandas, polars, Arrow or DuckDB"
+        raise unwritable("not_a_table", message)
+    return value

@@ -1,0 +1,80 @@
+"""Assets of Dagster that are tables in an engine, with a real node."""
+
+import dagster as dg
+import pytest
+
+import comity
+from dagster_runs import failure, materialized
+from warehouse_clinic import PATIENTS, materialize, running_clinic, step
+from warehouses import in_engines, warehouse_of
+
+
+@pytest.fixture(scope="module")
+def node():
+    with running_clinic() as member:
+        yield member
+
+
+@pytest.fixture(params=in_engines("duckdb", "postgresql"))
+def warehouse(request):
+    return warehouse_of(request.param)
+
+
+def patients_in(warehouse):
+    @dg.asset(metadata={"comity/data": warehouse.table("patients")})
+    def patients() -> None:
+        warehouse.run("drop table if exists {s}.patients", PATIENTS)
+
+    return patients
+
+
+def queried(warehouse, key, sql="select * from {s}.patients"):
+    table = comity.Table(f"{warehouse.schema}.{{name}}", "warehouse")
+
+    @dg.asset(key=key.split("/"), deps=["patients"], metadata={"comity/data": table})
+    def asset() -> comity.Query:
+        return warehouse.query(sql)
+
+    return asset
+
+
+def run(node, warehouse, *assets, **options):
+    resources = {"warehouse": dg.ResourceDefinition.hardcoded_resource(warehouse.connection)}
+    return materialize(node, [patients_in(warehouse), *assets], resources=resources, **options)
+
+
+def test_a_query_is_restricted_in_its_engine(node, warehouse):
+    for _ in range(2):
+        result = run(
+            node,
+            warehouse,
+            *(queried(warehouse, each) for each in ("out/export", "own/pseudonyms", "own/groups")),
+        )
+        assert result.success
+        assert warehouse.rows("export") == [(1, "A", 3), (2, "A", 0), (3, "B", 8)]
+        assert {cell[:2] for row in warehouse.rows("pseudonyms") for cell in row[:2]} == {"p_"}
+        assert [row[0] for row in warehouse.rows("groups")] == [1, 2]
+    said = materialized(result)
+    assert said["out/export"]["comity/columns_withheld"] == ["email"]
+    assert said["own/groups"]["comity/rows_withheld"] == 1
+    assert node.version("out/export")["columns"] == ["id", "ward", "days"]
+
+
+def test_a_changed_input_is_refused_before_the_step(node, warehouse):
+    assert run(node, warehouse).success
+    warehouse.run("update {s}.patients set days = 4 where id = 1")
+    result = run(node, warehouse, queried(warehouse, "out/export"), select=["out/export"])
+    assert failure(result, "out__export")[1]["comity/causes"][0]["code"] == "content_changed"
+
+
+def test_a_block_hands_over_a_query(node, warehouse):
+    patients = comity.Asset("patients", table=warehouse.table("patients"), writes_itself=True)
+    with step(node, outputs=[patients]):
+        warehouse.run(PATIENTS)
+    with step(
+        node, inputs=[patients], outputs=[comity.Asset("out/export", table=warehouse.table("export"))]
+    ) as block:
+        assert len(block.read("patients")) == 3
+        block.write("out/export", warehouse.query("select * from {s}.patients;"))
+    assert warehouse.columns("export") == ["id", "ward", "days"]
+    assert block.versions[0].columns_withheld == ("email",)

@@ -1,0 +1,61 @@
+"""A clinic with its tables in an engine: a real node, with one kind of rule for each folder of assets."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import dagster as dg
+
+import comity
+from comity.dagster_bridge import govern
+from studies import NORTH, Member, on, policy, studies
+
+CODE = Path(__file__).parent / "warehouses"
+"""A small folder to measure."""
+PATIENTS = (
+    "create table {s}.patients as select * from (values (1, 'ada@mail.example', 'A', 3),"
+    " (2, 'bo@mail.example', 'A', 0), (3, 'cy@mail.example', 'B', 8)) as given (id, email, ward, days)"
+)
+POLICY = policy(
+    {
+        "*/patients": 'health\ncolumns = { id = "plain", email = "identifier", ward = "plain", days = "plain" }',
+        "*/listed/**": 'released\ncolumns = { id = "plain", email = "identifier", ward = "plain", days = "plain" }',
+        "*/out/**": "released",
+        "*/large/**": "released\nunbound = true",
+        "*/own/**": "internal",
+    }
+)
+RULES = (
+    """
+@id("no-addresses") @mode("restrict") @reason("addresses_stay")
+forbid(principal, action == Action::"include", resource in DataClass::"released")
+when { resource.column_class == "identifier" };
+"""
+    + on("own/pseudonyms", '@mode("restrict") @reason("personal") @obliges("pseudonym(columns=id|email)")')
+    + on("own/groups", '@mode("restrict") @reason("small") @obliges("min_group_rows(column=ward, rows=2)")')
+)
+"""`listed/*`, and `out/*` and `large/*` if they are made from `patients`, go without `email`."""
+
+
+@contextmanager
+def running_clinic(text: str = POLICY, rules: str = RULES) -> Generator[Member]:
+    with studies() as here:
+        north = here.member(NORTH)
+        here.found("home", [north], text, rules)
+        yield north
+
+
+def step(node: Member, **options: Any):
+    return comity.step(home=node.home, code_root=CODE, purpose="study", **options)
+
+
+def materialize(node: Member, assets, *, select=None, partition=None, resources=None, **options: Any):
+    """Govern assets, and run them in this process."""
+    given = {"home": node.home, "code_root": CODE, "purpose": "study", **options}
+    govern(dg.Definitions(assets=assets, resources=resources), **given)
+    return dg.materialize(
+        assets, selection=select, partition_key=partition, resources=resources, raise_on_error=False
+    )

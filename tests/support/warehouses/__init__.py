@@ -1,0 +1,76 @@
+"""Real engines for tests. A module here starts one engine, and its `started()` gives a `Warehouse`."""
+
+from __future__ import annotations
+
+import importlib
+import itertools
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from functools import cache
+from typing import Any
+
+import pytest
+
+import comity
+from comity.steps.engines.connections import connected
+
+_numbers = itertools.count()
+_running = ExitStack()
+
+
+@dataclass(frozen=True)
+class Warehouse:
+    """An engine, and a schema in it that belongs to one test.
+
+    Attributes:
+        connection: as `comity.Table` takes it.
+    """
+
+    dialect: str
+    connection: Callable[[], Any]
+    schema: str = ""
+
+    def table(self, name: str, **options: Any) -> comity.Table:
+        return comity.Table(f"{self.schema}.{name}", self.connection, **options)
+
+    def run(self, *statements: str) -> list[tuple[Any, ...]]:
+        """Run and commit statements, in which `{s}` is the schema. Returns the rows of the last one."""
+        with connected(self.connection, "the test") as engine, engine.transaction(writes=True):
+            found = [engine.run(each.replace("{s}", self.schema)) for each in statements]
+        return found[-1]
+
+    def rows(self, name: str) -> list[tuple[Any, ...]]:
+        return sorted(map(tuple, self.run(f"select * from {{s}}.{name}")), key=repr)
+
+    def columns(self, name: str) -> list[str]:
+        with connected(self.connection, "the test") as engine, engine.transaction(writes=False):
+            return list(engine.columns(f"{self.schema}.{name}"))
+
+    def query(self, sql: str) -> comity.Query:
+        return comity.Query(sql.replace("{s}", self.schema))
+
+
+@cache
+def _started(dialect: str) -> Warehouse:
+    return _running.enter_context(importlib.import_module(f"{__name__}.{dialect}").started())
+
+
+def warehouse_of(dialect: str) -> Warehouse:
+    """A new schema in an engine. The engine starts once in each process."""
+    new = replace(_started(dialect), schema=f"test{next(_numbers)}")
+    new.run("create schema {s}")
+    return new
+
+
+def stop_all() -> None:
+    _started.cache_clear()
+    _running.close()
+
+
+def in_engines(*dialects: str) -> Iterator[Any]:
+    """Parameters for tests. Only DuckDB is quick, and one worker runs all tests of another engine."""
+    for each in dialects:
+        yield pytest.param(
+            each, marks=() if each == "duckdb" else (pytest.mark.slow, pytest.mark.xdist_group(each))
+        )

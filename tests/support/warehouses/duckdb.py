@@ -1,0 +1,14 @@
+"""DuckDB, in a file."""
+
+import importlib
+import tempfile
+from contextlib import contextmanager
+
+from warehouses import Warehouse
+
+
+@contextmanager
+def started():
+    duckdb = importlib.import_module("duckdb")
+    with tempfile.TemporaryDirectory() as folder, duckdb.connect(f"{folder}/warehouse.duckdb") as kept:
+        yield Warehouse("duckdb", kept.cursor)
