@@ -45,6 +45,7 @@ def test_bench_names_what_there_is(arguments: list[str]) -> None:
         "bridge",
         "cost",
         "decide",
+        "engines",
         "grow",
         "home",
         "lineage",
@@ -92,9 +93,11 @@ def test_a_script_has_installed_what_its_programs_use(
         listed = [each for name in names for each in lists[name]]
         return {re.split(r"[\[<>=]", each)[0].replace("-", "_") for each in listed}
 
-    asked = re.search(r'^environment "(.*)" "(.*)"$', (ROOT / "scripts" / script).read_text(), re.MULTILINE)
-    assert asked is not None
-    assert used & modules(lists) - modules(" ".join(asked.groups()).split()) == set()
+    asked = re.findall(
+        r'^ *environment "(.*)" "(.*)"$', (ROOT / "scripts" / script).read_text(), re.MULTILINE
+    )
+    assert asked
+    assert used & modules(lists) - modules(" ".join(asked[-1]).split()) == set()
 
 
 def venv_for(wish: str, **more: str) -> subprocess.CompletedProcess[str]:

@@ -1,0 +1,171 @@
+"""The process in which `engines` measures one engine at one size: `ENGINE ROWS ROUNDS`. It prints one line of JSON.
+
+It holds no rows of its own, so its peak memory is that of the governed steps. DuckDB is a part of this process.
+"""
+
+# ruff: noqa: S608  # all statements are made of constants
+
+from __future__ import annotations
+
+import json
+import os
+import resource
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import comity
+from comity.steps.engines.connections import connected
+from warehouses import Warehouse, stop_all, warehouse_of
+
+COLUMNS: Final = ("id", "email", "ward", "diagnosis", "note", "days", "cost", "admitted")
+SOURCE: Final = """
+create table {{s}}.visits as select cast(id as bigint) as id, concat('patient', id, '@mail.example') as email,
+  concat('ward ', id % 40) as ward, concat('C', id * 7 % 900, '.', id % 10) as diagnosis,
+  concat('seen by doctor ', id * 31 % 5003, ' in room ', id * 17 % 997) as note, cast(id * 13 % 30 as int) as days,
+  cast((id * 7919 % 1000003) * 0.01 as decimal(12, 2)) as cost,
+  date '2020-01-01' + cast(id * 11 % 2000 as int) as admitted
+from {numbers}
+"""
+"""Each address is another one."""
+
+
+@dataclass(frozen=True)
+class ByHand:
+    """The statements of an engine, as its users would write them.
+
+    Attributes:
+        numbers: the rows from 1 to `{rows}`, in the column `id`.
+        hmac: the HMAC-SHA256 of `email` in hex, with the two blocks of the key in hex.
+        hashed: an aggregate that needs one SHA-256 of each row.
+        replace: the statements that replace the rows of a table. They run in one transaction.
+        tidy: frees the space of the old rows between two measurements, so that each begins alike.
+    """
+
+    numbers: str
+    hmac: str
+    hashed: str
+    replace: Sequence[str] = ("delete from {table}", "insert into {table} {query}")
+    tidy: str = ""
+    settings: Sequence[str] = ()
+
+
+BY_HAND: Final = {
+    "duckdb": ByHand(
+        "range(1, {rows} + 1) as numbers (id)",
+        "sha256(unhex('{outer}') || unhex(sha256(unhex('{inner}') || encode(email))))",
+        "max(sha256(concat_ws('|', {columns})))",
+        tidy="checkpoint",
+        settings=["set memory_limit = '1GB'"],
+    ),
+    "postgresql": ByHand(
+        "generate_series(cast(1 as bigint), {rows}) as numbers (id)",
+        r"encode(sha256('\x{outer}'::bytea || sha256('\x{inner}'::bytea || convert_to(email, 'UTF8'))), 'hex')",
+        "max(get_byte(sha256(convert_to(row({columns})::text, 'UTF8')), 0))",
+        tidy="vacuum analyze {table}",
+        settings=["alter system set autovacuum = off", "select pg_reload_conf()"],
+    ),
+    "spark": ByHand(
+        "range(1, {rows} + 1)",
+        "sha2(concat(X'{outer}', unhex(sha2(concat(X'{inner}', encode(email, 'UTF-8')), 256))), 256)",
+        "max(sha2(concat_ws('|', {columns}), 256))",
+        replace=["insert overwrite table {table} {query}"],
+    ),
+}
+
+
+def selections(hand: ByHand) -> dict[str, dict[str, str]]:
+    """The columns of each table, restricted by hand."""
+    key = os.urandom(32).ljust(64, b"\0")
+    inner, outer = (bytes(each ^ pad for each in key).hex() for pad in (0x36, 0x5C))
+    whole = {name: name for name in COLUMNS}
+    return {
+        "plain": whole,
+        "withheld": {name: name for name in COLUMNS if name != "email"},
+        "pseudonyms": whole
+        | {"email": f"concat('p_', left({hand.hmac.format(inner=inner, outer=outer)}, 32))"},
+    }
+
+
+def query_of(columns: Mapping[str, str]) -> str:
+    return f"select {', '.join(f'{value} as {name}' for name, value in columns.items())} from {{s}}.visits"
+
+
+def alone(warehouse: Warehouse, statement: str) -> None:
+    """Run a statement outside of a transaction."""
+    with connected(warehouse.connection, "the benchmark") as engine:
+        if warehouse.dialect == "postgresql":
+            engine.connection.autocommit = True
+        engine.run(statement.replace("{s}", warehouse.schema))
+
+
+def governed(warehouse: Warehouse, asset: str, table: str, rest: str = "") -> None:
+    """A whole step. It has no input, so nothing is verified before the write."""
+    output = comity.Asset(asset, table=warehouse.table(table))
+    with comity.step(outputs=[output], purpose="study") as step:
+        step.write(asset, warehouse.query(f"select * from {{s}}.visits {rest}"))
+
+
+def works_in(warehouse: Warehouse, rows: int) -> dict[str, Callable[[], object]]:
+    """Fill the tables, and return the writes to measure. The name of a write begins with that of its table."""
+    hand, works = BY_HAND[warehouse.dialect], dict[str, Callable[[], object]]()
+    for each in hand.settings:
+        alone(warehouse, each)
+    warehouse.run(SOURCE.format(numbers=hand.numbers.format(rows=rows)))
+    if hand.tidy:
+        alone(warehouse, hand.tidy.format(table="{s}.visits"))
+    for name, columns in selections(hand).items():
+        table, query = f"{{s}}.{name}", query_of(columns)
+        warehouse.run(f"create table {table} as {query}")
+        replace = [each.format(table=table, query=query) for each in hand.replace]
+        if name == "plain":
+            works[name] = partial(warehouse.run, *replace)
+            continue
+        hashed = f"select {hand.hashed.format(columns=', '.join(columns))} from {table}"
+        works[f"{name} floor"] = partial(warehouse.run, *replace, hashed)
+        works[name] = partial(governed, warehouse, f"{name}/all", name)
+        # The first step imports packages. Its result shows that the rule is in force.
+        governed(warehouse, f"{name}/first", f"{name}_first", "limit 3")
+        assert warehouse.columns(f"{name}_first") == list(columns)
+        assert "@" not in str(warehouse.rows(f"{name}_first"))
+    return works
+
+
+def measure(dialect: str, rows: int, rounds: int) -> dict[str, list[float]]:
+    warehouse, tidy, times = warehouse_of(dialect), BY_HAND[dialect].tidy, dict[str, list[float]]()
+    works = works_in(warehouse, rows)
+    for number in range(rounds):
+        # No write always follows the same other one.
+        for name in sorted(works, reverse=number % 2 == 1):
+            if tidy:
+                alone(warehouse, tidy.format(table=f"{{s}}.{name.split()[0]}"))
+            began = time.perf_counter()
+            works[name]()
+            times.setdefault(name, []).append(took := time.perf_counter() - began)
+            print(
+                f"  {dialect}, {rows:,} rows, {number + 1} of {rounds}: {name} {took:.2f} s", file=sys.stderr
+            )
+    return times
+
+
+def peak_bytes() -> int:
+    """On Linux, `getrusage` would also count the process that has started this one."""
+    if sys.platform == "linux":
+        return 1024 * int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+
+
+def main() -> None:
+    try:
+        times = measure(sys.argv[1], *map(int, sys.argv[2:]))
+    finally:
+        stop_all()
+    print(json.dumps({"times": times, "peak_mb": round(peak_bytes() / 1e6)}))
+
+
+if __name__ == "__main__":
+    main()
