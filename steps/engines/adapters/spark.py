@@ -1,0 +1,410 @@
+"""Spark, through a session of PySpark. Its executors call functions of Python, so they need Comity too.
+
+Spark has no transactions, and an overwrite that fails leaves no rows. So new rows go into a staging table, and one
+change in the catalogue gives its folder to the table. The staging table is also the lock of the table's writers.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import importlib
+import json
+import re
+import threading
+import time
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import islice
+from typing import Any, ClassVar, Final
+
+from comity.node.client.forms import DatasetForm
+from comity.steps.engines.port import PSEUDONYM_FORM, Computed, Engine, EngineError, Function, Kind, new_name
+from comity.steps.engines.table import Name
+from comity.steps.storage.dataset_names import table_dataset
+from comity.steps.tables.formats import UnwritableError, unwritable
+
+LEASE_SECONDS = 30.0
+"""A staging table whose writer gives no sign for so long is a leftover. A writer gives six signs in that time."""
+_BATCH_ROWS: Final = 50_000
+"""Distinct values that are in Python at a time."""
+_FILES: Final = ("parquet", "orc", "avro", "json", "csv", "hive")
+_LAKES: Final = ("delta", "iceberg")
+"""These formats replace rows in one commit of their own."""
+_KINDS: Final[dict[Kind, str]] = {
+    "nested": r".*\b(struct<|map<|variant\b).*",
+    "text": r"string( collate .*)?|(var)?char\(.*",
+    "whole": r"(tiny|small|big)?int",
+    "fraction": r"float|double",
+    "zoned": r"timestamp",
+    "time": r"date|timestamp_ntz",
+}
+_IN_ARROW: Final = {
+    "tinyint": "int8",
+    "smallint": "int16",
+    "int": "int32",
+    "bigint": "int64",
+    "boolean": "bool",
+    "float": "float32",
+    "double": "float64",
+    "date": "date32",
+    "timestamp_ntz": "timestamp[us]",
+    "void": "string",
+}
+"""The types that functions can get, apart from texts, decimals, and times with a zone."""
+_AS_JSON: Final = (
+    "to_json(named_struct('v', {}), map('timeZone', 'UTC', 'ignoreNullFields', 'false', 'timestampFormat',"
+    " 'yyyy-MM-dd HH:mm:ss.SSSSSS', 'timestampNTZFormat', 'yyyy-MM-dd HH:mm:ss.SSSSSS'))"
+)
+
+
+class Spark(Engine):
+    dialect = "spark"
+    drivers = ("pyspark",)
+    parser = "spark"
+    types: ClassVar[Mapping[str, str]] = {
+        "text": "string",
+        "whole": "bigint",
+        "fraction": "double",
+        "time": "timestamp_ntz",
+        "zoned": "timestamp",
+    }
+
+    def __init__(self, connection: Any) -> None:
+        super().__init__(connection)
+        self._releases = ExitStack()
+        self._pending: dict[Name, tuple[str, Callable[[], object]]] = {}
+        """The new rows of each table that the transaction has written, and the function that commits them."""
+
+    @classmethod
+    def takes(cls, given: object) -> bool:
+        return any(each.__name__ == "SparkSession" for each in type(given).__mro__)
+
+    def quote(self, name: str) -> str:
+        if "${" in name:
+            raise unwritable("columns_not_named", f"Spark takes a part of {name!r} for a variable: rename it")
+        return "`" + name.replace("`", "``") + "`"
+
+    def named(self, name: Name) -> str:
+        """A transaction reads its own rows in place of a table that it has written."""
+        own = (rows for whole, (rows, _) in self._pending.items() if whole[-len(name) :] == self._lower(name))
+        return next(own, None) or super().named(name)
+
+    def _lower(self, name: Name) -> Name:
+        return tuple(map(self.folded, name))
+
+    def literal(self, text: str) -> str:
+        return "'" + re.sub(r"[\\'$]", lambda found: f"\\u{ord(found[0]):04x}", text) + "'"
+
+    def folded(self, name: str) -> str:
+        return name.lower()
+
+    def run(self, sql: str) -> list[tuple[Any, ...]]:
+        with _from_executors():
+            return list(map(tuple, self.connection.sql(sql).collect()))
+
+    def _later(self, release: Callable[..., object], *arguments: object) -> None:
+        """Release something when the transaction ends."""
+        self._releases.callback(_tried, release, *arguments)
+
+    def view(self, frame: Any) -> str:
+        """A name for a data frame, until the transaction ends."""
+        frame.createTempView(name := new_name())
+        # `DROP VIEW` would also take the project's own frame out of Spark's cache.
+        self._later(_forget, self.connection, name)
+        return name
+
+    def temporary(self, query: str) -> str:
+        # Unlike a cache, a checkpoint is never computed again. The first job that reads it fills it.
+        with _from_executors():
+            frame = self.connection.sql(query).localCheckpoint(eager=False)
+        # Spark Connect frees it with its last reference.
+        self._later(lambda: frame._jdf.queryExecution().analyzed().rdd().unpersist(False))  # noqa: SLF001
+        return self.view(frame)
+
+    def drop_temporaries(self) -> None:
+        self._pending.clear()
+        self._releases.close()
+
+    @contextmanager
+    def transaction(self, *, writes: bool) -> Generator[None]:
+        """Only `create` and `replace` wait for the end of the block."""
+        del writes
+        try:
+            yield
+            commits = [commit for _, commit in self._pending.values()]
+            self._pending.clear()
+            for commit in commits:
+                commit()
+        finally:
+            self.drop_temporaries()
+
+    def columns(self, rows: str) -> dict[str, str]:
+        found: list[tuple[str, str]] = self.connection.sql(f"select * from {rows} comity_rows").dtypes
+        if not found or len({self.folded(name) for name, _ in found}) < len(found):
+            raise unwritable("columns_not_named", "each column needs a name of its own: rename the columns")
+        return dict(found)
+
+    def kind(self, name: str) -> Kind:
+        return next((kind for kind, form in _KINDS.items() if re.fullmatch(form, name, re.DOTALL)), "other")
+
+    def example(self, rows: str, column: str) -> Any:
+        from comity.steps.tables.arrow import pa
+
+        kind = self.columns(rows)[column]
+        if digits := re.fullmatch(r"decimal\((\d+),(\d+)\)", kind):
+            return pa.array([], pa.decimal128(*map(int, digits.groups())))
+        if self.kind(kind) == "zoned":
+            return pa.array([], pa.timestamp("us", "UTC"))
+        alias = "string" if self.kind(kind) == "text" else _IN_ARROW.get(kind)
+        return None if alias is None else pa.array([], pa.type_for_alias(alias))
+
+    def _text(self, column: str, kind: str) -> str:
+        """Values travel as texts, which neither pandas nor the session's time zone changes."""
+        value = f"comity_rows.{self.quote(column)}"
+        return f"cast({f'unix_micros({value})' if self.kind(kind) == 'zoned' else value} as string)"
+
+    def distinct(self, rows: str, column: str) -> Iterator[Any]:
+        kind, text = self.example(rows, column).type, self._text(column, self.columns(rows)[column])
+        with _from_executors():
+            found = self.connection.sql(f"select distinct {text} from {rows} comity_rows").toLocalIterator()
+            while texts := [each for (each,) in islice(found, _BATCH_ROWS)]:
+                yield _parsed(texts, kind)
+
+    def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
+        from comity.steps.tables.arrow import pa, shows_no_value
+
+        kind, name = self.example(rows, column).type, new_name()
+
+        @shows_no_value
+        def of_texts(texts: Any) -> Any:
+            encoded = pa.array(texts, pa.string()).dictionary_encode(null_encoding="encode")
+            found = function(_parsed(encoded.dictionary, kind)).cast(pa.string())
+            return found.take(encoded.indices).to_pandas()
+
+        def call(texts):  # type: ignore[no-untyped-def]  # noqa: ANN001, ANN202  # PySpark interprets type hints
+            try:
+                return of_texts(texts)
+            except UnwritableError as exc:
+                cause = json.dumps([exc.cause.code, str(exc), dict(exc.cause.parameters)])
+                raise ValueError(f"comity_cause_{cause.encode().hex()}") from None
+
+        # The optimizer must not call it before a filter, with rows that are left out.
+        udf = importlib.import_module("pyspark.sql.functions").pandas_udf(call, "string").asNondeterministic()
+        self.connection.udf.register(name, udf)
+        self._later(self.run, f"drop temporary function if exists {name}")
+        return Computed(f"cast({name}({self._text(column, self.columns(rows)[column])}) as {result})")
+
+    def is_pseudonym(self, text: str) -> str:
+        # In Java, `$` also matches before a last line break.
+        return f"cast({text} as string) rlike {self.literal(PSEUDONYM_FORM.replace('$', chr(92) + 'z'))}"
+
+    def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
+        texts = (
+            _AS_JSON.format(self.quote(name))
+            if self.kind(kind) in ("nested", "other") and kind != "boolean"
+            else self._text(name, kind)
+            for name, kind in types.items()
+        )
+        named = ", ".join(f"{text} as c{number}" for number, text in enumerate(texts))
+        cells = ", ".join(f"coalesce(concat(octet_length(c{n}), ':', c{n}), '-')" for n in range(len(types)))
+        hashes = f"select sha2(concat({cells}), 256) as h from (select {named} from {rows} comity_rows)"
+        spread = f"select left(h, 3) as g, h from ({hashes}) distribute by g"
+        found = self.run(
+            "select sha2(concat_ws('', sort_array(collect_list(concat(h, n, ',')))), 256), sum(n)"
+            f" from (select g, h, count(*) as n from ({spread}) group by g, h) group by g"
+        )
+        return [(digest, int(count)) for digest, count in found]
+
+    def loaded(self, rows: str) -> object:
+        return self.connection.sql(f"select * from {rows} comity_rows").toPandas()
+
+    def found(self, name: Name) -> Name | None:
+        catalog, table = self.connection.catalog, super().named(name)
+        if not catalog.tableExists(table):
+            return None
+        # The session may still know the files that another process has replaced.
+        catalog.refreshTable(table)
+        found = catalog.getTable(table)
+        return (found.name,) if found.isTemporary else (found.catalog, *found.namespace, found.name)
+
+    def beside(self, name: Name) -> list[str]:
+        listed = self.run(f"show tables in {super().named(name[:-1])}") if name[:-1] else []
+        return [each for _, each, is_temporary in listed if not is_temporary]
+
+    def _about(self, table: str) -> dict[str, str]:
+        """The catalogue's entry for a table, without its columns."""
+        lines = [(key, value) for key, value, _ in self.run(f"describe table extended {table}")]
+        return dict(
+            lines[next((n for n, (key, _) in enumerate(lines) if key[:1] in ("", "#")), len(lines)) :]
+        )
+
+    def obstacle(self, name: Name) -> str:
+        about, cure = self._about(self.named(name)), "Use Delta or Iceberg, or let Comity create the table"
+        if about.get("Type", "VIEW") == "VIEW" and "Provider" not in about:
+            return "it is a view"
+        if (provider := about.get("Provider", "").lower()) in _LAKES:
+            return ""
+        for why, is_so in (
+            (f"its provider is {provider}", provider not in _FILES),
+            ("it is external", about.get("Type") != "MANAGED"),
+            ("it is partitioned in Spark", "# Partition Information" in about),
+        ):
+            if is_so:
+                return f"{why}, so Spark cannot replace its files in one step. {cure}"
+        return ""
+
+    def required(self, name: Name) -> set[str]:
+        return {each.name for each in self.connection.table(self.named(name)).schema if not each.nullable}
+
+    def dataset(self, name: Name) -> DatasetForm | None:
+        # The address of a warehouse may hold a password.
+        folder = re.sub(r"^\w+:(//)?(.*@)?", "", self.connection.conf.get("spark.sql.warehouse.dir", ""))
+        return table_dataset(f"spark://{folder}", *name)
+
+    def create(self, name: Name, query: str) -> None:
+        catalog, table = self.connection.catalog, self.named(name)
+        name = (catalog.currentCatalog(), catalog.currentDatabase(), *name)[: 3 - len(name)] + name
+        if not catalog.databaseExists(self.named(name[:-1])):
+            self.run(f"create schema if not exists {self.named(name[:-1])}")
+        provider = self.connection.conf.get("spark.sql.sources.default")
+        if provider.lower() in _LAKES or self.folded(name[0]) != "spark_catalog":
+            self._pending[self._lower(name)] = (
+                f"({query})",
+                lambda: self.run(f"create table {table} as {query}"),
+            )
+            return
+        listed = ", ".join(f"{self.quote(each)} {kind}" for each, kind in self.columns(f"({query})").items())
+        staging, confirm = self._staging(name, f"({listed}) using {provider}")
+        self.run(f"insert into {staging} {query}")
+
+        def commit() -> None:
+            confirm()
+            self.run(f"alter table {staging} rename to {self.named(name[1:])}")
+            _tried(
+                self.run,
+                f"alter table {table} unset tblproperties if exists ('comity.writer', 'comity.sign')",
+            )
+
+        self._pending[self._lower(name)] = staging, commit
+
+    def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
+        del columns
+        table = self.named(name)
+        listed = ", ".join(map(self.quote, types := self.columns(table)))
+        if self._about(table)["Provider"].lower() in _LAKES:
+            cast = ", ".join(
+                f"cast({self.quote(n)} as {kind}) as {self.quote(n)}" for n, kind in types.items()
+            )
+            new = self.connection.sql(f"select {cast} from {staged} comity_rows")
+            replaced = importlib.import_module("pyspark.sql.functions").expr(where or "true")
+            self._pending[self._lower(name)] = self.view(new), lambda: new.writeTo(table).overwrite(replaced)
+            return
+        staging, confirm = self._staging(name, f"like {table}", moves=True)
+        self.run(f"refresh table {table}")
+        others = f" union all select {listed} from {table} where ({where}) is not true" if where else ""
+        self.run(f"insert into {staging} select {listed} from {staged} comity_rows{others}")
+
+        def commit() -> None:
+            confirm()
+            old, new = (self.literal(self._about(each)["Location"]) for each in (table, staging))
+            self.run(f"alter table {staging} set tblproperties ('comity.old' = {old})")
+            self.run(f"alter table {table} set location {new}")
+
+        self._pending[self._lower(name)] = staging, commit
+
+    def _staging(self, name: Name, form: str, *, moves: bool = False) -> tuple[str, Callable[[], None]]:
+        """Wait for other writers, and make an empty staging table. The function checks that it is still this one's."""
+        hashed, writer = hashlib.sha256(self.folded(name[-1]).encode()).hexdigest()[:16], new_name()
+        staging, seen, since = self.named((*name[:-1], f"comity_staging_{hashed}")), {}, time.monotonic()
+        while True:
+            if now := self._properties(staging):
+                if now != seen:
+                    seen, since = now, time.monotonic()
+                elif time.monotonic() - since > LEASE_SECONDS:
+                    self._drop(name, staging, now.get("comity.writer"))
+                time.sleep(LEASE_SECONDS / 60)
+                continue
+            try:
+                self.run(f"create table {staging} {form} tblproperties ('comity.writer' = '{writer}')")
+                break
+            except Exception:
+                if not self._properties(staging):
+                    raise
+        self._later(self._drop, name, staging, writer)
+        if moves:
+            folder = f"{self._about(staging)['Location'].rpartition('/')[0]}/{name[-1]}.{writer}"
+            self.run(f"alter table {staging} set location {self.literal(folder)}")
+        ended = threading.Event()
+
+        def give_signs() -> None:
+            while not ended.wait(LEASE_SECONDS / 6):
+                _tried(self.run, f"alter table {staging} set tblproperties ('comity.sign' = '{new_name()}')")
+
+        def confirm() -> None:
+            ended.set()
+            signs.join()
+            if self._properties(staging).get("comity.writer") != writer:
+                raise EngineError("another run has taken over the table: materialize the asset again")
+
+        (signs := threading.Thread(target=give_signs, daemon=True)).start()
+        self._later(signs.join)
+        self._later(ended.set)
+        return staging, confirm
+
+    def _properties(self, table: str) -> dict[str, str]:
+        """The properties of a table; none if it does not exist."""
+        exists = self.connection.catalog.tableExists
+        try:
+            # PySpark logs each statement that fails.
+            return {"": table, **dict(self.run(f"show tblproperties {table}"))} if exists(table) else {}
+        except Exception:
+            if exists(table):
+                raise
+            return {}
+
+    def _drop(self, name: Name, staging: str, writer: str | None) -> None:
+        """Drop the staging table of a writer, with the folder that the table does not use: the new or the old one."""
+        if not (known := self._properties(staging)) or known.get("comity.writer") != writer:
+            return
+        both = (staging, super().named(name)) if "comity.old" in known and self.found(name) else ()
+        if len({self._about(each)["Location"] for each in both}) == 1:
+            self.run(f"alter table {staging} set location {self.literal(known['comity.old'])}")
+        self.run(f"drop table if exists {staging}")
+
+
+def _parsed(texts: Any, kind: Any) -> Any:
+    """The values behind the texts of `Spark._text`."""
+    from comity.steps.tables.arrow import pa
+
+    values = pa.array(texts, pa.string())
+    return (values.cast(pa.int64()) if getattr(kind, "tz", None) else values).cast(kind)
+
+
+def _tried(function: Callable[..., object], *arguments: object) -> None:
+    with suppress(Exception):
+        function(*arguments)
+
+
+def _forget(session: Any, view: str) -> None:
+    classic = getattr(session, "__dict__", {}).get("_jsparkSession")
+    (classic.sessionState().catalog() if classic else session.catalog).dropTempView(view)
+
+
+@contextmanager
+def _from_executors() -> Generator[None]:
+    """Raise the `UnwritableError` of a function as itself, and explain a package that executors lack."""
+    try:
+        yield
+    except Exception as exc:
+        if found := re.search(r"comity_cause_([0-9a-f]+)", str(exc)):
+            code, said, parameters = json.loads(bytes.fromhex(found[1]))
+            raise unwritable(code, said, **parameters) from None
+        if found := re.search(r"No module named '(comity|pandas|pyarrow|numpy)\b", str(exc)):
+            raise EngineError(
+                f"the Python of Spark's executors lacks the package {found[1]}. Install the same version of Comity"
+                " there, with pandas and pyarrow, or set PYSPARK_PYTHON to a Python that has them"
+            ) from None
+        raise
+
+
+ENGINE: Final = Spark

@@ -1,0 +1,72 @@
+"""Spark with two executor processes on the loopback, in a time zone other than UTC."""
+
+import importlib
+import sys
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from warehouses import Warehouse
+
+_QUICK = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:-UsePerfData -Xss4m"
+"""Java starts sooner with these options, and computes more slowly."""
+
+
+@contextmanager
+def session(folder: str, settings=(), java: str = _QUICK):
+    """A session that keeps all its files in a folder. Its processes end with the block."""
+    pyspark = importlib.import_module("pyspark")
+    home = Path(folder, "home")
+    home.mkdir(exist_ok=True)
+    # Workers write below Spark's home, and look for a folder that only a build from source has.
+    for part in {"bin", "jars", "python"} - {each.name for each in home.iterdir()}:
+        (home / part).symlink_to(Path(pyspark.__file__).parent / part)
+    (home / "RELEASE").touch()
+    variables = {
+        "SPARK_HOME": str(home),
+        "SPARK_LOCAL_IP": "127.0.0.1",
+        "SPARK_LOCAL_HOSTNAME": "127.0.0.1",
+        "SPARK_LOCAL_DIRS": f"{folder}/local",
+        "SPARK_SCALA_VERSION": "2.13",
+        "SPARK_LAUNCHER_OPTS": _QUICK,
+        "PYSPARK_PYTHON": sys.executable,
+    }
+    options = {
+        "spark.master": "local-cluster[2,1,1024]",
+        "spark.driver.host": "127.0.0.1",
+        "spark.driver.bindAddress": "127.0.0.1",
+        "spark.driver.extraJavaOptions": f"{java} -Dderby.system.home={folder}",
+        "spark.executor.extraJavaOptions": java,
+        "spark.master.rest.enabled": "false",
+        "spark.ui.enabled": "false",
+        "spark.ui.showConsoleProgress": "false",
+        "spark.log.level": "OFF",
+        "spark.locality.wait": "0",
+        "spark.task.maxFailures": "1",
+        "spark.default.parallelism": "2",
+        "spark.sql.shuffle.partitions": "2",
+        "spark.sql.session.timeZone": "Europe/Oslo",
+        "spark.sql.warehouse.dir": f"{folder}/warehouse",
+        **dict(settings),
+    }
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in variables.items():
+            patch.setenv(name, value)
+        spark = importlib.import_module("pyspark.sql").SparkSession.builder.config(map=options).getOrCreate()
+    gateway = pyspark.SparkContext._gateway
+    try:
+        yield spark
+    finally:
+        spark.stop()
+        gateway.shutdown()
+        # Java ends when its input is closed.
+        gateway.proc.communicate()
+        pyspark.SparkContext._gateway = pyspark.SparkContext._jvm = None
+
+
+@contextmanager
+def started():
+    with tempfile.TemporaryDirectory() as folder, session(folder) as spark:
+        yield Warehouse("spark", lambda: spark)
