@@ -225,6 +225,11 @@ class Engine(ABC):
         del name
         return None
 
+    def lacking(self, name: Name) -> str:
+        """The rights that a write to a table needs and lacks, if the catalogue tells. The table may not exist yet."""
+        del name
+        return ""
+
     def lock(self, name: Name) -> None:  # noqa: B027  # most engines find a conflict by themselves
         """Make other writers of a table wait until the transaction ends. The table may not exist yet."""
 

@@ -76,10 +76,10 @@ def publish(
     rows = as_rows(engine, query.sql)
     failing = f"{target} stays as it was, unless the connection was lost in the commit. The engine has failed"
     with engine.shielded(failing), engine.transaction(writes=True):
-        with engine.shielded("the engine does not accept the query"):
-            require_flat(engine, engine.columns(rows), permit)
         engine.lock(target.name)
         name = _existing(target, permit, parts)
+        with engine.shielded("the engine does not accept the query"):
+            require_flat(engine, engine.columns(rows), permit)
         with engine.shielded(failing, hides=withholds(permit)):
             if name is not None:
                 # Without rows, the same steps give the types of the result.
@@ -103,17 +103,17 @@ def publish(
                 engine.replace(name, list(checked.types), staged, where)
             if permitted is None:
                 return Published({})
+            dataset = engine.dataset(name or engine.found(target.name) or target.name)
             contents = {
-                each: replace(_content(target, belongs), columns=columns, subjects=subjects.get(each))
+                each: replace(
+                    measured(engine, target.rows(belongs), is_applied=True, hashes=target.table.digest),
+                    columns=columns,
+                    subjects=subjects.get(each),
+                    dataset=dataset,
+                )
                 for each, belongs in parts.items()
             }
     return Published(contents, taken_out(part.withheld, removed, permit))
-
-
-def _content(target: Target, belongs: Belongs) -> Measured:
-    engine = target.engine
-    found = measured(engine, target.rows(belongs), is_applied=True, hashes=target.table.digest)
-    return replace(found, dataset=engine.dataset(engine.found(target.name) or target.name))
 
 
 def _existing(target: Target, permitted: PermittedOutput, parts: Mapping[str, Belongs]) -> Name | None:
@@ -127,6 +127,8 @@ def _existing(target: Target, permitted: PermittedOutput, parts: Mapping[str, Be
     if any(partition and not belongs for partition, belongs in parts.items()):
         said = f"each partition replaces its own rows of {target}: name their column in `partition_column`"
         raise unwritable("partitions_not_mapped", said)
+    if lacking := engine.lacking(target.name):
+        raise unwritable("table_not_replaceable", f"to write {target}, the connection needs {lacking}")
     name = engine.found(target.name)
     if name is not None and (why := engine.obstacle(name)):
         raise unwritable("table_not_replaceable", f"Comity does not replace the rows of {target}: {why}")
@@ -154,7 +156,7 @@ def _require_fit(target: Target, name: Name, part: Narrowed) -> None:
     for column, source in sources.items():
         if source in new and not _fits(engine, new[source], old[column]):
             said = f"the column {column!r} is of type {old[column]} in {target}, and {new[source]} in the new rows"
-            raise unwritable("columns_changed", f"{said}. {cure}")
+            raise unwritable("columns_changed", f"{said}. {cure}, or cast the column in the query")
     required = engine.required(name) if part.withheld else set[str]()
     if strict := [
         column for column, source in sources.items() if source in part.withheld and column in required

@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import importlib
 import io
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from comity.node.client.forms import DatasetForm
 from comity.steps.engines.port import (
     LOWER,
-    PSEUDONYM_FORM,
     Computed,
     Engine,
     EngineError,
@@ -28,6 +27,10 @@ from comity.steps.tables.formats import unwritable
 
 _BATCH_ROWS: Final = 50_000
 """Distinct values that are in Python at a time."""
+_NAME_BYTES_MAX: Final = 63
+"""The server cuts longer names, so that two of them may mean one table."""
+_VERSION_MIN: Final = 120_000
+"""PostgreSQL 12 has all that the statements need. Redshift calls itself version 8."""
 _DIGITS_MAX: Final = 76
 """Digits of Arrow's largest decimal type."""
 _IN_ARROW: Final = {
@@ -57,10 +60,37 @@ _PRINTING: Final = {
     "lc_monetary": "C",
 }
 """The settings that change the text of a value."""
+_SORTING: Final = {"enable_hashagg": "off", "jit": "off", "work_mem": "64MB"}
+"""Nearly all hashes of rows differ. A sort groups them in half the time of a hash table."""
+_WITHOUT_VALUES: Final = ("08", "25", "40", "42501", "53", "55", "57")
+"""SQLSTATEs about connections, transactions, rights, resources and locks. The server's own text quotes no value."""
 _TYPES: Final = """
-select t.oid, format_type(t.oid, null),
+select t.oid, case when nspname = 'pg_catalog' then format_type(t.oid, -1) else format('%I.%I', nspname, t.typname) end,
   case when t.typcategory in ('S', 'E') then 'text' when 'C' in (t.typcategory, e.typcategory) then 'nested' end
-from pg_type t left join pg_type e on e.oid = t.typelem where t.oid in ({numbers})
+from pg_type t join pg_namespace n on n.oid = t.typnamespace left join pg_type e on e.oid = t.typelem
+where t.oid in ({numbers})
+"""
+"""The names are in digests, so they must not depend on the search path."""
+_OTHER_TYPES: Final = """
+select old.attname, format_type(old.atttypid, old.atttypmod)
+from pg_attribute old join pg_attribute new using (attname) join pg_type t on t.oid = old.atttypid
+where old.attrelid = {table}::regclass and new.attrelid = {staged}::regclass
+  and (old.atttypid, old.atttypmod) <> (new.atttypid, new.atttypmod)
+  and (old.atttypmod >= 0 or typtypmod >= 0 or typcategory in ('D', 'E', 'N', 'S', 'T', 'V'))
+"""
+"""The columns in which a table might round or cut a value: their length, precision or domain differs."""
+_LACKING: Final = """
+with own as (
+  select to_regclass({table}) as target, coalesce({schema}, current_schema()) as space, current_database() as base
+)
+select case when {schema} is null and space is null then 'a schema in its search path'
+  else format('CREATE on the %s', coalesce('schema ' || nspname, 'database ' || base)) end
+  from own left join pg_namespace n on nspname = space where target is null
+  and not coalesce(has_schema_privilege(n.oid, 'CREATE'), space is not null and has_database_privilege(base, 'CREATE'))
+union all select 'TEMPORARY on the database ' || base from own where not has_database_privilege(base, 'TEMPORARY')
+union all select each || ' on the table' from own, unnest(array['SELECT', 'INSERT', 'DELETE']) each
+  where not has_table_privilege(target, each)
+union all select 'a session that may write' where current_setting('transaction_read_only')::boolean
 """
 _OBSTACLES: Final = """
 with own as (select {table}::regclass as oid union select relid from pg_partition_tree({table}::regclass))
@@ -71,7 +101,9 @@ union all select format('it has the trigger %I', tgname) from pg_trigger join ow
 union all select format('it has the rule %I', rulename) from pg_rewrite join own on own.oid = ev_class
   where ev_type in ('3', '4')
 union all select format('a foreign key of %s points at it', conrelid::regclass)
-  from pg_constraint join own on own.oid = confrelid where conrelid not in (select oid from own)
+  from pg_constraint join own on own.oid = confrelid
+union all select format('its column %I is generated', attname) from pg_attribute join own on own.oid = attrelid
+  where attgenerated <> ''
 union all select format('%s inherits from it', inhrelid::regclass)
   from pg_inherits join own on own.oid = inhparent where inhrelid not in (select oid from own)
 """
@@ -87,6 +119,18 @@ class PostgreSQL(Engine):
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)
         self._kinds = dict(_KINDS)
+        self._types: dict[int, str] = {}
+        self._seen: dict[str, dict[str, str]] | None = None
+        """The columns of the rows that `transaction` has asked for. Its locks keep others from changing them."""
+
+    @classmethod
+    def takes(cls, given: Any) -> bool:
+        """Other servers speak the protocol too, and lack the catalogue, the locks or the functions."""
+        if not super().takes(given):
+            return False
+        return bool(given.closed) or (
+            given.info.server_version >= _VERSION_MIN and not given.info.parameter_status("crdb_version")
+        )
 
     def literal(self, text: str) -> str:
         return "E" + super().literal(text.replace("\\", "\\\\"))
@@ -107,10 +151,16 @@ class PostgreSQL(Engine):
         with self.connection.cursor(**options) as cursor:
             yield cursor
 
-    def run(self, sql: str) -> list[tuple[Any, ...]]:
+    def _execute(self, sql: str) -> tuple[Any, list[tuple[Any, ...]]]:
+        """The description of a result, and its rows. A prepared statement would stay in the project's session."""
         with self._cursor() as cursor:
-            cursor.execute(sql)
-            return cursor.fetchall() if cursor.description else []
+            cursor.execute(sql, **({"prepare": False} if hasattr(cursor, "pgresult") else {}))
+            return cursor.description, cursor.fetchall() if cursor.description else []
+
+    def run(self, sql: str) -> list[tuple[Any, ...]]:
+        if self._seen and not sql.lstrip().startswith(("select", "with")):
+            self._seen.clear()
+        return self._execute(sql)[1]
 
     @contextmanager
     def transaction(self, *, writes: bool) -> Generator[None]:
@@ -118,30 +168,64 @@ class PostgreSQL(Engine):
         if connection.info.transaction_status and self.run("select txid_current_if_assigned()")[0][0]:
             raise EngineError("the connection has changes that are not committed: commit them first")
         connection.commit()
-        before, connection.autocommit = connection.autocommit, True
+        before, connection.autocommit, self._seen = connection.autocommit, False, {}
         try:
-            with super().transaction(writes=writes):
-                # A writer has to see the rows of the writer for whose lock it has waited.
-                self.run(
-                    f"set transaction isolation level {'read committed' if writes else 'repeatable read'}"
-                )
-                yield
+            # A writer has to see the rows of the writer for whose lock it has waited.
+            self.run(f"set transaction isolation level {'read committed' if writes else 'repeatable read'}")
+            yield
+            self.drop_temporaries()
+            connection.commit()
         finally:
+            self._seen = None
+            self.temporaries.clear()
+            # A lost connection has undone everything already.
             with suppress(Exception):
+                connection.rollback()
                 connection.autocommit = before
 
+    def temporary(self, query: str) -> str:
+        if self._seen is None:
+            # The transaction is that of dbt, whose models may call functions that write.
+            return super().temporary(query)
+        # The server refuses functions that write. The end of the savepoint allows writes again.
+        self._execute(
+            f"create temporary table {(name := new_name())} as {query} with no data; savepoint {name};"
+            f" set local transaction_read_only = on; insert into {name} {query}; release {name}"
+        )
+        self.temporaries.append(name)
+        return name
+
+    def said(self, error: Exception, *, hides: bool) -> str:
+        report: Any = getattr(error, "diag", None)
+        if not (state := getattr(report, "sqlstate", None)):
+            return "the connection is lost" if self.connection.closed else super().said(error, hides=hides)
+        # A function can raise any state with any text. Its errors have a context.
+        is_own = not report.context or report.source_function in (
+            "PreventCommandIfReadOnly",
+            "aclcheck_error",
+        )
+        if is_own and state.startswith(_WITHOUT_VALUES):
+            return f"SQLSTATE {state}, {type(error).__name__}: {report.message_primary}"
+        return f"SQLSTATE {state}, {super().said(error, hides=hides)}"
+
     def columns(self, rows: str) -> dict[str, str]:
-        with self._cursor() as cursor:
-            cursor.execute(f"select * from {rows} comity_rows limit 0")
-            numbers = [(each[0], each[1]) for each in cursor.description]
+        seen, query = {} if self._seen is None else self._seen, f"select * from {rows} comity_rows limit 0"
+        if rows in seen:
+            return dict(seen[rows])
+        if ";" in rows:
+            # The server may read quotes and comments unlike sqlglot. It opens no cursor for several statements.
+            block = f"declare c refcursor; begin open c for execute {self.literal(query)}; close c; end"
+            self._execute(f"do {self.literal(block)}")
+        numbers = [(each[0], each[1]) for each in self._execute(query)[0] or ()]
         if len(dict(numbers)) < len(numbers) or not numbers:
             raise unwritable(
                 "columns_not_named", "each column needs a name of its own: name the columns of the query"
             )
-        types = self.run(_TYPES.format(numbers=", ".join(str(number) for _, number in numbers)))
-        self._kinds |= {name: kind for _, name, kind in types if kind}
-        names = {number: name for number, name, _ in types}
-        return {column: names[number] for column, number in numbers}
+        if new := ", ".join(str(number) for _, number in numbers if number not in self._types):
+            for number, name, kind in self.run(_TYPES.format(numbers=new)):
+                self._types[number], self._kinds[name] = name, kind or self.kind(name)
+        seen[rows] = {column: self._types[number] for column, number in numbers}
+        return dict(seen[rows])
 
     def kind(self, name: str) -> Kind:
         return self._kinds.get(name, "other")
@@ -170,6 +254,7 @@ class PostgreSQL(Engine):
                 else:
                     with cursor.copy(statement) as copy:
                         copy.write(lines.getvalue())
+        self._execute(f"analyze {mapping} (original)")
         # An inner join: a value that is not in the mapping takes its row with it.
         return Computed(f"{mapping}.changed", f"join {mapping} on {mapping}.original = {self._key(column)}")
 
@@ -186,16 +271,16 @@ class PostgreSQL(Engine):
             "::text" if kind == "uuid" or self.kind(kind) == "text" else ""
         )
         query = f"select distinct on ({key}) {key}, {value} from {rows} comity_rows"
-        self.run(f"declare {cursor} no scroll cursor with hold for {query}")
+        self._execute(f"declare {cursor} no scroll cursor with hold for {query}")
         try:
-            while pairs := self.run(f"fetch {_BATCH_ROWS} from {cursor}"):
+            while pairs := self._execute(f"fetch {_BATCH_ROWS} from {cursor}")[1]:
                 yield (
                     pa.array([each for each, _ in pairs], pa.string()),
                     self._array([each for _, each in pairs], kind),
                 )
         finally:
             with suppress(Exception):
-                self.run(f"close {cursor}")
+                self._execute(f"close {cursor}")
 
     def _array(self, values: list[Any], kind: str) -> Any:
         from comity.steps.tables.arrow import pa
@@ -211,19 +296,23 @@ class PostgreSQL(Engine):
         return None if alias is None else pa.array(values, pa.type_for_alias(alias))
 
     def is_pseudonym(self, text: str) -> str:
-        return f"""(cast({text} as text) collate "C") ~ '{PSEUDONYM_FORM}'"""
+        # A regular expression takes several times as long.
+        form = f"textsend(cast({text} as text))"
+        digits = f"btrim(substr({form}, 3), '0123456789abcdef') = ''"
+        return f"(length({form}) = 34 and substr({form}, 1, 2) = 'p_' and {digits} or {form} = '')"
 
     def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
         cells = ", ".join(map(self.quote, types))
         hashes = f"select sha256(convert_to(row({cells})::text, 'UTF8')) as h, count(*) as n from {rows} comity_rows"
         joined = "string_agg(h || int8send(n), '' order by h)"
-        (before,) = self.run("select " + ", ".join(f"current_setting('{name}')" for name in _PRINTING))
-        self._set(_PRINTING)
+        settings = _PRINTING | _SORTING
+        (before,) = self.run("select " + ", ".join(f"current_setting('{name}')" for name in settings))
+        self._set(settings)
         found = self.run(
             f"select encode(sha256({joined}), 'hex'), sum(n) from ({hashes} group by 1) comity_rows"
-            " group by get_byte(h, 0), get_byte(h, 1) / 16"
+            " group by get_byte(h, 0) * 16 + get_byte(h, 1) / 16"
         )
-        self._set(dict(zip(_PRINTING, before, strict=True)))
+        self._set(dict(zip(settings, before, strict=True)))
         return [(digest, int(count)) for digest, count in found]
 
     def _set(self, settings: Mapping[str, str]) -> None:
@@ -257,19 +346,31 @@ class PostgreSQL(Engine):
         found = self.run(_OBSTACLES.format(table=self.literal(self.named(name))))
         return str(found[0][0]) if found else ""
 
+    def lacking(self, name: Name) -> str:
+        if any(len(part.encode()) > _NAME_BYTES_MAX for part in name):
+            return f"a table and a schema with names of at most {_NAME_BYTES_MAX} bytes"
+        schema = self.literal(name[-2]) if len(name) > 1 else "null"
+        found = self.run(_LACKING.format(table=self.literal(self.named(name)), schema=schema))
+        return ", and ".join(each for (each,) in found)
+
     def required(self, name: Name) -> set[str]:
-        table = self.literal(self.named(name))
-        return {
-            each
-            for (each,) in self.run(
-                f"select attname from pg_attribute where attrelid = {table}::regclass and attnotnull"
-            )
-        }
+        listed = self.run(
+            "select attname from pg_attribute join pg_type t on t.oid = atttypid"
+            f" where attrelid = {self.literal(self.named(name))}::regclass and (attnotnull or typnotnull)"
+        )
+        return {each for (each,) in listed}
 
     def dataset(self, name: Name) -> DatasetForm | None:
         return table_dataset(f"postgres://{self.connection.info.host}:{self.connection.info.port}", *name)
 
     def lock(self, name: Name) -> None:
+        # Names are locked before the transaction reads the catalogue, which it might otherwise see in an old state.
+        schema = self.literal(name[-2]) if len(name) > 1 else "current_schema()"
+        lock = f"pg_advisory_xact_lock(hashtext('comity ' || {schema})"
+        self.run(
+            f"select case when to_regnamespace(quote_ident({schema})) is null then {lock}, 0) end,"
+            f" {lock}, hashtext({self.literal(name[-1])}))"
+        )
         if self.found(name) is not None:
             self.run(f"lock table {self.named(name)} in share row exclusive mode")
 
@@ -280,6 +381,29 @@ class PostgreSQL(Engine):
         ):
             self.run(f"create schema {self.quote(name[-2])}")
         self.run(f"create table {self.named(name)} as {query}")
+
+    def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
+        table, types, values = (
+            self.named(name),
+            self.columns(staged),
+            {each: self.quote(each) for each in columns},
+        )
+        for column, kind in self.run(
+            _OTHER_TYPES.format(table=self.literal(table), staged=self.literal(staged))
+        ):
+            values[column] = f"cast({self.quote(column)} as {kind})"
+            is_changed = f"cast({values[column]} as {types[column]}) <> {self.quote(column)}"
+            if self.run(f"select 1 from {staged} where {is_changed} limit 1"):
+                said = (
+                    f"the column {column!r} is of type {kind} in {table}, which would round or cut new values"
+                )
+                raise unwritable(
+                    "columns_changed", f"{said}. Change that type, or cast the column in the query"
+                )
+        self._execute(
+            f"delete from {table} where {where or 'true'}; insert into {table} ({', '.join(map(self.quote, columns))})"
+            f" overriding system value select {', '.join(values.values())} from {staged}"
+        )
 
 
 ENGINE: Final = PostgreSQL

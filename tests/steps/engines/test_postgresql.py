@@ -1,0 +1,333 @@
+"""PostgreSQL with other sessions, few rights, few resources, and each kind of connection."""
+
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import psycopg
+import psycopg2
+import psycopg2.extras
+import pytest
+import sqlalchemy
+
+import comity
+from comity.steps.engines.adapters.postgresql import PostgreSQL
+from comity.steps.engines.port import EngineError
+from publishing import KEY, only, pseudonyms, refusal, written
+from studies import eventually
+from warehouse_clinic import CODE, running_clinic, step
+from warehouses import warehouse_of
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("postgresql")]
+
+OLD = [(1, "ada@mail.example")]
+NEW = "select 2 as id, 'bo@mail.example' as email"
+WAITS = f"{NEW} from pg_advisory_xact_lock_shared(45)"
+"""A query that waits for `holding`."""
+STEP = """
+import contextlib, os, signal, sys, comity, psycopg2
+home, code, address, table, sql = sys.argv[1:]
+
+@contextlib.contextmanager
+def connection():
+    with contextlib.closing(psycopg2.connect(address)) as opened, opened.cursor() as cursor:
+        yield opened
+        cursor.execute(f"select id from {table}")
+        if cursor.fetchall() == [(2,)]:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+output = comity.Asset("own/t", table=comity.Table(table, connection))
+with comity.step(home=home, code_root=code, purpose="study", outputs=[output]) as step:
+    step.write("own/t", comity.Query(sql))
+"""
+"""A step that is killed between its commit and its record."""
+
+
+@pytest.fixture
+def warehouse():
+    made = warehouse_of("postgresql")
+    made.run("create table {s}.t as select 1 as id, 'ada@mail.example' as email")
+    return made
+
+
+@pytest.fixture
+def address(warehouse):
+    with warehouse.connection() as connection:
+        return connection.dsn
+
+
+def with_settings(warehouse, address, options):
+    return replace(warehouse, connection=lambda: closing(psycopg2.connect(address, options=options)))
+
+
+@contextmanager
+def holding(warehouse, statement="select pg_advisory_xact_lock(45)"):
+    with warehouse.connection() as connection:
+        connection.cursor().execute(statement.replace("{s}", warehouse.schema))
+        yield
+
+
+def waiting(warehouse, count=1):
+    """The processes of the server that wait for a lock, as soon as there are so many."""
+    sql = f"select array_agg(pid) from pg_locks where not granted having count(*) = {count}"
+    return eventually(lambda: warehouse.run(sql))[0][0]
+
+
+def failure(warehouse, sql):
+    with pytest.raises(EngineError) as caught:
+        written(warehouse, sql, only("id"))
+    assert warehouse.rows("t") == OLD
+    assert "mail.example" not in str(caught.value)
+    return str(caught.value)
+
+
+def test_readers_see_the_old_rows_until_the_commit_and_keep_their_rights(warehouse, address):
+    warehouse.run(
+        "create role {s}; grant usage on schema {s} to {s}; grant select on {s}.t to {s}",
+        "create function {s}.waits() returns boolean return (select true from pg_advisory_xact_lock_shared(45))",
+        "alter table {s}.t add check (case when id = 3 then {s}.waits() end)",
+    )
+    reader = with_settings(warehouse, address, f"-c role={warehouse.schema}")
+    with ThreadPoolExecutor() as pool, reader.connection() as earlier:
+        earlier.set_session("repeatable read")
+        (cursor := earlier.cursor()).execute("select 1")
+        with holding(warehouse):
+            write = pool.submit(written, warehouse, "select generate_series(2, 3) as id, '' as email")
+            waiting(warehouse)
+            assert reader.rows("t") == OLD
+        write.result()
+        assert reader.rows("t") == [(2, ""), (3, "")]
+        cursor.execute(f"select * from {warehouse.schema}.t")
+        assert cursor.fetchall() == OLD
+
+
+@pytest.mark.parametrize("names", [("", "t", "t"), ("", "new", "new"), ("new", "a", "b")])
+def test_two_writers_take_turns(warehouse, names):
+    schema = warehouse.schema + names[0]
+    with ThreadPoolExecutor() as pool:
+        with holding(warehouse):
+            writes = [pool.submit(written, warehouse, WAITS, name=(schema, each)) for each in names[1:]]
+            waiting(warehouse, 2)
+        assert [each.result().contents[""].rows for each in writes] == [1, 1]
+    assert warehouse.run(f"select id from {schema}.{names[1]}") == [(2,)]
+
+
+def test_a_lost_connection_and_a_full_disk_leave_the_old_table(warehouse, address):
+    with ThreadPoolExecutor() as pool, holding(warehouse):
+        write = pool.submit(failure, warehouse, WAITS)
+        warehouse.run(f"select pg_terminate_backend({waiting(warehouse)[0]})")
+        assert "connection" in write.result().partition("has failed")[2]
+    small = with_settings(warehouse, address, "-c temp_file_limit=0 -c work_mem=64")
+    assert "exceeds temp_file_limit" in failure(
+        small, "select id, '' as email from generate_series(1, 9999) id"
+    )
+
+
+def test_the_next_run_mends_what_a_killed_step_leaves(warehouse, address):
+    asset = comity.Asset("own/t", table=warehouse.table("t"))
+
+    def write_and_read(number):
+        with step(node, outputs=[asset]) as block:
+            block.write("own/t", comity.Query(f"select {number} as id, '' as email"))
+        read(number)
+
+    def read(number):
+        with step(node, inputs=[asset], outputs=[comity.Asset("own/u", table=warehouse.table("u"))]) as block:
+            assert block.read("own/t")["id"].tolist() == [number]
+            block.write("own/u", comity.Query(NEW))
+
+    with running_clinic() as node:
+        write_and_read(1)
+        words = [sys.executable, "-c", STEP, node.home, CODE, address, f"{warehouse.schema}.t", WAITS]
+        with holding(warehouse), subprocess.Popen(words) as process:
+            waiting(warehouse)
+            process.kill()
+        read(1)
+        assert subprocess.run(words, check=False, timeout=60).returncode == -signal.SIGKILL
+        assert warehouse.rows("t") == [(2, "bo@mail.example")]
+        with pytest.raises(comity.ReadRefused):
+            read(2)
+        write_and_read(3)
+    assert not warehouse.run("select 1 from pg_class where relname like 'comity%'")
+
+
+def test_a_missing_right_is_named_before_the_work(warehouse, address):
+    warehouse.run("create role {s}; grant usage on schema {s} to {s}; grant select, insert on {s}.t to {s}")
+    writer = with_settings(warehouse, address, f"-c role={warehouse.schema}")
+    assert refusal(writer, NEW).endswith("needs DELETE on the table")
+    assert "needs CREATE on the schema" in refusal(writer, NEW, name="new")
+    assert "needs CREATE on the database" in refusal(writer, NEW, name=("elsewhere", "new"))
+    warehouse.run("grant delete on {s}.t to {s}", "revoke temporary on database postgres from public")
+    try:
+        assert "needs TEMPORARY on the database" in refusal(writer, NEW)
+    finally:
+        warehouse.run("grant temporary on database postgres to public")
+    reader = with_settings(warehouse, address, "-c default_transaction_read_only=on")
+    assert "a session that may write" in refusal(reader, NEW)
+    warehouse.run("create table {s}.closed as table {s}.t")
+    assert "permission denied for table closed" in failure(writer, "select * from {s}.closed")
+    written(writer, NEW, pseudonyms("email"))
+    assert warehouse.rows("t")[0][1].startswith("p_")
+
+
+def test_a_function_neither_writes_nor_shows_a_value(warehouse):
+    warehouse.run("create table {s}.other as select 7 as id", "create sequence {s}.numbers")
+    for body, said in {
+        "delete from {s}.other": "cannot execute DELETE",
+        "truncate {s}.other": "cannot execute TRUNCATE",
+        "perform nextval('{s}.numbers')": "cannot execute nextval()",
+        "raise disk_full using message = (select email from {s}.t)": "SQLSTATE 53100, DiskFull. Its text",
+    }.items():
+        warehouse.run(
+            f"create or replace function {{s}}.f() returns int language plpgsql as $$begin {body}; return 2; end$$"
+        )
+        assert said in failure(warehouse, "select {s}.f() as id, '' as email")
+    assert warehouse.rows("other") == [(7,)]
+
+
+def test_the_server_counts_the_statements_too(warehouse, address):
+    old_style = with_settings(warehouse, address, "-c standard_conforming_strings=off")
+    sql = "select '\\'') a; delete from {s}.t; commit; select * from (select 1 --'"
+    assert "multi-query" in failure(old_style, sql)
+
+
+def test_a_table_whose_rows_reach_further_is_refused(warehouse):
+    warehouse.run("create function {s}.f() returns trigger language plpgsql as 'begin return old; end'")
+    for number, (change, said) in enumerate(
+        {
+            "create trigger noting after delete on {t} execute function {s}.f()": "the trigger noting",
+            "create rule keeping as on delete to {t} do instead nothing": "the rule keeping",
+            "create table {t}_child () inherits ({t})": "inherits from it",
+            "alter table {t} add parent int references {t} on delete cascade": "points at it",
+            "alter table {t} add twice int generated always as (2 * id) stored": "twice is generated",
+        }.items()
+    ):
+        table = f"{{s}}.t{number}"
+        warehouse.run(f"create table {table} (id int primary key, email text)", change.replace("{t}", table))
+        assert said in refusal(warehouse, NEW, name=f"t{number}")
+    assert "at most 63 bytes" in refusal(warehouse, NEW, name="ä" * 32)
+    warehouse.run(
+        "create table {s}.parts (id int generated always as identity, email text) partition by list (id)",
+        "create table {s}.part partition of {s}.parts default",
+    )
+    written(warehouse, NEW, name="parts")
+    assert warehouse.rows("part") == [(2, "bo@mail.example")]
+    warehouse.run("create trigger noting after delete on {s}.part for each row execute function {s}.f()")
+    assert "the trigger noting" in refusal(warehouse, NEW, name="parts")
+
+
+def test_no_value_is_rounded_or_cut(warehouse):
+    warehouse.run(
+        "create domain {s}.cents as numeric(10, 2)",
+        "create domain {s}.needed as text not null",
+        "create type {s}.ward as enum ('A')",
+        "create table {s}.strict (id int, email {s}.needed)",
+    )
+    assert "NOT NULL" in refusal(warehouse, NEW, only("id"), name="strict")
+    for number, (kind, fits, changes) in enumerate(
+        [
+            ("numeric(10, 2)", "1.5", "1.005"),
+            ("{s}.cents", "1.5", "1.005"),
+            ("numeric(10, 2)[]", "array[1.5]", "array[1.005]"),
+            ("timestamp(0)", "timestamp '2026-01-01'", "timestamp '2026-01-01 00:00:00.6'"),
+            ("varchar(3)", "'abc'", "'abc  '"),
+            ("name", "'abc'", "repeat('a', 64)"),
+            ("real", "1.5::real", "1.1::float8"),
+            ("{s}.ward", "'A'", "1"),
+            ("int", "null::int", "null"),
+        ]
+    ):
+        warehouse.run(f"create table {{s}}.t{number} (x {kind})")
+        written(warehouse, f"select {fits} as x", name=f"t{number}")
+        assert refusal(warehouse, f"select {changes} as x", name=f"t{number}").startswith(
+            "columns_changed"
+        ), kind
+
+
+def test_the_digest_does_not_depend_on_the_session(warehouse, address):
+    warehouse.run("create type {s}.ward as enum ('A')")
+    sql = (
+        "select 0.1::float8 + 0.2 as a, timestamptz '2026-01-02 03:04+00' as b, interval '1 day' as c,"
+        " 'ä'::bytea as d, 'A'::{s}.ward as e, 'ä' as f"
+    )
+    options = (
+        f"-c search_path={warehouse.schema} -c timezone=Asia/Tokyo -c extra_float_digits=0 -c bytea_output=escape"
+        " -c intervalstyle=iso_8601 -c client_encoding=latin1"
+    )
+    sessions = warehouse, with_settings(warehouse, address, options)
+    assert len({written(each, sql, name="u").contents[""].digest for each in sessions}) == 1
+
+
+def test_the_log_of_the_server_has_no_key(warehouse, address):
+    written(with_settings(warehouse, address, "-c log_statement=all"), "table {s}.t", pseudonyms("email"))
+    log = Path(warehouse.run("show data_directory")[0][0]).with_name("log").read_text(errors="replace")
+    forms = [bytes(each ^ pad for each in KEY) for pad in (0, 0x36, 0x5C)]
+    assert "from stdin" in log
+    assert not [each for each in (KEY.decode(), *map(bytes.hex, forms)) if each in log]
+
+
+@contextmanager
+def _entered(address):
+    with closing(psycopg2.connect(address)) as connection, connection:
+        yield connection
+
+
+@pytest.mark.parametrize("autocommit", [False, True])
+@pytest.mark.parametrize(
+    "connect",
+    [
+        lambda address: closing(psycopg2.connect(address, cursor_factory=psycopg2.extras.RealDictCursor)),
+        lambda address: psycopg.connect(address, row_factory=psycopg.rows.dict_row, prepare_threshold=0),
+        _entered,
+    ],
+)
+def test_a_borrowed_connection_stays_as_it_was(warehouse, address, connect, autocommit):
+    def state():
+        (cursor := connection.cursor()).execute(
+            "select (select string_agg(setting, ',' order by name) from pg_settings) as settings,"
+            " (select count(*) from pg_class where relnamespace = pg_my_temp_schema()) as tables,"
+            " (select count(*) from pg_cursors where is_holdable) as cursors"
+        )
+        return cursor.fetchall(), connection.autocommit
+
+    with connect(address) as connection:
+        connection.autocommit = autocommit
+        borrowed, before = replace(warehouse, connection=connection), state()
+        with pytest.raises(EngineError, match="22P02"):
+            written(borrowed, "select email::int as id, email from {s}.t", pseudonyms("email"))
+        written(borrowed, NEW, pseudonyms("email"))
+        assert not connection.info.transaction_status
+        assert state() == before
+        assert warehouse.rows("t")[0][1].startswith("p_")
+        if not autocommit:
+            connection.cursor().execute(f"delete from {warehouse.schema}.t")
+            with pytest.raises(EngineError, match="not committed"):
+                written(borrowed, NEW)
+            assert len(warehouse.rows("t")) == 1
+
+
+@pytest.mark.parametrize("driver", [psycopg2, psycopg])
+def test_sqlalchemy_lends_its_connections(warehouse, address, driver):
+    engine = sqlalchemy.create_engine(
+        f"postgresql+{driver.__name__}://", creator=lambda: driver.connect(address)
+    )
+    with engine.connect() as connection:
+        for number, given in enumerate([engine, connection, engine.begin]):
+            written(replace(warehouse, connection=given), f"select {number} as id, '5%' as email")
+            assert connection.scalar(sqlalchemy.text(f"select id from {warehouse.schema}.t")) == number
+    assert engine.pool.checkedout() == 0
+    engine.dispose()
+
+
+@pytest.mark.parametrize(("version", "said"), [(80_002, {}), (130_000, {"crdb_version": "CockroachDB"})])
+def test_a_server_that_only_speaks_the_protocol_is_another_engine(address, version, said):
+    class Other(psycopg2.extensions.connection):
+        info = SimpleNamespace(server_version=version, parameter_status=said.get)
+
+    with closing(Other(address)) as connection:
+        assert not PostgreSQL.takes(connection)

@@ -1,0 +1,137 @@
+"""A query replaces the rows of its table and nothing else, or the table stays as it was."""
+
+from datetime import datetime, timedelta
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from comity.steps.engines.port import EngineError
+from comity.steps.tables.formats import UnwritableError
+from publishing import only, pseudonyms, refusal, written
+from warehouses import in_engines, warehouse_of
+
+OLD = [(1, "ada@mail.example")]
+NEW = "select 2 as id, 'bo@mail.example' as email"
+
+
+@pytest.fixture(params=in_engines("duckdb", "postgresql"))
+def warehouse(request):
+    made = warehouse_of(request.param)
+    made.run(
+        "create table {s}.t (id integer primary key, email text)",
+        "insert into {s}.t values (1, 'ada@mail.example')",
+        "create table {s}.other as select 7 as id",
+    )
+    return made
+
+
+def test_views_and_keys_survive_and_a_query_may_read_its_own_table(warehouse):
+    warehouse.run("create view {s}.seen as select * from {s}.t")
+    written(warehouse, "select email, id from {s}.t union all select 'bo', id + 1 from {s}.t", only("id"))
+    assert warehouse.rows("seen") == [(1, None), (2, None)]
+    with pytest.raises(EngineError, match="stays as it was"):
+        written(warehouse, f"{NEW} union all {NEW}")
+    assert warehouse.rows("seen") == [(1, None), (2, None)]
+
+
+def test_a_failure_in_the_rows_shows_no_withheld_value(warehouse):
+    with pytest.raises(EngineError) as caught:
+        written(warehouse, "select cast(email as integer) as id, email from {s}.t", only("id"))
+    assert "ada" not in str(caught.value)
+    assert caught.value.__context__ is None
+    assert warehouse.rows("t") == OLD
+
+
+def test_a_statement_that_writes_does_not_run(warehouse):
+    delete = "delete from {s}.other"
+    for sql in (
+        "",
+        "-- nothing\n;",
+        delete,
+        f"{NEW}; {delete}",
+        f"{NEW} -- a comment\r; {delete}",
+        f"with gone as ({delete} returning id) {NEW}",
+        f"select * from (with gone as ({delete} returning id) {NEW}) inside",
+        "with more as (insert into {s}.other values (8) returning id) " + NEW,
+        f"{NEW} into {{s}}.more",
+        f"{NEW}) a; {delete}; commit; select * from ({NEW}",
+        f"{NEW}) a, ({NEW}",
+        f"{NEW} /* open",
+        "drop table {s}.other",
+    ):
+        assert refusal(warehouse, sql).startswith("query_invalid"), sql
+    for sql in ("vacuum", f"explain analyze {delete}", f"({NEW}"):
+        with pytest.raises((UnwritableError, EngineError), match=r"only reads|does not accept the query"):
+            written(warehouse, sql)
+    assert (warehouse.rows("t"), warehouse.rows("other")) == (OLD, [(7,)])
+
+
+def test_a_query_may_have_comments_and_signs_of_parameters(warehouse):
+    text = "100% %s %(a)s :x ? $1 ; delete ) \\ --"
+    written(
+        warehouse, f"/* ; ) */ with a as (select 5 % 3 as id) select id, '{text}' as email from a; -- drop"
+    )
+    assert warehouse.rows("t") == [(2, text)]
+    written(warehouse, f"({NEW}) -- the end")
+    assert warehouse.rows("t") == [(2, "bo@mail.example")]
+
+
+def test_names_stay_names(warehouse):
+    odd = "A.b \"c\" 'd' \\ %s :x; --"
+    quoted, name = '"' + odd.replace('"', '""') + '"', (warehouse.schema + odd, odd)
+    for number in (1, 2):
+        written(warehouse, f"select {number} as id, 'ada' as {quoted}", pseudonyms(odd), name=name)
+    ((number, hidden),) = warehouse.run(f'select id, {quoted} from "{{s}}{quoted[1:]}.{quoted}')
+    assert (number, hidden[:2], len(hidden)) == (2, "p_", 34)
+
+
+def test_a_table_with_other_columns_is_refused_before_the_query_runs(warehouse):
+    fails = "from {s}.t where cast(email as integer) = 1"
+    for columns, said in {
+        "id": "lacks 'email'",
+        "id, email, 1 as more": "adds 'more'",
+        "email as id, email": "'id' is of type",
+        "id * 1.5 as id, email": "'id' is of type",
+    }.items():
+        assert said in refusal(warehouse, f"select {columns} {fails}")
+    assert "'id' is of type" in refusal(warehouse, NEW, pseudonyms("id"))
+    assert "DROP NOT NULL" in refusal(warehouse, NEW, only("email"))
+    assert warehouse.rows("t") == OLD
+
+
+def test_a_view_and_the_target_of_a_foreign_key_are_refused(warehouse):
+    warehouse.run("create view {s}.seen as select * from {s}.t")
+    assert "it is a view" in refusal(warehouse, NEW, name="seen")
+    warehouse.run("create table {s}.child (id integer references {s}.t (id))")
+    assert "child points at it" in refusal(warehouse, NEW)
+
+
+def test_partitions_replace_their_own_rows(warehouse):
+    def write(number, keys, rows):
+        given = " union all ".join(f"select {number} as n, '{each}' as ward" for each in rows)
+        return written(warehouse, given, name="wards", parts={each: {"ward": each} for each in keys}).contents
+
+    first = write(1, "abc", "aabc")
+    assert [each.rows for each in first.values()] == [2, 1, 1]
+    assert write(2, "bc", "b")["c"].rows == 0
+    with pytest.raises(UnwritableError, match="rows of no partition"):
+        write(3, "a", "ab")
+    assert warehouse.rows("wards") == [(1, "a"), (1, "a"), (2, "b")]
+    assert write(1, "a", "aa")["a"] == first["a"]
+    assert "tells partitions apart" in refusal(warehouse, NEW, only("id"), parts={"x": {"email": "x"}})
+
+
+@pytest.mark.parametrize(("kind", "zone"), [("timestamp", ""), ("timestamptz", " America/New_York")])
+def test_a_window_of_time_ends_in_the_zone_of_its_partitions(warehouse, kind, zone):
+    def write(day, *times):
+        start = datetime(2026, 3, day, tzinfo=ZoneInfo("America/New_York"))
+        given = " union all ".join(f"select cast('2026-03-{each}{zone}' as {kind}) as seen" for each in times)
+        written(warehouse, given, name="days", parts={"day": {"seen": (start, start + timedelta(days=1))}})
+        return warehouse.run("select count(*) from {s}.days")[0][0]
+
+    # The clocks change on the 8th.
+    assert write(8, "08 00:00:00", "08 23:59:59") == 2
+    assert write(9, "09 00:00:00") == 3
+    assert write(8, "08 12:00:00") == 2
+    with pytest.raises(UnwritableError, match="rows of no partition"):
+        write(8, "09 00:00:00")

@@ -1,0 +1,42 @@
+"""Publishes queries in an engine under permits that are made by hand, without a node."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import comity
+from comity.node.client import PermittedOutput, TermForm
+from comity.node.client.value_forms import PermitValues
+from comity.steps.engines.connections import opened
+from comity.steps.engines.publishing import Published, publish, require_publishable
+from comity.steps.tables.formats import UnwritableError
+from warehouses import Warehouse
+
+KEY = b"thirty-two bytes of a secret key"
+WHOLE = PermittedOutput("out", "", "execute", [], all_columns=True)
+
+
+def only(*columns: str) -> PermittedOutput:
+    return PermittedOutput("out", "", "restrict", list(columns), all_columns=False)
+
+
+def pseudonyms(column: str) -> PermittedOutput:
+    terms, values = [TermForm("pseudonym", {"column": column})], PermitValues({"own": KEY})
+    return PermittedOutput("out", "", "restrict", [], all_columns=True, obligations=terms, values=values)
+
+
+def written(warehouse: Warehouse, sql: str, permit=WHOLE, *, name: Any = "t", parts=None) -> Published:
+    """Do what a step does before and after its work."""
+    table = warehouse.table(name) if isinstance(name, str) else comity.Table(name, warehouse.connection)
+    with opened(table, "out") as target:
+        require_publishable(target, permit, parts or {"": {}})
+        return publish(target, warehouse.query(sql), permit, parts or {"": {}})
+
+
+def refusal(warehouse: Warehouse, sql: str, permit=WHOLE, **options: Any) -> str:
+    """The code and the message with which a write is refused."""
+    with pytest.raises(UnwritableError) as caught:
+        written(warehouse, sql, permit, **options)
+    return f"{caught.value.cause.code}: {caught.value}"
