@@ -14,22 +14,18 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from tempfile import mkdtemp
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
-from comity.node.client import LeftOut, PermittedOutput, StepAnswer, TermForm, WithheldForm
+from comity.dagster_bridge.gate.engine_tables import EngineTables
+from comity.node.client import LeftOut, PermittedOutput, StepAnswer, TermForm
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.value_obligations import CONDITIONS, Change
 from comity.steps.dbt.plan import Built, Plan, Results, write_plan
-from comity.steps.permits.obligations import Obliged, all_obliged, changes_in
 from comity.steps.storage.port import UNBOUND, Measured
-
-if TYPE_CHECKING:
-    from comity.steps.permits.restriction import Restricted
 
 LEFT_OUT_SAID_MAX: Final = 50
 """Models that the run's log names as left out, each with its reason. `comity why` has all of them."""
@@ -38,12 +34,12 @@ LEFT_OUT_SAID_MAX: Final = 50
 class DbtModels:
     """The models of one step by the name of their asset, each with its id in dbt."""
 
-    def __init__(self, ids: Mapping[str, str]) -> None:
+    def __init__(self, ids: Mapping[str, str], without_digest: Iterable[str] = ()) -> None:
         self.ids = ids
         self._folder = Path(mkdtemp(prefix="comity-dbt-"))
         weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
         self._results = Results(self._folder / "results.jsonl")
-        self._plan = Plan({}, [], str(self._results.path))
+        self._plan = Plan({}, [], str(self._results.path), None, [ids[name] for name in without_digest])
 
     def plan(self, outputs: Iterable[PermittedOutput]) -> None:
         """Set what dbt may build. All partitions of a model are built by one statement, under the same permit."""
@@ -73,11 +69,16 @@ class DbtModels:
         }
 
 
-def dbt_models(context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> DbtModels | None:
+def dbt_models(
+    context: StepExecutionContext, keys: Iterable[dg.AssetKey], tables: EngineTables
+) -> DbtModels | None:
     """The models among the assets that a step makes; None if it makes none with dbt."""
     declared = ((key, metadata_in(context, key)) for key in keys)
-    ids = {name_in(context, key): str(metadata[DBT_ID]) for key, metadata in declared if DBT_ID in metadata}
-    return DbtModels(ids) if ids else None
+    ids = {key: str(metadata[DBT_ID]) for key, metadata in declared if DBT_ID in metadata}
+    unhashed = (
+        name_in(context, key) for key in ids if (table := tables.table(context, key)) and not table.digest
+    )
+    return DbtModels({name_in(context, key): each for key, each in ids.items()}, unhashed) if ids else None
 
 
 def content_of(built: Built, partition: str) -> Measured:
@@ -88,23 +89,6 @@ def content_of(built: Built, partition: str) -> Measured:
     return Measured(
         built.digest, built.size, built.media_type, built.rows, tuple(built.columns), bound_by, built.dataset
     )
-
-
-def restriction_of(built: Built, permitted: PermittedOutput) -> Restricted:
-    """The columns and rows that the permit withheld from a model.
-
-    The database counts the rows for all obligations together, so one entry names all of them.
-    """
-    from comity.steps.permits.restriction import Restricted
-
-    withheld: tuple[WithheldForm, ...] = ()
-    if built.rows_withheld:
-        conditions = [each for each in changes_in(permitted.obligations) if each.code in CONDITIONS]
-        obligations: list[Change | Obliged] = [*conditions, *all_obliged(permitted.obligations)]
-        codes = ", ".join(dict.fromkeys(each.code for each in obligations))
-        columns = ", ".join(dict.fromkeys(each.column for each in obligations))
-        withheld = (WithheldForm(codes, columns, built.rows_withheld),)
-    return Restricted(None, tuple(built.columns_withheld), withheld)
 
 
 def say_set_aside(log: dg.DagsterLogManager, name: str, built: Built) -> None:

@@ -315,7 +315,7 @@ class GovernedStep(Course):
         """Have the node record the start of everything that this op may make."""
         begins: list[PermittedOutput] = []
         own = list(self.outputs_of(context))
-        self.dbt = dbt_models(context, [key for _, key in own])
+        self.dbt = dbt_models(context, [key for _, key in own], self.tables)
         in_engines = self._in_engines(context) if self.dbt is None else {}
         require_tables(context, [each for each in own if each[1] not in in_engines], self.answer)
         if self.dbt is not None:

@@ -33,7 +33,7 @@ from comity.dagster_bridge.dagster_facts.project_managers import (
 )
 from comity.dagster_bridge.dagster_facts.returned_values import TELLING
 from comity.dagster_bridge.dagster_facts.step_facts import input_key, name_in, partitions_of
-from comity.dagster_bridge.gate.dbt_models import content_of, restriction_of, say_set_aside
+from comity.dagster_bridge.gate.dbt_models import content_of, say_set_aside
 from comity.dagster_bridge.gate.enforceable import refused_late
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.gate.failures import Metadata, as_failures
@@ -50,6 +50,7 @@ from comity.node.client import TermForm
 from comity.node.client.engine_types import is_in_engine
 from comity.node.client.local_node import REALM, LocalNode
 from comity.steps.course.errors import ReadRefused, WriteRefused, refusing
+from comity.steps.engines.restricting import taken_out
 from comity.steps.engines.table import Query
 from comity.steps.permits.obligations import NOT_ENFORCEABLE
 from comity.steps.project_stores.enforceable import Given, Held
@@ -240,7 +241,7 @@ class ProjectStores:
         held = cast("Held", step.held(step_context, key))
         built = step.dbt.built(name) if step.dbt is not None else None
         if built is not None:
-            restricted = restriction_of(built, permitted[partitions[0]])
+            restricted = taken_out(built.columns_withheld, built.rows_withheld, permitted[partitions[0]])
             say_set_aside(context.log, name, built)
         elif step.dbt is not None:
             # Another program has built the model, such as dbt Cloud. Nothing has held it to its permit.

@@ -15,14 +15,17 @@ import msgspec
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.earlier_values import without_lists
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.value_obligations import Change
 from comity.steps.dbt.internals import ADAPTERS, Model
 from comity.steps.dbt.lost_classes import require_classed_history, without_lost_classes
-from comity.steps.dbt.narrowing import Withheld, narrow, within_obligations, without_small_groups
+from comity.steps.dbt.narrowing import Withheld, narrow
 from comity.steps.dbt.plan import Built, Plan, Results, private
-from comity.steps.permits.checking import Result, require_within
+from comity.steps.dbt.relation_content import relation_content
+from comity.steps.engines.contents import EngineRows
+from comity.steps.engines.restricting import without_small_groups
+from comity.steps.permits.checking import require_within
 from comity.steps.permits.names import allowed_names, groups_for
-from comity.steps.permits.obligations import Obliged
+from comity.steps.permits.obligations import changes_values
+from comity.steps.storage.port import UNBOUND
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 
@@ -60,6 +63,9 @@ class HeldModels:
         # Later batches of a model add to the first one.
         self._grown.setdefault(model.id, model.adds_to_table() or model.reads_itself)
         try:
+            if model.id in self._plan.without_digest and not permitted.unbound:
+                said = "its table has digest=False, and the policy has to allow that: set `unbound = true` in its entry"
+                raise unwritable("output_not_bound", said)
             permitted = self._plan.models[model.id] = without_lost_classes(model, permitted)
             require_classed_history(model, permitted, self._withheld_above(model))
             if not _is_limited(permitted):
@@ -76,7 +82,6 @@ class HeldModels:
             so_far = self._withheld[model.id]
             so_far.columns |= found.columns
             so_far.rows += found.rows
-            so_far.table = found.table
 
     def after(self, model: Model, *, built: bool = True) -> None:
         """Check what was built against its permit, and write down its content.
@@ -91,18 +96,21 @@ class HeldModels:
             raise model.refusal(problem.message)
         if not built:
             return
-        if table := self._withheld[model.id].table:
-            model.drop(table)
-        if excess := _excess(model, replace(permitted, values=self._plan.values)):
+        # The table has all partitions, so its digest would be that of none of them.
+        hashes = not permitted.partition and model.id not in self._plan.without_digest
+        with model.committed():
+            excess = _excess(model, replace(permitted, values=self._plan.values))
+            content = UNBOUND if excess else relation_content(model.engine, model.name, hashes=hashes)
+        if excess:
             # Nobody can tell which rows of a changed table are those of a hook.
-            place = model.withhold((), f"delete from {model.name}") if table else _withhold(model, permitted)
-            rest = "The table is emptied" if table else "Its permitted part stays"
+            is_changed = changes_values(permitted)
+            place = (
+                model.withhold((), f"delete from {model.name}") if is_changed else _withhold(model, permitted)
+            )
+            rest = "The table is emptied" if is_changed else "Its permitted part stays"
             raise self._refuse(
                 model, excess, f"All of it is in {place}. {rest}" if place else "The view is dropped"
             )
-        from comity.steps.dbt.relation_content import relation_content
-
-        content = relation_content(model)
         withheld = self._withheld[model.id]
         self._write(
             Built(
@@ -111,7 +119,7 @@ class HeldModels:
                 content.size,
                 content.media_type,
                 content.rows,
-                list(allowed_names(content.columns, permitted, model.folded).values()),
+                list(allowed_names(content.columns, permitted, model.engine.folded).values()),
                 content.bound_by,
                 sorted(withheld.columns),
                 withheld.rows,
@@ -186,16 +194,19 @@ def _withhold(model: Model, permitted: PermittedOutput) -> str:
     filled, removal = relation.filled(relation.names), ""
     # Small groups can only be found by columns that have values.
     obligations = [
-        each for each in groups_for(relation.names, permitted, model.folded) if each.column in filled
+        each for each in groups_for(relation.names, permitted, model.engine.folded) if each.column in filled
     ]
     if obligations:
-        row, removal = model.quote(model.row_id), f"delete from {model.name} as comity_old"
+        removal = f"delete from {model.name} as comity_old"
+        rows = f"(select {model.row_id} as comity_row, * from {model.name})"
         # If the passes do not end, no row stays.
         with suppress(UnwritableError):
-            kept = without_small_groups(model, model.name, {model.row_id: ""} | relation.types, obligations)
-            same = f"comity_kept.{row} = comity_old.{row}"
+            kept = without_small_groups(
+                model.engine, rows, model.engine.columns(rows), obligations, lasts=True
+            )
+            same = f"comity_kept.comity_row = comity_old.{model.row_id}"
             removal += f" where not exists (select 1 from {kept} as comity_kept where {same})"
-    allowed = allowed_names(relation.names, permitted, model.folded)
+    allowed = allowed_names(relation.names, permitted, model.engine.folded)
     return model.withhold(
         [name for name in filled if name not in allowed and not relation.is_own(name)], removal
     )
@@ -210,41 +221,22 @@ def _excess(model: Model, permitted: PermittedOutput) -> TermForm | None:
     """The excess of a built relation over its permit. An older table may have more, and a hook may add to it."""
     try:
         if _is_limited(permitted):
-            require_within(BuiltRelation(model), permitted)
+            with model.engine.shielded(f"{model.name} cannot be checked", hides=bool(permitted.obligations)):
+                require_within(BuiltRelation(model), permitted)
     except UnwritableError as exc:
         return exc.cause
     return None
 
 
-class BuiltRelation(Result):
-    """The table or view of a model, as its database shows it. Only distinct values and numbers leave the database."""
+class BuiltRelation(EngineRows):
+    """The table or view of a model. No permit has to list the columns that dbt adds by itself."""
 
     def __init__(self, model: Model) -> None:
-        self._model, self.types = model, model.columns(f"select * from {model.name}")
-        super().__init__(list(self.types), lambda _: (), "added_to", model.folded, what="the table")
-
-    def filled(self, names: Sequence[str]) -> list[str]:
-        """The columns that have values. The others only keep the shape of the table."""
-        counts = ", ".join(f"count({self._model.quote(name)})" for name in names)
-        found = self._model.numbers(f"select {counts} from {self._model.name}") if names else ()
-        return [name for name, count in zip(names, found, strict=True) if count]
+        super().__init__(model.engine, model.name, "added_to")
+        self._own = model.own_columns
 
     def is_own(self, name: str) -> bool:
-        """Whether dbt has added a column by itself."""
-        return self.folded(name) in self._model.own_columns
+        return self.folded(name) in self._own
 
     def require_without(self, names: Sequence[str]) -> None:
-        for name in self.filled(sorted(name for name in names if not self.is_own(name))):
-            said = f"the table has values in the column {name!r}, which the permit withholds"
-            raise unwritable("staged_column_not_permitted", said, column=name)
-
-    def meets(self, change: Change, values: PermitValues) -> bool:
-        from comity.steps.dbt.changed_rows import Changer
-
-        model = self._model
-        return Changer(model.driver_connection.cursor(), model.quote, values).meets(model.name, change)
-
-    def too_few(self, obliged: Obliged) -> int:
-        within = within_obligations(self._model.name, self.types, [obliged], self._model.quote)
-        before, after = self._model.count_rows(self._model.name, f"({within})")
-        return before - after
+        super().require_without([name for name in names if not self.is_own(name)])

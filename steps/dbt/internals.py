@@ -9,15 +9,17 @@ from __future__ import annotations
 import functools
 import re
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
+from contextlib import contextmanager
 from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
 from inspect import signature
-from string import ascii_lowercase, ascii_uppercase
 from typing import Any, Final, Protocol
 
 from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ConfigError
+from comity.steps.dbt.adapters import engine_of
+from comity.steps.engines.port import LOWER, Engine
 from comity.steps.storage.dataset_names import table_dataset
 
 VERSIONS: Final = ("1.9", "1.12")
@@ -53,6 +55,7 @@ NEEDED: Final = {
         "SQLConnectionManager.add_select_query(self, sql)",
         "SQLConnectionManager.begin(self)",
         "SQLConnectionManager.commit(self)",
+        "SQLConnectionManager.rollback_if_open(self)",
     ),
     "dbt_common.exceptions": ("DbtRuntimeError(msg)",),
 }
@@ -68,13 +71,11 @@ _NAME_BYTES_MAX: Final = 63
 
 _READERS: Final = """
 select distinct case grantee when 0 then 'public' else grantee::regrole::text end
-from pg_class, aclexplode(relacl) where oid = '{relation}'::regclass and grantee <> relowner
+from pg_class, aclexplode(relacl) where oid = {relation}::regclass and grantee <> relowner
 """
 """PostgreSQL: those who may use a new table because of default privileges."""
 _NAMES: Final = re.compile(r"""'(?:[^']|'')*'|"((?:[^"]|"")+)"|([^\W\d][\w$]*)""")
 """The names in a piece of SQL, quoted or not. Texts are skipped."""
-_CAPITALS: Final = str.maketrans(ascii_uppercase, ascii_lowercase)
-"""Databases take other letters for different ones: `Ä` and `ä` are two names."""
 _FINDING: Final = (
     "unique_key",
     "updated_at",
@@ -124,6 +125,18 @@ class Model:
         """The type of dbt's adapter, such as `duckdb`."""
         return str(self._adapter.type())
 
+    @functools.cached_property
+    def engine(self) -> Engine:
+        return engine_of(self._adapter)
+
+    @contextmanager
+    def committed(self) -> Generator[None]:
+        """Read one state of the tables, after the build. dbt would also roll back a transaction that it left open."""
+        self.engine.drop_temporaries()
+        self._adapter.connections.rollback_if_open()
+        with self.engine.transaction(writes=False):
+            yield
+
     @property
     def has_contract(self) -> bool:
         """Whether dbt enforces the names and types of the columns."""
@@ -145,6 +158,11 @@ class Model:
         self._node.compiled_code = sql
         self._context["model"]["compiled_code"] = sql
         self._context["compiled_code"] = self._context["sql"] = sql
+
+    @property
+    def rows(self) -> str:
+        """The query in parentheses. It may end with a comment."""
+        return f"({self.sql}\n)"
 
     @property
     def reads_itself(self) -> bool:
@@ -183,14 +201,10 @@ class Model:
         if not isinstance(value, str):
             return set()
         return {
-            self.folded(quoted.replace('""', '"') or _ended(plain.translate(_CAPITALS), ""))
+            self.engine.folded(quoted.replace('""', '"') or _ended(plain.translate(LOWER), ""))
             for quoted, plain in _NAMES.findall(value)
             if quoted or plain
         }
-
-    def folded(self, name: str) -> str:
-        """The form in which the database compares a column's name. In DuckDB, `Day` and `day` are one column."""
-        return name if self._adapter.type() == "postgres" else name.translate(_CAPITALS)
 
     @property
     def keeps_table(self) -> bool:
@@ -207,7 +221,9 @@ class Model:
 
     def _keeps(self, kind: str) -> bool:
         relation = self.relation()
-        return relation is not None and relation.type == kind and not self._context["should_full_refresh"]()
+        if relation is None or relation.type != kind:
+            return False
+        return self.materialized == "snapshot" or not self._context["should_full_refresh"]()
 
     @property
     def own_columns(self) -> set[str]:
@@ -221,15 +237,15 @@ class Model:
         if self.kind == "seed":
             names: list[str] = list(self._context["load_agate_table"]().column_names)
             quoted = self._node.config.get("quote_columns") is not False
-            return names if quoted else [name.translate(_CAPITALS) for name in names]
+            return names if quoted else [name.translate(LOWER) for name in names]
         return list(self._node.columns)
 
     def columns_kept(self, names: Iterable[str]) -> set[str]:
         """Those of a query's columns that the model needs to keep its shape, as `folded` gives them."""
         kept = self._set_by(_SHAPING)
         if self.adds_to_table():
-            kept |= set(map(self.folded, self.columns(f"select * from {self.name}")))
-        found = set(map(self.folded, names))
+            kept |= set(map(self.engine.folded, self.engine.columns(self.name)))
+        found = set(map(self.engine.folded, names))
         return found if self.has_contract else found & kept
 
     def needed_of_own(self, withheld: Iterable[str]) -> str:
@@ -237,16 +253,19 @@ class Model:
         if not self.reads_itself or not self.adds_to_table():
             return ""
         sql = self.sql.replace(self.name, "comity_own")
-        names = {self.folded(name): self.quote(name) for name in self.columns(f"select * from {self.name}")}
+        names = {self.engine.folded(name): self.engine.quote(name) for name in self.engine.columns(self.name)}
         for name in withheld:
-            others = [quoted for folded, quoted in names.items() if folded != self.folded(name)]
+            others = [quoted for folded, quoted in names.items() if folded != self.engine.folded(name)]
             # In place of a missing column, a subquery takes one of the same name from around it. But nothing can be
             # compared with a row.
-            for columns in (others or ["1 as comity_none"], [*others, f"row(1) as {self.quote(name)}"]):
+            for columns in (
+                others or ["1 as comity_none"],
+                [*others, f"row(1) as {self.engine.quote(name)}"],
+            ):
                 own = f"select {', '.join(columns)} from {self.name}"
                 try:
-                    self.columns(f"with comity_own as ({own}) select * from ({sql}\n) as comity_rows")
-                except _dbt_error():
+                    self.engine.columns(f"(with comity_own as ({own}) select * from ({sql}\n) comity_rows)")
+                except Exception:  # noqa: BLE001  # each driver has errors of its own
                     return name
         return ""
 
@@ -257,37 +276,8 @@ class Model:
                 self._context["run_hooks"](hooks, inside_transaction=inside)
             self._context["pre_hooks"] = []
 
-    def quote(self, name: str) -> str:
-        if self._adapter.quote('"') != '""""':
-            # Not every adapter escapes the quotes in a name.
-            name = name.replace('"', '""')
-        return str(self._adapter.quote(name))
-
-    def columns(self, sql: str) -> dict[str, str]:
-        """The columns of a query, with the codes of their types. No row is read."""
-        cursor = self._query(f"select * from ({sql}\n) as comity_columns limit 0")
-        return {name: str(kind) for name, kind, *_ in cursor.description}
-
-    def numbers(self, sql: str) -> tuple[int, ...]:
-        """The first row of a query, which consists of numbers."""
-        return tuple(self._query(sql).fetchall()[0])
-
-    def count_rows(self, *sources: str) -> tuple[int, ...]:
-        """The number of rows of tables, or of queries in parentheses."""
-        counts = (f"(select count(*) from {source} as comity_{i})" for i, source in enumerate(sources))
-        return self.numbers(f"select {', '.join(counts)}")
-
-    def drop(self, table: str) -> None:
-        """Drop a temporary table."""
-        self._query(f"drop table if exists {table}")
-
     def _query(self, sql: str) -> Any:
         return self._adapter.connections.add_select_query(sql)[1]
-
-    @property
-    def driver_connection(self) -> Any:
-        """The connection of the database's driver."""
-        return self._adapter.connections.get_thread_connection().handle
 
     @property
     def name(self) -> str:
@@ -350,13 +340,13 @@ class Model:
             self._query(f"lock table {self.name} in exclusive mode")
         self._query(f"create table {copy} as select * from {self.name}")
         if postgres:
-            for (reader,) in self._query(_READERS.format(relation=_text(copy))).fetchall():
+            for (reader,) in self._query(_READERS.format(relation=self.engine.literal(str(copy)))).fetchall():
                 self._query(f"revoke all on {copy} from {reader}")
         if removal:
             self._query(removal)
         if emptied := list(emptied):
             self._allow_nulls(relation, emptied)
-            nulls = ", ".join(f"{self.quote(name)} = null" for name in emptied)
+            nulls = ", ".join(f"{self.engine.quote(name)} = null" for name in emptied)
             self._query(f"update {self.name} set {nulls}")
         connections.commit()
         self._adapter.cache_added(copy)
@@ -364,29 +354,32 @@ class Model:
 
     def _allow_nulls(self, relation: Any, names: Iterable[str]) -> None:
         """Remove the constraints of columns that have to have a value."""
-        place = f"table_schema = '{_text(relation.schema)}' and table_name = '{_text(relation.identifier)}'"
-        found = self._query(
-            f"select column_name from information_schema.columns where is_nullable = 'NO' and {place}"
-        ).fetchall()
-        strict = {name for (name,) in found}.intersection(names)
+        found = self.engine.found((relation.database, relation.schema, relation.identifier))
+        strict = self.engine.required(found).intersection(names) if found else set[str]()
         if strict and self._adapter.type() == "duckdb":
             # DuckDB does not change a table that has indexes.
             self._adapter.execute_macro("drop_indexes_on_relation", kwargs={"relation": relation})
         for name in strict:
-            self._query(f"alter table {self.name} alter column {self.quote(name)} drop not null")
+            self._query(f"alter table {self.name} alter column {self.engine.quote(name)} drop not null")
 
     def refusal(self, message: str) -> Exception:
         """The error with which dbt reports that the model failed."""
         return _dbt_error()(message)
 
+    @contextmanager
+    def reported(self) -> Generator[None]:
+        """Turn the errors of a driver into those of dbt, which would take them for faults of its own."""
+        try:
+            yield
+        except _dbt_error():
+            raise
+        except Exception as exc:
+            raise self.refusal(str(exc).strip()) from exc
+
 
 def _dbt_error() -> type[Exception]:
     error: type[Exception] = import_module("dbt_common.exceptions").DbtRuntimeError
     return error
-
-
-def _text(value: object) -> str:
-    return str(value).replace("'", "''")
 
 
 def _ended(name: str, ending: str) -> str:
@@ -495,26 +488,27 @@ def hold_models(holder: ModelHolder) -> None:
         return selected - out - below
 
     def build(original: Callable[[], Any], given: Mapping[str, Any]) -> Any:
-        runner = given["self"]
-        model = Model(runner.adapter, given["model"], given["context"])
+        model = Model(given["self"].adapter, given["model"], given["context"])
         try:
-            holder.before(model)
+            with model.reported():
+                holder.before(model)
             result = original()
         except Exception as exc:
             if reason := holder.explain(model, exc):
                 raise model.refusal(f"{exc}\n{reason}") from exc
             raise
         # A microbatch model is checked after its last batch.
-        if not isinstance(runner, run.MicrobatchBatchRunner):
-            holder.after(model)
+        if not isinstance(given["self"], run.MicrobatchBatchRunner):
+            with model.reported():
+                holder.after(model)
         return result
 
     def build_batches(original: Callable[[], Any], given: Mapping[str, Any]) -> Any:
         result = original()
         adapter, node = given["self"].adapter, given["model"]
         # The batches have closed the connection of this thread.
-        with adapter.connection_named(node.unique_id, node):
-            model = Model(adapter, node, {})
+        model = Model(adapter, node, {})
+        with adapter.connection_named(node.unique_id, node), model.reported():
             # Without a batch, there may be no table.
             holder.after(model, built=str(result.status) != "error" and model.relation() is not None)
         return result

@@ -68,7 +68,7 @@ def require_classed_history(model: Model, permitted: PermittedOutput, lacking: C
     if not lacking or permitted.columns or not model.adds_to_table():
         return
     unclassed = set(map(_key, lacking)).difference(*(_keys(each.made) for each in permitted.classed))
-    for name in (each for each in model.columns(f"select * from {model.name}") if _key(each) in unclassed):
+    for name in (each for each in model.engine.columns(model.name) if _key(each) in unclassed):
         if _has_values(model, model.name, name) and not _is_filled(model, name):
             raise unwritable(
                 "columns_undeclared",
@@ -83,11 +83,11 @@ def _is_filled(model: Model, name: str) -> bool:
     if model.kind == "python" or model.has_header:
         return False
     model.run_pre_hooks()
-    return name in model.columns(model.sql) and _has_values(model, f"({model.sql}\n)", name)
+    return name in model.engine.columns(model.rows) and _has_values(model, model.rows, name)
 
 
 def _has_values(model: Model, rows: str, name: str) -> bool:
-    return model.numbers(f"select count({model.quote(name)}) from {rows} as comity_rows")[0] > 0
+    return model.engine.numbers(rows, [f"count({model.engine.quote(name)})"])[0] > 0
 
 
 def _sources(model: Model) -> Iterable[tuple[str, Collection[str]]]:
@@ -110,9 +110,9 @@ def _sources(model: Model) -> Iterable[tuple[str, Collection[str]]]:
 
     @cache
     def columns_of(_: tuple[str, ...], table: str) -> list[str]:
-        return list(model.columns(f"select * from {table}"))
+        return list(model.engine.columns(table))
 
-    return sql_sources(model.sql, model.dialect, columns_of, list(model.columns(model.sql))).columns
+    return sql_sources(model.sql, model.dialect, columns_of, list(model.engine.columns(model.rows))).columns
 
 
 def _key(name: str) -> str:

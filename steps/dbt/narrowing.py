@@ -1,35 +1,26 @@
 """The query of a model, narrowed to what its permit allows. Nothing that is withheld is ever built.
 
-The obligations mean the same as in `permits/restriction.py`, which removes rows from tables in memory.
+`engines/restricting.py` writes the SQL. This module knows which models dbt can build from it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
 from comity.node.client import PermittedOutput
 from comity.protocol.value_obligations import VALUE_OBLIGATIONS
-from comity.steps.permits.names import allowed_names, changes_for, groups_for, require_columns
-from comity.steps.permits.obligations import (
-    MIN_COUNT,
-    NOT_ENFORCEABLE,
-    PASSES_MAX,
-    Obliged,
-    changes_values,
-    endless,
-)
+from comity.steps.engines.adapters.duckdb import DuckDB
+from comity.steps.engines.port import Engine, EngineError
+from comity.steps.engines.restricting import narrowed
+from comity.steps.permits.names import allowed_names
+from comity.steps.permits.obligations import NOT_ENFORCEABLE, all_obliged, changes_values
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 if TYPE_CHECKING:
     from comity.steps.dbt.internals import Model
-
-PASSES: Final = 8
-"""Passes over the groups of several columns that a query gets at a time. The rows of a view may need more tomorrow."""
-
-_WITH_NAN: Final = frozenset({"FLOAT", "DOUBLE", "NUMBER", "700", "701", "1700"})
-"""The codes of types that have a NaN: those of DuckDB, and of PostgreSQL (float4, float8, numeric)."""
 
 
 @dataclass(slots=True)
@@ -38,8 +29,6 @@ class Withheld:
 
     columns: set[str] = field(default_factory=set[str])
     rows: int = 0
-    table: str = ""
-    """The temporary table from which the model is built, if the permit has obligations about values."""
 
 
 def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
@@ -53,19 +42,19 @@ def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
         return Withheld()
     require_anew(model, permitted)
     model.run_pre_hooks()
-    types = model.columns(model.sql)
-    names = list(types)
+    engine = model.engine
+    names = list(engine.columns(model.rows))
     try:
-        obligations = groups_for(names, permitted, model.folded)
+        all_obliged(permitted.obligations)
     except UnwritableError as exc:
         raise unwritable(NOT_ENFORCEABLE, str(exc)) from exc
-    allowed = allowed_names(names, permitted, model.folded)
+    allowed = allowed_names(names, permitted, engine.folded)
     withheld = set(names) - set(allowed)
     if not withheld and not permitted.obligations:
         return Withheld()
     if not allowed:
         raise unwritable("columns_none_permitted", "its permit allows none of its columns")
-    if keys := sorted(name for name in withheld if model.folded(name) in model.keys):
+    if keys := sorted(name for name in withheld if engine.folded(name) in model.keys):
         raise unwritable(
             NOT_ENFORCEABLE, f"its permit withholds the column {keys[0]!r}, by which dbt finds its rows again"
         )
@@ -74,23 +63,45 @@ def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
             NOT_ENFORCEABLE,
             f"its permit withholds the column {needed!r}, which its query reads from its own table",
         )
-    rows = f"({model.sql}\n)"
-    table, removed = "", 0
-    if changes_values(permitted):
-        counted_by = (each.column for each in obligations)
-        table, removed = _changed(model, permitted, names, {*allowed, *counted_by})
-        rows, types = table, model.columns(f"select * from {table}")
-    if obligations:
-        whole, rows = rows, without_small_groups(model, rows, types, obligations)
-        # A query that depends on its own table gives other rows once the model is built. So the rows are counted now.
-        before, after = model.count_rows(whole, rows)
-        removed += before - after
     kept = model.columns_kept(names)
-    built = [name for name in names if model.folded(name) in kept or name in allowed]
-    kinds = _without_enums(model, rows, [name for name in built if obligations or name in withheld])
-    columns = [_column(model.quote(name), kinds.get(name, ""), empty=name in withheld) for name in built]
-    model.sql = f"select {', '.join(columns)} from {rows} as comity_permitted"
-    return Withheld(withheld, removed, table)
+    shape = [name for name in withheld if engine.folded(name) in kept]
+    try:
+        with engine.shielded("its query failed", hides=bool(permitted.obligations)):
+            if changes_values(permitted):
+                model.sql, removed = _from_table(engine, model.rows, permitted, shape)
+            else:
+                model.sql, removed = _lasting(model, permitted, shape)
+    except EngineError as exc:
+        raise unwritable(NOT_ENFORCEABLE, str(exc)) from None
+    return Withheld(withheld, removed)
+
+
+def _lasting(model: Model, permitted: PermittedOutput, shape: Collection[str]) -> tuple[str, int]:
+    """A permitted query that a view can keep, and the number of rows that it leaves out."""
+    part = narrowed(model.engine, model.rows, permitted, lasts=True)
+    if model.has_contract or model.dialect != "duckdb":
+        # A contract keeps its own types. In PostgreSQL an enum is no part of a table, and takes no text.
+        part = replace(part, casts={})
+    # A query that depends on its own table gives other rows once the model is built. So the rows are counted now.
+    return part.select(shape), 0 if part.before is None else part.before - model.engine.count(part.rows)
+
+
+def _from_table(
+    engine: Engine, rows: str, permitted: PermittedOutput, shape: Collection[str]
+) -> tuple[str, int]:
+    """As `_lasting`, from a temporary table. So dbt's statements and hooks meet no key and no original value."""
+    try:
+        part = narrowed(engine, rows, permitted)
+        table = engine.temporary(part.select(shape))
+        engine.temporaries.remove(table)
+    finally:
+        # After an error, the engine may take no statement. The rollback then drops the tables.
+        with suppress(Exception):
+            engine.drop_temporaries()
+        if isinstance(engine, DuckDB):
+            engine.drop_functions()
+    engine.temporaries.append(table)
+    return f"select * from {table}", 0 if part.before is None else part.before - engine.count(table)
 
 
 def require_anew(model: Model, permitted: PermittedOutput) -> None:
@@ -119,92 +130,6 @@ def require_anew(model: Model, permitted: PermittedOutput) -> None:
     raise unwritable(NOT_ENFORCEABLE, said)
 
 
-def _changed(model: Model, permitted: PermittedOutput, names: list[str], needed: set[str]) -> tuple[str, int]:
-    """A temporary table with the changed rows of a model, and the number of rows that conditions have left out."""
-    from comity.steps.dbt.changed_rows import Changer
-
-    values = permitted.values and permitted.values.of(permitted.asset)
-    changer = Changer(model.driver_connection.cursor(), model.quote, values)
-    table, before = changer.changed(model.sql, names, changes_for(names, permitted, needed), needed)
-    return table, before - model.count_rows(table)[0]
-
-
-def _without_enums(model: Model, rows: str, names: list[str]) -> dict[str, str]:
-    """Other types for those of some columns whose type would list withheld values. A contract keeps its own types.
-
-    In PostgreSQL an enum is no part of a table, and an older table takes no text for it.
-    """
-    if not names or model.dialect != "duckdb" or model.has_contract:
-        return {}
-    from comity.steps.dbt.changed_rows import without_labels
-
-    kinds = without_labels(model.driver_connection.cursor(), rows)
-    return {name: kinds[name] for name in names if name in kinds}
-
-
-def _column(quoted: str, kind: str, *, empty: bool) -> str:
-    value = f"cast({quoted} as {kind})" if kind else quoted
-    if empty:
-        # A missing value of the same type. The database never computes the column.
-        return f"case when false then {value} end as {quoted}"
-    return f"{value} as {quoted}" if kind else quoted
-
-
-def without_small_groups(
-    model: Model, rows: str, types: dict[str, str], obligations: Sequence[Obliged]
-) -> str:
-    """As `within_obligations`, in parentheses, and with as many passes as today's rows need."""
-    kept = f"({within_obligations(rows, types, obligations, model.quote)})"
-    if sum(each.code != MIN_COUNT for each in obligations) <= 1:
-        return kept
-    again = within_obligations("comity_kept", types, obligations, model.quote)
-    lost = f"(select count(*) from comity_kept) - (select count(*) from ({again}) as comity_again)"
-    for _ in range(PASSES_MAX // PASSES):
-        if not model.numbers(f"with comity_kept as materialized {kept} select {lost}")[0]:
-            return kept
-        kept = f"({within_obligations(kept, types, obligations, model.quote)})"
-    raise endless()
-
-
-def within_obligations(
-    rows: str, types: dict[str, str], obligations: Sequence[Obliged], quote: Callable[[str], str]
-) -> str:
-    """A query for the rows that meet the obligations.
-
-    Args:
-        rows: a table, or a query in parentheses.
-        types: the columns of these rows, with their types.
-
-    Raises:
-        UnwritableError: the rows lack a column.
-    """
-    require_columns(types, obligations)
-    names = ", ".join(map(quote, types))
-    # A missing number is no proof that it is enough. Databases take NaN for the largest number.
-    lows = [
-        f"cast({quote(each.column)} as double precision) between {each.least}"
-        " and cast('infinity' as double precision)"
-        for each in obligations
-        if each.code == MIN_COUNT
-    ]
-    found = f"select {names} from {rows} as comity_rows where {' and '.join(lows) or 'true'}"
-    groups = [each for each in obligations if each.code != MIN_COUNT]
-    for each in groups * (PASSES if len(groups) > 1 else 1):
-        column = quote(each.column)
-        counted = (
-            f"select *, count(*) over (partition by {column}) as comity_count from ({found}) as comity_rows"
-        )
-        large = f"comity_count >= {each.least} and {_in_a_group(column, types[each.column])}"
-        found = f"select {names} from ({counted}) as comity_groups where {large}"
-    return found
-
-
-def _in_a_group(quoted: str, kind: str) -> str:
-    """A row without a value is in no group. NaN counts as a missing value."""
-    known = f"{quoted} is not null"
-    return f"{known} and lower(cast({quoted} as varchar)) <> 'nan'" if kind in _WITH_NAN else known
-
-
 def _require_whole(model: Model, permitted: PermittedOutput) -> None:
     """Check that a permit withholds nothing of a model without a query.
 
@@ -212,7 +137,11 @@ def _require_whole(model: Model, permitted: PermittedOutput) -> None:
         UnwritableError: it does, or this cannot be known before the model is built.
     """
     names = model.columns_before()
-    if permitted.obligations or not names or len(allowed_names(names, permitted, model.folded)) < len(names):
+    if (
+        permitted.obligations
+        or not names
+        or len(allowed_names(names, permitted, model.engine.folded)) < len(names)
+    ):
         what = "A seed" if model.kind == "seed" else "A Python model"
         hint = "" if names else ". Declare its columns in the project"
         raise unwritable(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
@@ -23,12 +23,14 @@ class Plan:
         left_out: the unique ids of models that are not built. Everything that reads them is not built either.
         results: the path of the file to which the process appends a line for each governed model.
         values: the keys and lists that obligations need. A plan with them is removed when it is read.
+        without_digest: the unique ids of models whose `comity.Table` has `digest=False`.
     """
 
     models: dict[str, PermittedOutput]
     left_out: list[str]
     results: str
     values: PermitValues | None = None
+    without_digest: list[str] = field(default_factory=list[str])
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,12 +30,14 @@ class Adapted:
             self.logged.append(sql)
             return None, self.run(sql)
 
-        connection = SimpleNamespace(handle=SimpleNamespace(cursor=lambda: self.cursor))
+        def connection() -> SimpleNamespace:
+            wrapped = SimpleNamespace(cursor=lambda: self.cursor)
+            return SimpleNamespace(handle=self.cursor.connection if self.kind == "postgres" else wrapped)
+
         adapter = SimpleNamespace(
             type=lambda: self.kind,
             config=None,
-            quote=quoted,
-            connections=SimpleNamespace(add_select_query=logged, get_thread_connection=lambda: connection),
+            connections=SimpleNamespace(add_select_query=logged, get_thread_connection=connection),
             get_relation=lambda *_: SimpleNamespace(type="table") if exists else None,
             Relation=SimpleNamespace(create_from=lambda *_: "built"),
         )

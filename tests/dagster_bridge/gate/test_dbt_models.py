@@ -13,9 +13,8 @@ from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 from api_calls import solo
 from comity.dagster_bridge import govern
-from comity.dagster_bridge.gate.dbt_models import restriction_of
 from comity.node.client import PermittedOutput, TermForm, WithheldForm
-from comity.steps.dbt.plan import Built
+from comity.steps.engines.restricting import taken_out
 from dagster_runs import failure, materialize, materialized, run_beside
 from dbt_locations import definitions, fork_dbt, write_project
 from fake_node import FakeNode, execute, restricted
@@ -67,9 +66,8 @@ def test_rows_that_several_obligations_withhold_name_all_of_them() -> None:
     terms = [TermForm("min_count", {"column": name, "least": 5}) for name in ("lung", "heart")]
     terms.append(TermForm("min_group_rows", {"column": "ward", "rows": 5}))
     terms += [TermForm(code, {"column": "refused"}) for code in ("without_flagged", "fixed")]
-    built = Built("model.a.b", "", 0, "", 3, ["heart", "lung"], "", [], 4)
     permitted = PermittedOutput("clinic.example/b", "", "restrict", [], all_columns=True, obligations=terms)
-    assert restriction_of(built, permitted).withheld == (
+    assert taken_out([], 4, permitted).withheld == (
         WithheldForm("without_flagged, min_count, min_group_rows", "refused, heart, lung, ward", 4),
     )
 

@@ -22,13 +22,16 @@ import pytest
 from dbt_common.exceptions import DbtRuntimeError
 
 from comity.node.client import PermittedOutput, TermForm
+from comity.node.client.engine_types import is_in_engine
 from comity.node.client.subject_index import keyed
 from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
+from comity.steps.dbt import relation_content
 from comity.steps.dbt.held_models import BuiltRelation, HeldModels
 from comity.steps.dbt.narrowing import narrow
 from comity.steps.dbt.plan import Plan, read_plan, write_plan
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.restriction import _restricted_whole, restricted
+from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.files.storage import written_cells
 from comity.steps.tables import batches
 from comity.steps.tables.formats import UnwritableError
@@ -85,7 +88,8 @@ class Database(Adapted):
         model, plan = self.model(sql), permit_of("north/built", columns, terms, VALUES)
         found = narrow(model, plan)
         self.run(f"drop table if exists built; create table built as {model.sql}")
-        model.drop(found.table or "nothing")
+        self.logged.append(model.sql)
+        model.engine.drop_temporaries()
         require_within(BuiltRelation(model), plan)
         return self.run("select * from built").fetchall(), found.rows
 
@@ -219,6 +223,16 @@ def test_a_collation_does_not_merge_values(databases: dict[str, Database]) -> No
     assert databases["duckdb"].build(sql, term("only_listed", list="them")) == ([("ab",)], 1)
 
 
+def test_a_rounded_value_that_exceeds_its_type_is_refused_or_gets_a_wider_one(database: Database) -> None:
+    given = "select cast(-9.1234 as decimal(5, 4)) as a", term("coarser", step=100)
+    if database.kind == "postgres":
+        assert database.build(*given) == ([(-100,)], 0)
+        return
+    with pytest.raises(UnwritableError, match="column 'a'") as refused:
+        database.build(*given)
+    assert "1234" not in str(refused.value)
+
+
 def test_an_enum_is_a_text(database: Database) -> None:
     database.run("create type mood as enum ('glad', 'sad')")
     assert database.build("select cast('sad' as mood) as a", term("coarser", first=1)) == ([("s",)], 0)
@@ -230,8 +244,7 @@ def test_an_enum_is_a_text(database: Database) -> None:
         ("cast('12:34' as time)", term("pseudonym"), "column 'a', but its type is time"),
         ("1234", term("coarser", first=2), "column 'a', but .* leading zeros"),
         ("'1234 secret'", term("coarser", to="year"), "column 'a', but .* not a date"),
-        ("cast(-9.1234 as decimal(5, 4))", term("coarser", step=100), "column 'a'"),
-        ("cast(n || '1234 secret' as integer)", term("pseudonym"), "its query failed with"),
+        ("cast(n || '1234 secret' as integer)", term("pseudonym"), "its query failed: "),
         ("1234", [TermForm("without_flagged", {"column": "b"})], "of 'b', and the table has no such column"),
     ],
 )
@@ -302,3 +315,27 @@ def test_an_enum_names_no_group_that_is_too_small(databases: dict[str, Database]
     terms = [TermForm("min_group_rows", {"column": "x", "rows": 2})]
     assert databases["duckdb"].build(rows, terms) == ([("cd",), ("cd",)], 1)
     assert databases["duckdb"].run("select distinct typeof(x) from built").fetchall() == [("VARCHAR",)]
+
+
+def test_no_function_with_a_key_outlasts_its_model(databases: dict[str, Database]) -> None:
+    database = databases["duckdb"]
+    database.build("select 'ab' as a", term("pseudonym"))
+    with pytest.raises(UnwritableError):
+        database.build("select 'no date' as a", term("coarser", to="year"))
+    assert not database.run("from duckdb_functions() where function_name like 'comity%'").fetchall()
+
+
+@pytest.mark.parametrize(("bound", "most"), [("ROWS_MAX", 3), ("BYTES_MAX", 300)])
+def test_a_large_model_has_the_digest_of_its_engine(
+    database: Database, bound: str, most: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(relation_content, bound, most)
+    rows = "select repeat('a', 100) as a from generate_series(1, {})"
+    found, engine = [], database.model("").engine
+    for count in (3, 4):
+        database.run(f"drop table if exists built; create table built as {rows.format(count)}")
+        with engine.transaction(writes=False):
+            found.append(relation_content.relation_content(engine, "built", hashes=True))
+    small, large = found
+    assert small == content_digest(pa.table({"a": ["a" * 100] * 3}))
+    assert (large.rows, large.bound_by, is_in_engine(large.media_type)) == (4, "table", True)

@@ -15,7 +15,9 @@ class Settings(dict[str, Any]):
 
 
 def keys(database: str, **settings: Any) -> set[str]:
-    adapter = SimpleNamespace(type=lambda: database)
+    connection = SimpleNamespace(handle=SimpleNamespace(cursor=lambda: None))
+    connections = SimpleNamespace(get_thread_connection=lambda: connection)
+    adapter = SimpleNamespace(type=lambda: database, connections=connections)
     return Model(adapter, SimpleNamespace(unique_id="model.a.b", config=Settings(settings)), {}).keys
 
 

@@ -71,7 +71,6 @@ class Warehouse:
         adapter = SimpleNamespace(
             type=lambda: kind,
             config=None,
-            quote=lambda name: f'"{name}"',
             connections=connections,
             get_relation=lambda *place: relation if place[-1] == "b" else None,
             cache_added=lambda _: None,
@@ -107,9 +106,9 @@ def warehouse(tmp_path: Path) -> Iterator[Warehouse]:
 
 def test_a_materialized_view_that_dbt_only_refreshes_is_refused(warehouse: Warehouse) -> None:
     view = Settings("materialized_view")
-    warehouse.build("select 1 as id", view, kind="postgres", anew=True)
+    warehouse.build("select 1 as id", view, anew=True)
     with pytest.raises(DbtRuntimeError, match=r"the column 'name'.* Run it with --full-refresh"):
-        warehouse.build("select 1 as id", view, kind="postgres")
+        warehouse.build("select 1 as id", view)
 
 
 def test_a_withheld_key_is_known_in_any_letters(warehouse: Warehouse) -> None:

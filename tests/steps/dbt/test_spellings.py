@@ -21,11 +21,12 @@ from comity.node.home.data_keys import derived_key, make_secret
 from comity.node.home.home import Home
 from comity.node.home.subject_indexes import listed, search
 from comity.protocol.errors import ConfigError
-from comity.protocol.value_obligations import Change
-from comity.steps.dbt.changed_rows import Changer
+from comity.steps.dbt.narrowing import narrow
 from comity.steps.permits.restriction import restricted
 from comity.steps.storage.files.storage import written_cells
 from comity.steps.tables.data_frames import in_kind, kind_of
+from dbt_adapter import Adapted
+from permits import permit_of
 
 ONE = UUID("5b1f0c3e-7a2d-4e9b-8c41-d06fa3be92c7")
 SPELLINGS = [
@@ -74,9 +75,8 @@ def staying(code: str, values: PermitValues, ids: list[str]) -> list[str]:
     assert restricted(written_cells(lines.getvalue(), "csv"), permitted).table["id"].to_pylist() == found
     with duckdb.connect(config={"threads": 1}) as database:
         database.register("given", table)
-        changes = [Change(code, "id", "list", "them")]
-        name, _ = Changer(database, str, values).changed("from given", ["id"], changes, {"id"})
-        assert sorted(each for (each,) in database.sql(f"from {name}").fetchall()) == sorted(found)
+        narrow(model := Adapted("duckdb", database).model("from given"), permitted)
+        assert sorted(each for (each,) in database.sql(model.sql).fetchall()) == sorted(found)
     return found
 
 
@@ -107,11 +107,11 @@ def test_an_enum_keeps_no_name_of_a_row_that_is_left_out() -> None:
         database.execute("create type who as enum ('Ada', 'O''Hara), x')")
         rows = "select n, [n] as l, {'a b': n} as s, n as e, n as w, n = 'Ada' as f"
         rows += " from unnest(['Ada', 'O''Hara), x']::who[]) t(n)"
-        changes = [Change("without_flagged", "f"), Change("fixed", "e")]
-        name, _ = Changer(database, str, None).changed(rows, list("nlsewf"), changes, set("nlsef"))
-        assert "Ada" not in str(database.sql(f"describe {name}").fetchall())
+        terms = [TermForm("without_flagged", {"column": "f"}), TermForm("fixed", {"column": "e"})]
+        narrow(model := Adapted("duckdb", database).model(rows, indexes="w"), permit_of("t", "nlsef", terms))
+        assert "Ada" not in str(database.sql(f"describe {model.sql}").fetchall())
         hara = "O'Hara), x"
-        assert database.sql(f"from {name}").fetchall() == [(hara, [hara], {"a b": hara}, None, None, False)]
+        assert database.sql(model.sql).fetchall() == [(hara, [hara], {"a b": hara}, None, None, False)]
 
 
 @pytest.mark.parametrize(
