@@ -28,6 +28,7 @@ from demo_main import (
     phases_preview,
     phases_studies,
     phases_values,
+    phases_warehouse,
     phases_work,
     phases_wrong,
 )
@@ -52,6 +53,7 @@ PHASES_AFTER: Final = (
     phases_launch.ask,
     phases_wrong.discard,
     phases_dbt.transform,
+    phases_warehouse.query,
     phases_work.pool,
     phases_work.estimate,
     phases_work.delegate,

@@ -17,6 +17,7 @@ from comity.attestation.bundles.offline import verify_bundle
 from comity.attestation.bundles.roots import parse_roots
 from demo_main.officer import browser_program
 from demo_main.story import CLAIMS
+from postgresql import control_program
 from served_demo import ServedDemo
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
@@ -117,7 +118,8 @@ def test_everything_that_the_whole_story_claims_is_observed(served: ServedDemo) 
     assert said["rows_released"] == 86 + 131
     assert {name: said[name] for name in TRUE} == dict.fromkeys(TRUE, True)
     quoted = ("software_tpm_quoted",) if shutil.which("swtpm") else ()
-    assert said["claims"] == dict.fromkeys((*CLAIMS, *quoted), True)
+    in_engine = ("restricted_in_postgresql",) if control_program() else ()
+    assert said["claims"] == dict.fromkeys((*CLAIMS, *quoted, *in_engine), True)
     assert len(said["phases"]) >= 10
     for name in TRUE:
         proof = said["proof"][name]

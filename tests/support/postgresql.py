@@ -11,17 +11,23 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from machine_tools import tool
-
 START_S = 60.0
+
+
+def control_program() -> str | None:
+    """The path of `pg_ctl`. Debian keeps the server's programs out of the path."""
+    debian = sorted(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"))
+    return str(debian[-1]) if debian else shutil.which("pg_ctl")
 
 
 @contextmanager
 def postgresql(zone: str) -> Generator[str]:
     """A server in a time zone. Gives the URL of its database."""
-    # Debian keeps the server's programs out of the path.
-    debian = sorted(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"))
-    control = str(debian[-1]) if debian else tool("pg_ctl", "postgresql")
+    control = control_program()
+    if control is None:
+        from machine_tools import cannot
+
+        cannot("no pg_ctl is on this machine: apt-get install postgresql")
     with tempfile.TemporaryDirectory(prefix="pg-") as folder:
         # The server does not run as root.
         other: dict[str, Any] = {"user": "nobody", "extra_groups": []} if os.getuid() == 0 else {}

@@ -3,3 +3,13 @@ permit (principal in AuthorityClass::"data-steward", action == Action::"material
 
 @id("columns")
 permit (principal, action == Action::"include", resource is Column);
+
+// The clinic's analysts see no institution, no number of a patient, and only the decade of age.
+
+@id("cohort-columns") @mode("restrict") @reason("quasi_identifier")
+forbid (principal, action == Action::"include", resource in DataClass::"aggregate")
+when { resource.column_class == "quasi_identifier" };
+
+@id("cohort-values") @mode("restrict") @reason("personal_values")
+@obliges("pseudonym(columns=patient_id); coarser(columns=age, step=10)")
+forbid (principal, action == Action::"materialize", resource in DataClass::"aggregate");

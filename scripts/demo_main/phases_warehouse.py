@@ -1,0 +1,74 @@
+"""A clinic works in PostgreSQL: one step loads a table by itself, and another hands Comity a query."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from pathlib import Path
+
+import psycopg2
+
+from demo_main.commands import program
+from demo_main.phases_work import require_made
+from demo_main.processes import DemoError
+from demo_main.runs import RUN_S, environment_of
+from demo_main.stage import Stage
+from postgresql import control_program, postgresql
+
+
+def query(stage: Stage) -> None:
+    """Run the warehouse of Clinic North, under its own rules."""
+    north, story = stage.cast.north, stage.story
+    with story.phase(
+        "warehouse", "Clinic North keeps its tables in PostgreSQL, and Comity restricts them there"
+    ):
+        if control_program() is None:
+            story.say("this machine has no PostgreSQL, so the demo shows no warehouse")
+            return
+        with postgresql("UTC") as given:
+            url, folder = given.replace("+psycopg2", ""), Path(given.partition("host=")[2])
+            if north.account.uid is not None:
+                # Only the clinic reaches the server's socket.
+                os.chown(folder, -1, north.account.uid)
+                folder.chmod(0o710)
+            project = north.project_folder
+            words = [
+                "job",
+                "execute",
+                "-f",
+                str(project / "warehouse.py"),
+                "-d",
+                str(project),
+                "-j",
+                "warehouse",
+            ]
+            environment = environment_of(north, stage.cast.exchange, {"WAREHOUSE_URL": url})
+            done = stage.supervisor.run(
+                [program("dagster"), *words], north.account, environment, project, RUN_S
+            )
+            if done.status != 0:
+                raise DemoError(
+                    f"the run in PostgreSQL ended with status {done.status}:\n{done.errors[-4000:]}"
+                )
+            with closing(psycopg2.connect(url)) as connection, connection.cursor() as cursor:
+                cursor.execute("select * from cohort")
+                columns, rows = [each[0] for each in cursor.description or ()], cursor.fetchall()
+        run = stage.worker(north).read("warehouse")
+        require_made(run, "admissions", "cohort")
+        loaded, made = run.made["admissions"], run.made["cohort"]
+        story.say(
+            f"admissions -> {loaded['comity/outcome']}: the step loads it, and Comity hashes it in the server. "
+            f"cohort -> {made['comity/outcome']}: {len(rows)} rows, columns {', '.join(columns)}, such as {rows[0]}"
+        )
+        story.claim(
+            "restricted_in_postgresql",
+            {
+                "the institution is withheld": "inst" not in columns
+                and made["comity/columns_withheld"] == ["inst"],
+                "patients have pseudonyms": all(row[0].startswith("p_") for row in rows),
+                "ages are decades": all(row[1] % 10 == 0 for row in rows),
+                "the input was verified": made["comity/inputs"][0]["actuation"] == loaded["comity/record"],
+            },
+            records={"intent": made["comity/intent"], "actuation": made["comity/record"]},
+            runs={"warehouse": run.id},
+        )
