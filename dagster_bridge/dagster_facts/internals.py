@@ -26,10 +26,11 @@ from dagster._core.definitions.decorators.op_decorator import DecoratedOpFunctio
 from dagster._core.definitions.partitions.context import partition_loading_context
 from dagster._core.definitions.target import AutomationTarget
 from dagster._core.definitions.utils import NoValueSentinel
-from dagster._core.errors import DagsterInvariantViolationError
+from dagster._core.errors import DagsterExecutionHandleOutputError, DagsterInvariantViolationError
 from dagster._core.execution.context.system import StepExecutionContext
 from dagster._core.execution.plan import execute_step
 from dagster._core.execution.plan import inputs as plan_inputs
+from dagster._core.execution.plan.utils import op_execution_error_boundary
 from dagster._core.secrets.env_file import get_env_var_dict
 from dagster._core.storage.fs_io_manager import PickledObjectFilesystemIOManager
 from dagster._core.storage.mem_io_manager import InMemoryIOManager
@@ -210,6 +211,14 @@ def _for_manager(context: StepExecutionContext, metadata: Mapping[str, Any]) -> 
         yield
     finally:
         del given.get_output_context
+
+
+def as_storing(context: StepExecutionContext, output_name: str) -> contextlib.AbstractContextManager[None]:
+    """Treat errors as those of an IO manager, so that the step's retry policy sees them."""
+    step, said = context.step.key, f"Error occurred while handling output {output_name!r}:"
+    return op_execution_error_boundary(
+        DagsterExecutionHandleOutputError, lambda: said, context, step_key=step, output_name=output_name
+    )
 
 
 def say_of_partitions(

@@ -55,6 +55,7 @@ _NAMES: Final[Mapping[str, Mapping[str, int]]] = {
         "assets_def": _READ,
         "node_handle": _READ,
         "previous_attempt_count": _READ,
+        "scoped_resources_builder": _READ,
         "get_output_context": 3,
         FAILING: 2,
         ATTACHED: _KEPT,

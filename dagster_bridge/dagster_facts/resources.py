@@ -1,54 +1,80 @@
-"""The resources of a project, also for a step that does not ask for them."""
+"""The resources of a project, also for a step that does not ask for them, and outside of any run."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Generator, Mapping
-from functools import reduce
+from dataclasses import replace
+from functools import partial, reduce
 from typing import Any
 
 import dagster as dg
+from dagster._core.execution.build_resources import wrap_resources_for_execution
 from dagster._core.execution.resources_init import get_transitive_required_resource_keys
 
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
+from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, assets_defs_of
+from comity.dagster_bridge.dagster_facts.project_managers import is_database
 from comity.protocol.errors import ConfigError
+from comity.steps.engines.table import Table
+
+
+def with_resource(table: Table, within: StepExecutionContext | dg.Definitions) -> Table:
+    """A table whose connection opens the resource that it names, in a step or outside of any run."""
+    given: Any = table.connection
+    if isinstance(given, dg.ConfigurableResource):
+        # Its `EnvVar`s have no values yet.
+        return replace(table, connection=given.process_config_and_initialize_cm)
+    return replace(table, connection=partial(_resource, within, given)) if isinstance(given, str) else table
+
+
+def table_behind(manager: Any, context: dg.InputContext) -> Table | None:
+    """The table that one of Dagster's IO managers for databases loads, with its connection; None for other managers."""
+    if is_database(manager):
+        client, table = manager._db_client, manager._get_table_slice(context, context.upstream_output)  # noqa: SLF001
+        with contextlib.suppress(ConfigError):
+            return Table(f"{table.schema}.{table.table}", partial(client.connect, context, table))
+    return None
 
 
 @contextlib.contextmanager
-def resource_of(context: StepExecutionContext, path: str) -> Generator[object]:
-    """A resource by its key, or an attribute of it as in `warehouse.open`. The step's own instance comes first.
+def _resource(within: Any, path: str) -> Generator[object]:
+    """A resource by its key, or an attribute of it as in `warehouse.open`. The run's own instance comes first.
 
     Raises:
         ConfigError: the project has no such resource.
     """
     key, *attributes = path.split(".")
-    if key in context.required_resource_keys:
-        yield _attribute(getattr(context.resources, key), path, attributes)
-        return
-    configured: Mapping[str, Any] = context.dagster_run.run_config.get("resources") or {}  # type: ignore[assignment]
-    with built_resource(context.job_def.resource_defs, path, context.instance, configured) as found:
+    with contextlib.ExitStack() as stack:
+        if isinstance(within, dg.Definitions):
+            own = {
+                name: each for assets in assets_defs_of(within) for name, each in assets.resource_defs.items()
+            }
+            built = _built(wrap_resources_for_execution({**own, **(within.resources or {})}), key, {}, stack)
+        elif key in within.scoped_resources_builder.resource_instance_dict:
+            built = within.scoped_resources_builder.build({key})
+        else:
+            job, run = within.job_def, within.dagster_run
+            configs = (job.run_config or {}, run.run_config)
+            config = {name: each for some in configs for name, each in (some.get("resources") or {}).items()}
+            options = {"instance": within.instance, "dagster_run": run, "log_manager": within.log}
+            built = _built(job.resource_defs, key, config, stack, **options)
+        try:
+            found = reduce(getattr, attributes, getattr(built, key))
+        except AttributeError as exc:
+            raise ConfigError(f"the connection {path!r} is not found: {exc}") from exc
         yield found
 
 
-@contextlib.contextmanager
-def built_resource(
+def _built(
     definitions: Mapping[str, dg.ResourceDefinition],
-    path: str,
-    instance: dg.DagsterInstance,
+    key: str,
     configured: Mapping[str, Any],
-) -> Generator[object]:
-    """As `resource_of`, from the definitions of resources and their configuration."""
-    key, *attributes = path.split(".")
+    stack: contextlib.ExitStack,
+    **options: Any,
+) -> object:
+    """A resource and those that it needs, until the stack is closed."""
     if key not in definitions:
         raise ConfigError(f"the project has no resource {key!r}: it has {', '.join(sorted(definitions))}")
-    needed = get_transitive_required_resource_keys({key}, definitions)
+    needed = {name: definitions[name] for name in get_transitive_required_resource_keys({key}, definitions)}
     config = {name: each for name, each in configured.items() if name in needed}
-    with dg.build_resources({name: definitions[name] for name in needed}, instance, config) as built:
-        yield _attribute(getattr(built, key), path, attributes)
-
-
-def _attribute(resource: object, path: str, attributes: list[str]) -> object:
-    try:
-        return reduce(getattr, attributes, resource)
-    except AttributeError as exc:
-        raise ConfigError(f"the connection {path!r} is not found: {exc}") from exc
+    return stack.enter_context(dg.build_resources(needed, resource_config=config, **options))

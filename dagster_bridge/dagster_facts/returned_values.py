@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from types import NoneType, UnionType
-from typing import Any, Final, get_origin
+from typing import Any, Final, Literal, TypeAlias, get_origin
 
 import dagster as dg
 
@@ -32,6 +32,8 @@ _OF_PIPES: Final = frozenset({"get_materialize_result", "get_results"})
 _WITHOUT_TYPE: Final = re.compile(r"MaterializeResult(?!\[(?!(typing\.)?Any\]))")
 TELLING: Final = (NoneType, int, float)
 """Classes of values by which a function only tells of a table that it has written, such as by its number of rows."""
+Making: TypeAlias = Literal["query", "itself", "unknown"]
+"""A function returns a query, or writes its table by itself. If nothing says which, it may also return a data frame."""
 _SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
 
 
@@ -43,12 +45,17 @@ class Origin:
     op: dg.OpDefinition
     output: dg.OutputDefinition
 
-    def writes_itself(self) -> bool:
-        """Whether the function of an asset that has a table in an engine shows no sign of a query or a data frame."""
+    def in_engine(self, *, has_table: bool) -> Making | None:
+        """How the function makes its table in an engine; None if the asset is kept as a value."""
+        if not has_table:
+            return "query" if self.output.dagster_type.typing_type is Query else None
         kind = self.kind()
-        if kind is object:
-            return Query.__name__ not in _source_of(function_of(self.op))
-        return issubclass(kind, TELLING)
+        if kind is not object:
+            return "query" if kind is Query else "itself" if issubclass(kind, TELLING) else None
+        source = _source_of(function_of(self.op))
+        return (
+            "query" if f"{Query.__name__}(" in source else "itself" if "yield from" in source else "unknown"
+        )
 
     def kind(self) -> type:
         """The class of the value: `NoneType` if there is no value, and `object` if nothing says it."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import difflib
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 
@@ -37,9 +37,9 @@ class KeepsVersions(Protocol):
         ...
 
 
-def stores_of(definitions: dg.Definitions) -> Stores:
-    """The assets that are kept in stores of versions."""
-    return dict(_stores(definitions))
+def stores_of(definitions: dg.Definitions, elsewhere: Collection[str] = ()) -> Stores:
+    """The assets that are kept in stores of versions, but for those whose data are kept `elsewhere`."""
+    return {name: kind for name, kind in _stores(definitions) if name not in elsewhere}
 
 
 def _stores(definitions: dg.Definitions) -> Iterator[tuple[str, Reversibility]]:

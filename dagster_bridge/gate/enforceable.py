@@ -12,7 +12,7 @@ from comity.dagster_bridge.dagster_facts.asset_facts import asset_name, declared
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, assets_defs_of
 from comity.dagster_bridge.dagster_facts.project_managers import fixed_columns
 from comity.dagster_bridge.dagster_facts.returned_values import origins_in, origins_of
-from comity.dagster_bridge.gate.output_stores import BindsContent, place_of
+from comity.dagster_bridge.gate.output_stores import BindsContent, place_of, table_of
 from comity.node.client import TermForm
 from comity.protocol.errors import ConfigError
 from comity.steps.course.errors import WriteRefused
@@ -35,6 +35,16 @@ def unseen_assets(definitions: dg.Definitions, places: Mapping[str, DataPlace]) 
                     and issubclass(origin.kind(), NO_ROWS)
                 ):
                     yield asset_name(origin.key, metadata[origin.key])
+
+
+def engine_assets(definitions: dg.Definitions, places: Mapping[str, DataPlace]) -> Iterator[str]:
+    """The assets that may be tables in an engine, which no IO manager gets."""
+    for assets in assets_defs_of(definitions):
+        metadata: Mapping[dg.AssetKey, Mapping[str, object]] = assets.metadata_by_key
+        for origin in origins_in(assets):
+            name = "/".join(origin.key.path)
+            if origin.in_engine(has_table=table_of(name, metadata[origin.key], places) is not None):
+                yield name
 
 
 def require_enforceable(context: StepExecutionContext, held_of: Callable[[dg.AssetKey], Held | None]) -> None:

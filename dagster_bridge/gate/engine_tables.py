@@ -5,27 +5,34 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from typing import Final
 
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import belongs_in, subject_column
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
-from comity.dagster_bridge.dagster_facts.resources import resource_of
+from comity.dagster_bridge.dagster_facts.resources import with_resource
+from comity.dagster_bridge.dagster_facts.returned_values import Making, origins_of
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in, partitions_of
-from comity.dagster_bridge.gate.output_stores import place_of
-from comity.node.client import PermittedOutput, StepAnswer
+from comity.dagster_bridge.gate.output_stores import table_of
+from comity.node.client import PermittedOutput, StepAnswer, TermForm
+from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ConfigError
-from comity.steps.course.course import Course
-from comity.steps.course.errors import ReadRefused, WriteRefused, refusing
+from comity.protocol.identifiers import sha256
+from comity.steps.course.errors import WriteRefused, refusing
 from comity.steps.engines.connections import Belongs, Target, opened
+from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.looking import look_after, look_before, require_checkable
 from comity.steps.engines.publishing import Published, publish, require_publishable
 from comity.steps.engines.table import Query, Table
-from comity.steps.permits.obligations import require_alike
+from comity.steps.permits.checking import require_within
+from comity.steps.permits.obligations import all_obliged, require_alike
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import DATA, DataPlace
 from comity.steps.storage.port import Measured
+
+TRIAL: Final = "comity_trial"
+"""The key of a resource that only the definitions of `comity dev` have."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,10 +49,15 @@ class EngineTables:
 
     def table(self, context: StepExecutionContext, key: dg.AssetKey) -> Table | None:
         """The table of an asset; None if it has another place, or a wrong one."""
-        with contextlib.suppress(ConfigError):
-            place = place_of("/".join(key.path), metadata_in(context, key), self.data)
-            return place if isinstance(place, Table) else None
-        return None
+        return table_of("/".join(key.path), metadata_in(context, key), self.data)
+
+    def made(self, context: StepExecutionContext) -> dict[dg.AssetKey, Making]:
+        """The outputs of a step, or of the graph around it, that may stay in an engine."""
+        found = {
+            each.key: each.in_engine(has_table=self.table(context, each.key) is not None)
+            for each in origins_of(context)
+        }
+        return {key: making for key, making in found.items() if making}
 
     @contextlib.contextmanager
     def opened(self, context: StepExecutionContext, key: dg.AssetKey) -> Generator[Target]:
@@ -56,15 +68,21 @@ class EngineTables:
                 f"its function returns a Query, and nobody has named its table: give a comity.Table in the asset's"
                 f" metadata ({DATA}), or in govern(defs, data=...)"
             )
-        if isinstance(table.connection, str):
-            table = replace(table, connection=partial(resource_of, context, table.connection))
-        with opened(table, "/".join(key.path)) as target:
+        with opened(with_resource(table, context), "/".join(key.path)) as target:
             yield target
+
+    def place(self, context: StepExecutionContext, key: dg.AssetKey) -> str:
+        """A digest of the place of an output's table; empty if it does not exist. Raises as `publish`."""
+        with (
+            refusing(WriteRefused, f"{name_in(context, key)} is not written", None),
+            self.opened(context, key) as target,
+        ):
+            return place_digest(target.dataset())
 
     def before_work(
         self, context: StepExecutionContext, key: dg.AssetKey, held: Held, *, has_query: bool
-    ) -> str:
-        """Check an output before the step's function runs. Returns the place of its table, in words.
+    ) -> None:
+        """Check an output before the step's function runs.
 
         Raises:
             WriteRefused: the table cannot be replaced, or no look at it could confirm the permit.
@@ -78,7 +96,6 @@ class EngineTables:
                     require_publishable(target, held.permitted, parts)
                 else:
                     self.had_rows[key] = look_before(target, held.permitted, parts)
-                return target.place()
 
     def publish(
         self,
@@ -93,11 +110,12 @@ class EngineTables:
         Raises:
             WriteRefused: the table stays as it was.
         """
+        require_no_trial(context, key)
         with (
             refusing(WriteRefused, f"{name_in(context, key)} is not written", answer),
             self.opened(context, key) as target,
         ):
-            require_alike(permitted)
+            require_together(permitted)
             parts = _parts(context, key, target, partitions_of(context, key))
             subject = subject_column(metadata_in(context, key))
             return publish(target, query, next(iter(permitted), None), parts, subject)
@@ -114,20 +132,52 @@ class EngineTables:
             subject = subject_column(metadata_in(context, key))
             return look_after(target, held.permitted, parts, subject, had_rows=self.had_rows.get(key, True))
 
-    def verify(
-        self, course: Course, context: StepExecutionContext, key: dg.AssetKey, partitions: Iterable[str]
-    ) -> None:
-        """Compare partitions of an input with their records, in the engine.
+    def beside_value(self, context: StepExecutionContext, key: dg.AssetKey, held: Held) -> None:
+        """Look at the declared table of an output whose function has returned a value. It may have written both.
 
         Raises:
-            StepError: a record does not vouch for the table, or there is no such table.
+            WriteRefused: the table has more than the permit allows, or cannot be read.
         """
-        name = name_in(context, key)
-        with (
-            refusing(ReadRefused, f"{name} is not verified", course.answer),
-            self.opened(context, key) as target,
-        ):
-            course.verify_table(name, target, _parts(context, key, target, partitions))
+        if not held.must_see or self.table(context, key) is None:
+            return
+        what = f"the function has run, and {name_in(context, key)} is not recorded"
+        with refusing(WriteRefused, what, held.answer), self.opened(context, key) as target:
+            engine = target.engine
+            with engine.shielded(f"{target} cannot be read", hides=True), engine.transaction(writes=False):
+                # A view may show the version before, as that of Comity's IO manager does.
+                if (name := engine.found(target.name)) is not None and name[-1] in engine.beside(name):
+                    for belongs in _parts(context, key, target, partitions_of(context, key)).values():
+                        rows = EngineRows(engine, target.rows(belongs), "added_to", str(target))
+                        require_within(rows, held.permitted)
+
+
+def place_digest(dataset: DatasetForm | None) -> str:
+    """Tells a table from those of other servers and databases; empty if its place is not known."""
+    return sha256(f"{dataset.namespace} {dataset.name}".encode()).hex() if dataset is not None else ""
+
+
+def require_no_trial(context: StepExecutionContext, key: dg.AssetKey) -> None:
+    """Raises: WriteRefused: `comity dev` runs the step, with the project's own connections."""
+    if TRIAL in context.job_def.resource_defs:
+        text = (
+            f"{name_in(context, key)} is a table in an engine, and a trial would replace production's rows: try it in a"
+            " preview that has a database of its own, or leave it out of the selection"
+        )
+        raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": "trial"})])
+
+
+def require_together(permitted: Sequence[PermittedOutput]) -> None:
+    """Check that one query can be restricted for several partitions: by the same obligations, each about single rows.
+
+    Raises:
+        UnwritableError: it cannot.
+    """
+    is_same = all(
+        (each.obligations, each.values) == (permitted[0].obligations, permitted[0].values)
+        for each in permitted
+    )
+    by_row = is_same and not any(all_obliged(each.obligations) for each in permitted[:1])
+    require_alike([replace(each, obligations=[]) for each in permitted] if by_row else permitted)
 
 
 def _parts(

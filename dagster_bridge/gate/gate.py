@@ -30,6 +30,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
 from comity.dagster_bridge.dagster_facts.purposes import Purposes
 from comity.dagster_bridge.dagster_facts.step_facts import StepFacts, assets_concerned, step_facts
 from comity.dagster_bridge.dagster_facts.stores import NO_STORES, Stores
+from comity.dagster_bridge.gate.engine_tables import TRIAL, EngineTables, require_no_trial
 from comity.dagster_bridge.gate.failures import (
     OUTCOME,
     GovernanceFailure,
@@ -148,6 +149,9 @@ class Gate:
         context = current_step()
         if context is None:
             return None
+        if TRIAL in context.job_def.resource_defs:
+            for key in EngineTables(self.options.data).made(context):
+                require_no_trial(context, key)
         step = self.step(context)
         if step is not None:
             step.begin(context)

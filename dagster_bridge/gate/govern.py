@@ -25,7 +25,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
 from comity.dagster_bridge.dagster_facts.private_names import check_dagster
 from comity.dagster_bridge.dagster_facts.purposes import purposes_of
 from comity.dagster_bridge.dagster_facts.stores import stores_of, warn_of_misspelled
-from comity.dagster_bridge.gate.enforceable import unseen_assets
+from comity.dagster_bridge.gate.enforceable import engine_assets, unseen_assets
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
 from comity.dagster_bridge.gate.output_stores import PreviewWrites, Reads, Unbound, Writes
 from comity.dagster_bridge.gate.project_stores import ProjectStores
@@ -112,7 +112,7 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
         wait_max_s=wait_max_s,
         unbound=Unbound(unbound_reads, unbound_writes, preview_writes),
         data=dict(data or {}),
-        stores=stores_of(definitions),
+        stores=stores_of(definitions, set(engine_assets(definitions, data or {}))),
         unseen=frozenset(unseen_assets(definitions, data or {})),
     )
     _place(definitions, Gate(options))

@@ -11,11 +11,11 @@ import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, reports_values
 from comity.dagster_bridge.dagster_facts.project_managers import newest_value, place_of_output
-from comity.dagster_bridge.dagster_facts.returned_values import origins_of
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in, named_inputs, partitions_of
 from comity.dagster_bridge.gate.check_reports import CheckReports
 from comity.dagster_bridge.gate.dbt_models import DbtModels, dbt_models, say_left_out
 from comity.dagster_bridge.gate.enforceable import require_enforceable
+from comity.dagster_bridge.gate.engine_inputs import EngineInput
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.gate.failures import INTENT, OUTCOME, Metadata, term_values
 from comity.dagster_bridge.gate.output_stores import BindsContent, Unbound, manager_of, place_of, writer_of
@@ -24,13 +24,12 @@ from comity.dagster_bridge.gate.subject_columns import require_tables
 from comity.dagster_bridge.gate.withheld_metadata import without_metadata
 from comity.node.client import PermittedOutput, TermForm
 from comity.protocol.errors import ConfigError
-from comity.protocol.identifiers import sha256
 from comity.protocol.spelling import asset_spelled
 from comity.steps.course.asking import PERMITTED
 from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, StepRefused, WriteRefused, missing
 from comity.steps.course.versions import NewVersion
-from comity.steps.engines.table import Query, Table
+from comity.steps.engines.table import Table
 from comity.steps.permits.obligations import withholds
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import DATA, DataPlace, KeptInput, declared_content
@@ -316,7 +315,7 @@ class GovernedStep(Course):
         begins: list[PermittedOutput] = []
         own = list(self.outputs_of(context))
         self.dbt = dbt_models(context, [key for _, key in own], self.tables)
-        in_engines = self._in_engines(context) if self.dbt is None else {}
+        in_engines = self._in_engines(context) if self.dbt is None else set[dg.AssetKey]()
         require_tables(context, [each for each in own if each[1] not in in_engines], self.answer)
         if self.dbt is not None:
             begins = self._permitted_models(context, [key for _, key in own])
@@ -326,8 +325,6 @@ class GovernedStep(Course):
                 for name, writer in written_in_place(context):
                     self.require_apart(name, writer)
             require_enforceable(context, lambda key: None if key in in_engines else self.held(context, key))
-            for key, has_query in in_engines.items():
-                self._look_at_table(context, key, has_query=has_query)
         for output_name, key in own if self.dbt is None else ():
             manager = manager_of(context, output_name)
             if key in in_engines:
@@ -340,7 +337,7 @@ class GovernedStep(Course):
             else:
                 outputs = self.require_storable(context, output_name, key, has_value=manager is not None)
                 place = place_of_output(context, output_name, manager)
-                self._note_place(context, key, place, writer_of(context, output_name))
+                self.note_place(context, key, place, writer_of(context, output_name))
             begins += outputs
         if not own:
             # An op within a graph: its results become a part of what the graph makes.
@@ -353,25 +350,28 @@ class GovernedStep(Course):
         has_read = any(self.verifies(each.asset) for each in self.form.inputs)
         self.start(begins, has_read=has_read, goes_on=goes_on)
 
-    def _in_engines(self, context: StepExecutionContext) -> dict[dg.AssetKey, bool]:
-        """The outputs of the step, or of the graph around it, that stay in an engine: whether each will be a query."""
-        found: dict[dg.AssetKey, bool] = {}
-        for origin in origins_of(context):
-            if self.tables.table(context, origin.key) is None:
-                found |= {origin.key: True} if origin.output.dagster_type.typing_type is Query else {}
-            elif (writes_itself := origin.writes_itself()) or origin.kind() in (Query, object):
-                found[origin.key] = not writes_itself
-        return found
+    def _in_engines(self, context: StepExecutionContext) -> set[dg.AssetKey]:
+        """Check the outputs that may stay in an engine before the work. Returns those that are known to stay there.
 
-    def _look_at_table(self, context: StepExecutionContext, key: dg.AssetKey, *, has_query: bool) -> None:
-        """Check an output in an engine before the work. Raises: WriteRefused: it cannot be held to its permit."""
-        if (held := self.held(context, key)) is not None:
-            writer = "its query" if has_query else "its function"
-            self.require_in_place(name_in(context, key), writer)
-            place = self.tables.before_work(context, key, held, has_query=has_query)
-            self._note_place(context, key, place and sha256(place.encode()).hex(), writer)
+        Raises:
+            WriteRefused: one of them cannot be held to its permit, or would replace production's table.
+        """
+        made = self.tables.made(context)
+        for key, making in made.items():
+            if (held := self.held(context, key)) is not None:
+                if making != "unknown" or self.answer.apart:
+                    self.require_own_table(context, key)
+                if making != "unknown":
+                    self.tables.before_work(context, key, held, has_query=making == "query")
+        return {key for key, making in made.items() if making != "unknown"}
 
-    def _note_place(self, context: StepExecutionContext, key: dg.AssetKey, place: str, writer: str) -> None:
+    def require_own_table(self, context: StepExecutionContext, key: dg.AssetKey) -> None:
+        """Raises: WriteRefused: an output in an engine has to be kept apart, and its table is production's."""
+        self.require_in_place(name_in(context, key), "its engine")
+        if self.answer.apart:
+            self.note_place(context, key, self.tables.place(context, key), "its engine")
+
+    def note_place(self, context: StepExecutionContext, key: dg.AssetKey, place: str, writer: str) -> None:
         """Note the place of an output, and check that a preview has another one than production.
 
         Raises:
@@ -424,7 +424,7 @@ class GovernedStep(Course):
         for name, place in places.items():
             partitions = sorted(each.partition for each in self.form.inputs if each.asset == name)
             if isinstance(place, Table) and self.unbound.reads != "allow":
-                self.tables.verify(self, context, named[name], partitions)
+                EngineInput(self, self.tables, context, named[name]).verify(partitions)
             elif place is not None and self.unbound.reads != "allow":
                 try:
                     for partition in partitions:

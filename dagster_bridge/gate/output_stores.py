@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -127,3 +128,11 @@ def place_of(name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, Da
             f"{DATA} of {name} is {place!r:.80}, neither a comity.Table, nor a path, nor a function"
         )
     return place
+
+
+def table_of(name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, DataPlace]) -> Table | None:
+    """The table that is declared for an asset; None if it has another place, or a wrong one, which its step reports."""
+    with contextlib.suppress(ConfigError):
+        place = place_of(name, metadata, by_pattern)
+        return place if isinstance(place, Table) else None
+    return None

@@ -20,6 +20,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
     ComputeGate,
     NoValueSentinel,
     StepExecutionContext,
+    as_storing,
     drop_attached,
     say_of_partitions,
 )
@@ -31,11 +32,11 @@ from comity.dagster_bridge.dagster_facts.project_managers import (
     replace_at_once,
     replaces_whole,
 )
-from comity.dagster_bridge.dagster_facts.returned_values import TELLING
 from comity.dagster_bridge.dagster_facts.step_facts import input_key, name_in, partitions_of
+from comity.dagster_bridge.gate import engine_outputs
 from comity.dagster_bridge.gate.dbt_models import content_of, say_set_aside
 from comity.dagster_bridge.gate.enforceable import refused_late
-from comity.dagster_bridge.gate.engine_tables import EngineTables
+from comity.dagster_bridge.gate.engine_inputs import EngineInput
 from comity.dagster_bridge.gate.failures import Metadata, as_failures
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import CONTENT, NOT_BOUND, GovernedStep
@@ -45,11 +46,8 @@ from comity.dagster_bridge.gate.subject_columns import require_no_subjects, say_
 from comity.dagster_bridge.gate.watched_results import RESERVED
 from comity.dagster_bridge.gate.withheld_metadata import bare_output
 from comity.dagster_bridge.gate.written import say_left_out, written_metadata
-from comity.dagster_bridge.ungoverned_tests import in_test
-from comity.node.client import TermForm
 from comity.node.client.engine_types import is_in_engine
-from comity.node.client.local_node import REALM, LocalNode
-from comity.steps.course.errors import ReadRefused, WriteRefused, refusing
+from comity.steps.course.errors import ReadRefused, WriteRefused
 from comity.steps.engines.restricting import taken_out
 from comity.steps.engines.table import Query
 from comity.steps.permits.obligations import NOT_ENFORCEABLE
@@ -99,23 +97,24 @@ class ProjectStores:
         key = input_key(context.step_context, context.name)
         if step is None or key is None:
             return manager.load_input(context)
-        if _verified_in_engine(step, context, key):
-            return manager.load_input(context)
+        name = name_in(context.step_context, key)
+        verifies = step.unbound.reads != "allow" and step.verifies(name)
+        in_engine = EngineInput(step, step.tables, context.step_context, key)
+        if verifies and in_engine.is_likely() and in_engine.verify_for(manager, context):
+            return in_engine.load(manager, context)
         if isinstance(manager, BindsContent):
             beside = manager.beside(context.step_context.instance)
             if not all(path.exists() for path in (files_of(beside, context) or {}).values()):
                 return manager.load_input(context)
-            manager = beside
-        elif step.unbound.reads == "allow":
-            return manager.load_input(context)
-        name = name_in(context.step_context, key)
-        if not step.verifies(name):
+            manager, verifies = beside, step.verifies(name)
+        if not verifies:
             return manager.load_input(context)
 
-        empty: set[str] = set()
+        empty, hashed = set[str](), set[str]()
 
         def content(partition: str) -> tuple[Measured, object]:
             found, value = kept_by(manager, of_partition(context, partition))
+            hashed.add(found.media_type)
             if partition and found.bound_by == "table" and not found.rows:
                 empty.add(partition)
             return found, value
@@ -131,6 +130,10 @@ class ProjectStores:
                 if not is_in_files:
                     raise
             except ReadRefused as exc:
+                # Only now the node is asked how the version was hashed, which costs a request.
+                is_other = exc.codes == ["content_changed"] and not any(map(is_in_engine, hashed))
+                if is_other and in_engine.verify_for(manager, context):
+                    return in_engine.load(manager, context)
                 # A database has no rows of a partition that was never made.
                 if partition not in empty or exc.codes != ["lineage_missing"]:
                     raise
@@ -166,7 +169,7 @@ class ProjectStores:
         if step is None or key is None:
             say_not_indexed(context, output.output_name)
             return output
-        if _is_written_by_function(step, context, key, output):
+        if engine_outputs.is_in_engine(step, context, key, output.value):
             return output
         manager, held = _keeper(context, key, output), step.held(context, key)
         if step.dbt is None and held is not None:
@@ -181,6 +184,7 @@ class ProjectStores:
         if isinstance(manager, BindsContent):
             if held is not None and held.must_see:
                 _require_placed_beside(held, output.value)
+                step.tables.beside_value(context, key, held)
             return output
 
         name, at = name_in(context, key), (context.run_id, context.step.key)
@@ -219,10 +223,13 @@ class ProjectStores:
         step, key = _judged(gate, step_context, output)
         if step is None or key is None:
             if self.keeps(step_context, output):
-                _publish_ungoverned(cast("Gate", gate), context, output.value)
+                with as_storing(step_context, output.output_name), as_failures():
+                    engine_outputs.publish_ungoverned(cast("Gate", gate).options, context, output.value)
             return
-        if isinstance(output.value, Query) or _is_written_by_function(step, step_context, key, output):
-            _record_in_engine(step, context, key, output.value)
+        if engine_outputs.is_in_engine(step, step_context, key, output.value):
+            with as_storing(step_context, output.output_name), as_failures():
+                found, restricted = engine_outputs.contents_of(step, step_context, key, output.value)
+                say_of_partitions(step_context, key, _recorded(step, context, found, restricted))
         else:
             self._record_kept(step, context, key, output)
 
@@ -273,6 +280,8 @@ class ProjectStores:
             found = [replace(each, older_columns=given.older_columns(each.columns, rows)) for each in found]
         if subjects := self._subjects.get((step_context.run_id, step_context.step.key)):
             found = [replace(each, subjects=subjects[p]) for p, each in zip(partitions, found, strict=True)]
+        if given is not None:
+            step.tables.beside_value(step_context, key, held)
         # Other processes must not wait for the database while the node is asked.
         self.left(step_context)
         unbound = any(each.bound_by == "nothing" for each in found)
@@ -285,69 +294,6 @@ class ProjectStores:
         else:
             said = _recorded(step, context, dict(zip(partitions, found, strict=True)), restricted)
         say_of_partitions(step_context, key, said)
-
-
-def _verified_in_engine(step: GovernedStep, context: dg.InputContext, key: dg.AssetKey) -> bool:
-    """Verify an input in its engine, if its records have the digests of an engine. Returns whether it is verified."""
-    step_context, partitions = context.step_context, partitions_in(context)
-    name = name_in(step_context, key)
-    if (
-        step.tables.table(step_context, key) is None
-        or step.unbound.reads == "allow"
-        or not step.verifies(name)
-    ):
-        return False
-    recorded = (step.recorded_as(name, partition) for partition in partitions)
-    if not any(is_in_engine(each) or not each for each in recorded):
-        return False
-    step.tables.verify(step, step_context, key, partitions)
-    return True
-
-
-def _is_written_by_function(
-    step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, output: dg.Output[Any]
-) -> bool:
-    """Whether an output is a table in an engine that its function has written by itself."""
-    tells = output.value is NoValueSentinel or isinstance(output.value, TELLING)
-    return tells and step.dbt is None and step.tables.table(context, key) is not None
-
-
-def _record_in_engine(step: GovernedStep, context: dg.OutputContext, key: dg.AssetKey, value: object) -> None:
-    """Write the table of a query, or look at the table that the function has written. Then have it recorded."""
-    step_context, restricted = context.step_context, None
-    name = name_in(step_context, key)
-    step.require_in_place(name, "its query" if isinstance(value, Query) else "its function")
-    permitted = [step.begun(step.permitted(name, each)).permitted for each in partitions_in(context)]
-    with refusing(WriteRefused, f"{name} is not recorded", step.answer):
-        step.require_same_code()
-        step.checks.require_none_bars(name)
-    if isinstance(value, Query):
-        published = step.tables.publish(step_context, key, value, permitted, step.answer)
-        found, restricted = published.contents, published.restricted
-    else:
-        found = step.tables.after_work(step_context, key, cast("Held", step.held(step_context, key)))
-    say_of_partitions(step_context, key, _recorded(step, context, found, restricted))
-
-
-def _publish_ungoverned(gate: Gate, context: dg.OutputContext, query: Query) -> None:
-    """Write the whole table of a query that no policy covers.
-
-    Raises:
-        WriteRefused: it would replace production's data from a developer's machine.
-    """
-    home, key = gate.options.home, context.asset_key
-    if (
-        isinstance(home, LocalNode)
-        and home.ruled
-        and gate.options.unbound.previews == "refuse"
-        and not in_test()
-    ):
-        text = (
-            f"{key.to_user_string()} is materialized on a developer's machine, and its query could replace production's"
-            " data: give previews stores of their own, and say so with govern(defs, preview_writes='allow')"
-        )
-        raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": REALM})])
-    EngineTables(gate.options.data).publish(context.step_context, key, query, (), None)
 
 
 def _recorded(

@@ -33,6 +33,8 @@ import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import ASSET_KEY
 from comity.dagster_bridge.dagster_facts.internals import ops_of, remove_gate, variables_in
+from comity.dagster_bridge.gate.engine_tables import TRIAL
+from comity.dagster_bridge.gate.gate import options_of
 from comity.dagster_bridge.gate.govern import govern
 from comity.dagster_bridge.gate.governed_step import CONTENT
 from comity.dagster_bridge.gate.trial_definitions import IO_MANAGER, for_trial, with_samples
@@ -49,6 +51,7 @@ from comity.dagster_bridge.projects.tables import tables_of
 from comity.dagster_bridge.ungoverned_tests import ungoverned_tests
 from comity.node.client.local_node import local_node_for
 from comity.protocol.errors import ConfigError
+from comity.steps.engines.table import Table
 from comity.steps.evidence.measurement import code_root
 from comity.steps.project_stores.kept_content import DATA
 from comity.steps.storage.disk.asset_folder import SIDECAR_ENDING
@@ -111,11 +114,14 @@ def governed_project(
         ConfigError: there are no definitions, or they cannot be governed.
     """
     definitions, found = loaded(**project, kept=_OWN_VARIABLES)
+    options = options_of(definitions)
+    places = options.data if options is not None else {}
     # The project may be governed already, by a node that is not asked here.
     for op in ops_of(definitions):
         remove_gate(op)
     return govern(
-        for_trial(definitions, _manager(base, home), outside),
+        for_trial(definitions, _manager(base, home), outside, (IO_MANAGER, TRIAL)),
+        data={pattern: place for pattern, place in places.items() if isinstance(place, Table)},
         home=home,
         purpose=purpose,
         code_root=found,

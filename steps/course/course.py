@@ -23,21 +23,18 @@ from comity.node.client.forms import FailureForm
 from comity.protocol.spelling import asset_spelled
 from comity.steps.course import versions
 from comity.steps.course.asking import PERMITTED, say_refused
-from comity.steps.course.errors import ReadRefused, StepRefused, WriteRefused, missing, unanswered
+from comity.steps.course.errors import ReadRefused, StepRefused, WriteRefused, unanswered
 from comity.steps.course.reading import verified
 from comity.steps.course.starts import BegunOutput, begin_work
 from comity.steps.course.versions import NewVersion
-from comity.steps.engines.connections import Belongs, Target
-from comity.steps.engines.contents import recorded_content
 from comity.steps.evidence.loaded_files import LoadedFiles, require_unchanged
 from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.node_access.patient_client import PatientClient
 from comity.steps.node_access.preview_choice import PREVIEW, is_branch_deployment, preview_of
 from comity.steps.permits.obligations import require_known
-from comity.steps.project_stores.kept_content import UNREAD, KeptInput
 from comity.steps.storage.declared_columns import NOTHING, Declared
 from comity.steps.storage.input_asset import InputAsset, finish_recorded
-from comity.steps.storage.port import UNBOUND, FileMissingError, Found, Measured, Slot, portions, words_of
+from comity.steps.storage.port import UNBOUND, Found, Measured, Slot, portions, words_of
 from comity.steps.storage.store import Store
 from comity.steps.storage.unpromoted import IN_PLACE, kept_in, sample_of
 from comity.steps.tables.formats import UnwritableError
@@ -169,18 +166,6 @@ class Course:
             return self.client.read(replace(form, to_check=self._only_checks)).media_type
         except NodeError as exc:
             raise unanswered(ReadRefused, f"{words_of(asset, partition)} cannot be verified", exc) from exc
-
-    def verify_table(self, asset: str, target: Target, parts: Mapping[str, Belongs]) -> None:
-        """Compare partitions of a table with their records, in its engine. Raises as `read`."""
-
-        def content(partition: str) -> tuple[Measured, object]:
-            return recorded_content(target, parts[partition], self.recorded_as(asset, partition)), UNREAD
-
-        try:
-            for partition in parts:
-                self.read(KeptInput(asset, content), partition)
-        except FileMissingError as exc:
-            raise missing(f"{asset} is not in its declared place: {exc}", asset) from exc
 
     @property
     def _only_checks(self) -> bool:

@@ -15,6 +15,7 @@ from comity.node.client import (
     TermForm,
 )
 from comity.protocol.errors import ComityError, ConfigError
+from comity.steps.engines.port import EngineError
 from comity.steps.storage.port import FileError
 from comity.steps.tables.formats import UnwritableError
 
@@ -74,12 +75,13 @@ class StepError(ComityError):
 class StepRefused(StepError):
     """The step is not permitted. Asking again at once changes nothing.
 
-    The code `restore_unconfirmed` is temporary: the step can run once the operator has confirmed the restore.
+    The code `restore_unconfirmed` is temporary: the step can run once the operator has confirmed the restore. If an
+    engine has failed, the outcome is `unavailable`, and a retry may help.
     """
 
     @property
     def outcome(self) -> str:
-        return "refuse"
+        return self.details.get("outcome", "refuse")
 
 
 class ReadRefused(StepRefused):
@@ -113,7 +115,11 @@ def missing(message: str, asset: str) -> InputMissing:
 
 def unusable(kind: type[StepRefused], what: str, error: ComityError) -> StepRefused:
     """The error for a file, a database or a setting of a store that cannot be used."""
-    return kind(f"{what}: {error}", [TermForm("file_unusable", message=str(error))])
+    text, causes = f"{what}: {error}", [TermForm("file_unusable", message=str(error))]
+    if isinstance(error, EngineError):
+        # Nothing was decided, and the node does not get the words of an engine.
+        return kind(text, causes, is_local=False, details={"outcome": "unavailable"})
+    return kind(text, causes)
 
 
 @contextlib.contextmanager

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import importlib
 import pkgutil
+import re
 from collections.abc import Generator, Mapping
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any, Final, TypeAlias, cast
 
+from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ComityError, ConfigError
 from comity.steps.engines import adapters
-from comity.steps.engines.port import ERROR_CHARS, Engine, EngineError
+from comity.steps.engines.port import Engine, EngineError
 from comity.steps.engines.table import Name, Table
 from comity.steps.permits.names import as_permitted
 from comity.steps.tables.formats import unwritable
@@ -23,8 +25,14 @@ Belongs: TypeAlias = Mapping[str, str | tuple[datetime, datetime]]
 
 _LEADS: Final = ("spark_session", "get_connection", "get_engine", "get_client", "connect", "connection")
 """The attributes by which resources lead to their connection."""
-_STEPS_MAX: Final = 8
+_STEPS_MAX: Final = 12
 """Most steps from a resource to its connection. An object that returns itself ends here."""
+_REASONS: Final = re.compile(
+    r"refused|timed? ?out|authentication failed|does not exist|no such file|permission denied|could not set lock"
+    r"|different configuration|too many|host name|certificate|environment variable|missing required config",
+    re.IGNORECASE,
+)
+"""The only words of a failed connection that a message repeats. The others may quote a password."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,12 +50,18 @@ class Target:
     def sql(self) -> str:
         return self.engine.named(self.name)
 
-    def place(self) -> str:
-        """A text that tells this table from those of other servers and databases; empty if it does not exist."""
+    def dataset(self) -> DatasetForm | None:
+        """The place of the table; None if it does not exist."""
         with self.engine.shielded(f"{self} cannot be looked at"), self.engine.transaction(writes=False):
             name = self.engine.found(self.name)
-            dataset = self.engine.dataset(name) if name is not None else None
-            return f"{dataset.namespace} {dataset.name}" if dataset is not None else ""
+            return self.engine.dataset(name) if name is not None else None
+
+    def has_rows(self, belongs: Belongs) -> bool:
+        """Whether the table is known to have rows of one partition."""
+        with self.engine.shielded(f"{self} cannot be read"), self.engine.transaction(writes=False):
+            if not belongs or self.engine.found(self.name) is None:
+                return False
+            return bool(self.engine.count(f"(select * from {self.rows(belongs)} comity_rows limit 1)"))
 
     def rows(self, belongs: Belongs, within: str = "") -> str:
         """The rows of one partition, in the table or in other rows with its columns."""
@@ -98,19 +112,27 @@ def opened(table: Table, asset: str) -> Generator[Target]:
 @contextmanager
 def connected(given: object, what: str) -> Generator[Engine]:
     """The engine behind a connection, a resource or a function. Raises as `opened`."""
-    with ExitStack() as stack:
+    stack, engine, said = ExitStack(), None, ""
+    try:
         try:
             engine = _engine(given, what, stack)
         except ComityError:
             raise
         except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
-            said = f"{type(exc).__name__}: {str(exc).strip()[:ERROR_CHARS]}"
-            raise EngineError(f"the connection of {what} cannot be opened: {said}") from None
-        try:
-            yield engine
-        finally:
-            # A traceback may keep the engine, and DuckDB locks its file for as long as a connection lives.
+            said = ", ".join(dict.fromkeys([type(exc).__name__, *_REASONS.findall(str(exc).lower())]))
+        if engine is None:
+            raise EngineError(
+                f"the connection of {what} cannot be opened ({said}). The error's text may quote a password, so it"
+                " is not shown: open the connection by yourself to read it"
+            )
+        yield engine
+    finally:
+        # A traceback may keep the engine, and DuckDB locks its file for as long as a connection lives.
+        if engine is not None:
             engine.connection = None
+        # The transaction has ended. Some resources close their connection only if they are told of no error.
+        with suppress(Exception):
+            stack.close()
 
 
 def _engine(given: Any, what: str, stack: ExitStack) -> Engine:
@@ -119,12 +141,12 @@ def _engine(given: Any, what: str, stack: ExitStack) -> Engine:
             f"{what} names the resource {given!r}, and only Dagster has resources: give a connection"
         )
     for _ in range(_STEPS_MAX):
-        if adapter := next((each for each in all_engines() if each.takes(given)), None):
-            return adapter(given)
         if hasattr(given, "raw_connection"):
             given = stack.enter_context(closing(given.raw_connection())).driver_connection
         elif hasattr(given, "driver_connection"):
             given = given.driver_connection
+        elif adapter := next((each for each in all_engines() if each.takes(given)), None):
+            return adapter(given)
         elif lead := next((name for name in _LEADS if hasattr(given, name)), None):
             given = getattr(given, lead)
         elif isinstance(given, AbstractContextManager):

@@ -1,0 +1,150 @@
+"""An input that is a table in an engine. It is verified there, through its declared table or its IO manager."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import cache, partial
+from typing import Any
+
+import dagster as dg
+
+from comity.dagster_bridge.dagster_facts.asset_facts import belongs_in
+from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
+from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, keeps_by_run
+from comity.dagster_bridge.dagster_facts.project_managers import partitions_in
+from comity.dagster_bridge.dagster_facts.resources import table_behind
+from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
+from comity.dagster_bridge.gate.engine_tables import EngineTables
+from comity.dagster_bridge.gate.output_stores import BindsContent
+from comity.node.client import TermForm
+from comity.node.client.engine_types import is_in_engine, is_only_checked
+from comity.protocol.errors import ConfigError
+from comity.protocol.spelling import is_whole
+from comity.steps.course.course import Course
+from comity.steps.course.errors import ReadRefused, missing, refusing
+from comity.steps.engines.connections import Belongs, Target, opened
+from comity.steps.engines.contents import recorded_content
+from comity.steps.project_stores.kept_content import UNREAD, KeptInput
+from comity.steps.storage.port import UNBOUND, FileMissingError, Measured
+from comity.steps.tables.formats import is_table
+
+
+@dataclass(slots=True)
+class EngineInput:
+    """One input of a step. `recorded` has the media type of each partition that the node was asked about."""
+
+    course: Course
+    tables: EngineTables
+    context: StepExecutionContext
+    key: dg.AssetKey
+    recorded: dict[str, str] = field(default_factory=dict[str, str])
+
+    @property
+    def name(self) -> str:
+        return name_in(self.context, self.key)
+
+    @property
+    def is_declared(self) -> bool:
+        return self.tables.table(self.context, self.key) is not None
+
+    def is_likely(self) -> bool:
+        """Whether it pays to ask the node how the input was hashed, before an IO manager loads all of its rows."""
+        return self.is_declared or DBT_ID in metadata_in(self.context, self.key)
+
+    def verify(self, partitions: Iterable[str]) -> None:
+        """Verify an input that the step does not load. A value that an IO manager keeps elsewhere stays unverified.
+
+        Raises:
+            StepError: a record does not vouch for the table, or there is no such table.
+        """
+        if all(map(_is_of_rows, self._ask(partitions))):
+            self._compare(partial(self.tables.opened, self.context, self.key))
+
+    def verify_for(self, manager: Any, loading: dg.InputContext) -> bool:
+        """Verify an input before an IO manager loads it. Returns False if its records are about the loaded value.
+
+        An engine's digest stays unverified if nothing leads to that engine. Raises as `verify`.
+        """
+        types = self._ask(partitions_in(loading))
+        if not any(map(is_in_engine, types)) and (any(types) or not self.is_declared):
+            return False
+        with contextlib.ExitStack() as stack, refusing(ReadRefused, f"{self.name} is not verified", None):
+            own = _of_manager(manager, loading, stack) if any(types) else None
+            if own is not None:
+                self._compare(lambda: contextlib.nullcontext(own))
+            elif self.is_declared:
+                self._compare(partial(self.tables.opened, self.context, self.key))
+        return True
+
+    def load(self, manager: Any, loading: dg.InputContext) -> object:
+        """Load the input. Raises: ReadRefused: its IO manager keeps files, and not the table that was verified."""
+        types = [each for each in self.recorded.values() if each]
+        if not (types and self.is_declared and (keeps_by_run(manager) or isinstance(manager, BindsContent))):
+            return manager.load_input(loading)
+        # A function that writes its table by itself may have returned a value that tells of it.
+        if all(map(is_only_checked, types)):
+            own = manager.beside(self.context.instance) if isinstance(manager, BindsContent) else manager
+            if not is_table(value := own.load_input(loading)):
+                return value
+        text = (
+            f"{self.name} is a table in an engine, and {type(manager).__name__} does not have its rows: name it in"
+            " `deps` and read it with SQL, or give the asset the IO manager of its database"
+        )
+        raise ReadRefused(text, [TermForm("input_not_bound", {"asset": self.name})], self.course.answer)
+
+    def _ask(self, partitions: Iterable[str]) -> list[str]:
+        if not self.recorded:
+            self.recorded = {each: self.course.recorded_as(self.name, each) for each in partitions}
+        return list(self.recorded.values())
+
+    def _compare(self, connect: Callable[[], contextlib.AbstractContextManager[Target]]) -> None:
+        """Compare each partition with its record. A version without a digest needs no connection."""
+        name, node = self.name, self.context.job_def.asset_layer.get(self.key)
+        with (
+            contextlib.ExitStack() as stack,
+            refusing(ReadRefused, f"{name} is not verified", self.course.answer),
+        ):
+            target = cache(lambda: stack.enter_context(connect()))
+
+            def belongs(partition: str) -> Belongs:
+                return belongs_in(node, partition, target().table.partition_column)
+
+            def content(partition: str) -> tuple[Measured, object]:
+                kind = self.recorded[partition]
+                return recorded_content(target(), belongs(partition), kind) if kind else UNBOUND, UNREAD
+
+            for partition, kind in self.recorded.items():
+                try:
+                    self.course.read(KeptInput(name, content, partners=is_whole(name)), partition)
+                except FileMissingError as exc:
+                    # A pattern may name a table for a data frame that its IO manager keeps elsewhere.
+                    if is_in_engine(kind):
+                        raise missing(f"{name} is not in its declared place: {exc}", name) from exc
+                except ReadRefused as exc:
+                    # A partition that was never made has no rows.
+                    if (
+                        not partition
+                        or exc.codes != ["lineage_missing"]
+                        or target().has_rows(belongs(partition))
+                    ):
+                        raise
+
+
+def _is_of_rows(media_type: str) -> bool:
+    """Whether a version can be compared with a table in an engine: it is no file, and no other value."""
+    if not media_type or is_in_engine(media_type):
+        return True
+    from comity.steps.storage.content_digest import TABLE_CONTENT
+
+    return media_type.startswith(TABLE_CONTENT)
+
+
+def _of_manager(manager: Any, loading: dg.InputContext, stack: contextlib.ExitStack) -> Target | None:
+    """The table that one of Dagster's IO managers for databases loads; None if Comity cannot hash it there."""
+    if (table := table_behind(manager, loading)) is not None:
+        with contextlib.suppress(ConfigError):
+            target = stack.enter_context(opened(table, ""))
+            return target if target.engine.can_restrict else None
+    return None
