@@ -192,7 +192,7 @@ class PermittedOutput:
     values: PermitValues | None = field(default=None, compare=False, repr=False)
     """Null in every answer. The bridge asks for them before the work, if an obligation needs a key or a list."""
     classed: list[ClassedKeys] = field(default_factory=list[ClassedKeys])
-    """If the output declares no columns: the classes that follow into it."""
+    """The classes that a column of the output could lose under another name."""
     ended: dict[str, str] = field(default_factory=dict[str, str], compare=False)
     """The classed columns of the inputs and of the policy that `columns` lacks, with a class. A name may be empty."""
     unbound: bool = field(default=False, compare=False)

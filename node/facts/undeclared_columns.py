@@ -14,11 +14,11 @@ from dataclasses import replace
 import msgspec
 
 from comity.attestation.judgement.case import Governance
-from comity.attestation.judgement.following import EVERY, Classed, inherited, listing, unpacked
+from comity.attestation.judgement.following import EVERY, Classed, inherited, listing, naming, unpacked
 from comity.attestation.judgement.lineage import Input
 from comity.node.client.forms import ClassedKeys, OutputForm, PermittedOutput
 from comity.node.core.core import Core
-from comity.protocol.column_classes import column_key
+from comity.protocol.column_classes import column_key, keys_of
 from comity.protocol.contradictions import Slot
 from comity.protocol.editions import Edition
 from comity.protocol.execution import Actuation, Intent, ItemClass, Permit
@@ -56,7 +56,7 @@ def with_ended(
     classes: Sequence[ItemClass],
     crossed: Mapping[bytes, Sequence[Slot]],
 ) -> list[PermittedOutput]:
-    """Permitted outputs, each with the classed columns that its list of columns leaves out.
+    """Permitted outputs, each with the classed columns that its list of columns leaves out, or that it could rename.
 
     Args:
         crossed: the versions of other coalitions behind each origin.
@@ -78,7 +78,42 @@ def with_ended(
         has = {column_key(column_spelled(name)) for name in output.columns}
         left = ((key, given) for key, given in of_asset[output.asset].items() if has and key not in has)
         ended[id(output.columns)] = dict(sorted((column_as_written(names.get(k, "")), c) for k, c in left))
-    return [replace(each, ended=some) if (some := ended[id(each.columns)]) else each for each in outputs]
+    governance, groups = (
+        core.holdings.governance(),
+        {group.asset: group for group in classes if group.columns},
+    )
+    renamed = {
+        name: _renamable(governance, each, of_asset[name]) for name, each in groups.items() if governance
+    }
+    return [
+        replace(each, ended=ended[id(each.columns)], classed=renamed.get(each.asset, each.classed))
+        for each in outputs
+    ]
+
+
+def _renamable(governance: Governance, group: ItemClass, classed: Mapping[bytes, str]) -> list[ClassedKeys]:
+    """As `classed_keys`, for declared columns. Those that a policy lists or a note explains count as classed."""
+    rules = (bundle.rule_for(group.asset) for bundle in governance.bundles)
+    listed = {each.name for rule in rules if rule is not None for each in rule.columns}.intersection(
+        group.columns
+    )
+    if governance.edition < Edition.THIRD or len(listed) == len(group.columns):
+        return []
+    read = defaultdict[str, set[bytes]](set)
+    for key, name in (*classed.items(), *_by_key(naming(governance, group.asset)).items()):
+        read[name].add(key)
+    found: list[ClassedKeys] = []
+    for name, keys in sorted(read.items()):
+        explained = (
+            note.name
+            for note in group.column_notes
+            if name in note.classes or any(keys & keys_of(each) for each in note.sources)
+        )
+        inherits = (each for each in group.columns if keys & keys_of(each))
+        made = keys.union(map(column_key, (*listed, *explained, *inherits)))
+        if not made.issuperset(map(column_key, group.columns)):
+            found.append(ClassedKeys(name, b"".join(sorted(keys)).hex(), b"".join(sorted(made)).hex()))
+    return found
 
 
 def _classed(

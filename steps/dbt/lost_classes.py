@@ -1,21 +1,17 @@
-"""Finds the columns of a model that would lose a class, from its compiled SQL and the real columns of its tables.
+"""Finds the columns of a model that would lose a class: in its compiled SQL, and in the older rows of its table.
 
 The permit rests on a forecast of the sources, which cannot know what a macro, a loop or a `*` stands for.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from dataclasses import replace
-from functools import cache
+from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from comity.node.client import PermittedOutput
-from comity.node.client.sql.columns import ALL_COLUMNS
 from comity.node.client.sql.sources import sql_sources
-from comity.protocol.column_classes import KEY_BYTES, column_key, keys_of_name
-from comity.protocol.spelling import column_spelled
 from comity.steps.dbt.narrowing import require_anew
+from comity.steps.engines.classes import followed, key_of, keys_in, sources_of
 from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
@@ -32,26 +28,20 @@ def without_lost_classes(model: Model, permitted: PermittedOutput) -> PermittedO
         return permitted
     # This refusal comes before the hooks of the model.
     require_anew(model, permitted)
-    withheld = _keys(permitted.withheld_keys)
-    classes = [(each.column_class, _keys(each.read), _keys(each.made)) for each in permitted.classed]
-    more: set[str] = set()
-    for name, sources in _sources(model):
-        key, keys = _key(name), _all_keys(name)
-        for given, read, made in () if keys & withheld else classes:
-            classed = sorted(each for each in sources if each == ALL_COLUMNS or _all_keys(each) & read)
-            if not classed or keys & made:
-                continue
-            if made <= withheld:
-                more.add(key)
-                break
-            source = "a column" if classed[0] == ALL_COLUMNS else f"the column {classed[0]!r}"
-            raise unwritable(
-                "columns_undeclared",
-                f"its column {name!r} may be made from {source} of the class {given}. This could not be seen before"
-                " the run, so the record would lose the class. Name the column and its sources in the SQL, or give it"
-                f" the class in its meta: {{comity: {{data_class: {given}}}}}",
-            )
-    return replace(permitted, withheld_keys="".join(sorted(withheld | more)))
+    if not model.has_header:
+        model.run_pre_hooks()
+        return followed(sources_of(model.engine, model.sql), permitted, model.engine, _cure)
+    # The query may need its header, which dbt runs only together with it. So the database cannot be asked.
+    found = sql_sources(model.sql, model.dialect)
+    if not found.complete:
+        said = "the sources of its columns cannot be read, and may have a class. Move its sql_header into a pre_hook"
+        raise unwritable("columns_undeclared", said)
+    return followed(found, permitted, model.engine, _cure)
+
+
+def _cure(given: str) -> str:
+    meta = f"{{comity: {{data_class: {given}}}}}"
+    return f"Name the column and its sources in the SQL, or give it the class in its meta: {meta}"
 
 
 def require_classed_history(model: Model, permitted: PermittedOutput, lacking: Collection[str]) -> None:
@@ -67,8 +57,8 @@ def require_classed_history(model: Model, permitted: PermittedOutput, lacking: C
     """
     if not lacking or permitted.columns or not model.adds_to_table():
         return
-    unclassed = set(map(_key, lacking)).difference(*(_keys(each.made) for each in permitted.classed))
-    for name in (each for each in model.engine.columns(model.name) if _key(each) in unclassed):
+    unclassed = set(map(key_of, lacking)).difference(*(keys_in(each.made) for each in permitted.classed))
+    for name in (each for each in model.engine.columns(model.name) if key_of(each) in unclassed):
         if _has_values(model, model.name, name) and not _is_filled(model, name):
             raise unwritable(
                 "columns_undeclared",
@@ -88,40 +78,3 @@ def _is_filled(model: Model, name: str) -> bool:
 
 def _has_values(model: Model, rows: str, name: str) -> bool:
     return model.engine.numbers(rows, [f"count({model.engine.quote(name)})"])[0] > 0
-
-
-def _sources(model: Model) -> Iterable[tuple[str, Collection[str]]]:
-    """The sources of each column of a model.
-
-    Raises:
-        UnwritableError: they cannot be known before the model is built.
-    """
-    if model.has_header:
-        # The query may need its header, which dbt runs only together with it. So the database cannot be asked.
-        found = sql_sources(model.sql, model.dialect)
-        if not found.complete:
-            cure = "Move its sql_header into a pre_hook"
-            raise unwritable(
-                "columns_undeclared",
-                f"the sources of its columns cannot be read, and may have a class. {cure}",
-            )
-        return found.columns
-    model.run_pre_hooks()
-
-    @cache
-    def columns_of(_: tuple[str, ...], table: str) -> list[str]:
-        return list(model.engine.columns(table))
-
-    return sql_sources(model.sql, model.dialect, columns_of, list(model.engine.columns(model.rows))).columns
-
-
-def _key(name: str) -> str:
-    return column_key(column_spelled(name)).hex()
-
-
-def _all_keys(name: str) -> set[str]:
-    return {key.hex() for key in keys_of_name(column_spelled(name))}
-
-
-def _keys(joined: str) -> set[str]:
-    return {joined[at : at + 2 * KEY_BYTES] for at in range(0, len(joined), 2 * KEY_BYTES)}

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from comity.node.client import PermittedOutput
+from comity.steps.engines.classes import for_query
 from comity.steps.engines.connections import Belongs, Target
 from comity.steps.engines.contents import EngineRows, measured, require_hashable
 from comity.steps.engines.port import Engine
@@ -79,6 +80,7 @@ def publish(
         engine.lock(target.name)
         name = _existing(target, permit, parts)
         with engine.shielded("the engine does not accept the query"):
+            permit = for_query(engine, rows, permit)
             require_flat(engine, engine.columns(rows), permit)
         with engine.shielded(failing, hides=withholds(permit)):
             if name is not None:

@@ -28,7 +28,7 @@ def traced(sql: str, dialect: str, columns_of: ColumnsOf | None, result: Sequenc
     (tree,) = (
         each for each in sqlglot.parse(sql, read=dialect) if each and not isinstance(each, exp.Semicolon)
     )
-    if isinstance(tree, exp.Command) or not tree.find(exp.Query, exp.Table):
+    if isinstance(tree, exp.Command) or not tree.find(exp.Query, exp.Table) or any(map(_hides, tree.walk())):
         raise UnsureError
     has_lists = any(
         each.name == MACRO and isinstance(each.parent, exp.Select) for each in tree.find_all(exp.Anonymous)
@@ -60,6 +60,14 @@ def traced(sql: str, dialect: str, columns_of: ColumnsOf | None, result: Sequenc
     )
 
 
+def _hides(part: Any) -> bool:
+    """Whether a part takes a column without its name, as `IDENTIFIER('email')` and `$2` do."""
+    if isinstance(part, exp.Parameter):
+        return bool(part.name.isdigit())
+    is_called = isinstance(part, exp.Anonymous) and part.name.lower() == "identifier"
+    return (is_called or part.key == "dynamicidentifier") and not isinstance(part.parent, exp.Table)
+
+
 def _columns(tree: Any, dialect: str, tables: Tables, most: frozenset[str]) -> _Columns:
     """The columns of a query as sqlglot names them, with their sources.
 
@@ -74,10 +82,12 @@ def _columns(tree: Any, dialect: str, tables: Tables, most: frozenset[str]) -> _
     )
     unique = {name for name, count in given.items() if count == 1} - known
     types = {table: dict.fromkeys(columns, "unknown") for table, columns in tables.columns.items()}
-    schema = _MappingSchema(types, dialect=dialect, normalize=False)
+    # All names are in lower case by now. Snowflake's rules would turn them into capitals.
+    rules = type(sqlglot.Dialect.get_or_raise(dialect))(normalization_strategy="lowercase")
+    schema = _MappingSchema(types, dialect=rules, normalize=False)
     tree = _qualify(
         tree,
-        dialect=dialect,
+        dialect=rules,
         schema=schema,
         expand_alias_refs=False,
         allow_partial_qualification=True,
@@ -92,7 +102,7 @@ def _columns(tree: Any, dialect: str, tables: Tables, most: frozenset[str]) -> _
     scope = scopes.build_scope(tree)
     if {id(each) for each in tree.find_all(exp.Select)} - {id(each.expression) for each in scope.traverse()}:
         raise UnsureError
-    options = {"schema": schema, "dialect": dialect, "scope": scope, "trim_selects": False, "copy": False}
+    options = {"schema": schema, "dialect": rules, "scope": scope, "trim_selects": False, "copy": False}
     return [
         (name, _ends(_lineage(f"{MARK}{place}", tree, **options), tables, most))
         for place, name in enumerate(names)

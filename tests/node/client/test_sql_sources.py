@@ -221,3 +221,13 @@ def test_a_forecast_without_tables_has_the_sources_of_renamed_columns(
 )
 def test_a_text_that_cannot_be_read_has_all_columns(sql: str) -> None:
     assert sql_sources(sql, "duckdb", lambda *_: ["a"], ["x"]).columns == [("x", {ALL_COLUMNS})]
+
+
+@pytest.mark.parametrize("dialect", ["spark", "snowflake"])
+@pytest.mark.parametrize(
+    ("column", "sources"),
+    [("upper(Email)", "EMAIL"), ("id + 1", "ID"), ("identifier('email')", "*"), ("$2", "*")],
+)
+def test_warehouses_have_the_same_sources(dialect: str, column: str, sources: str) -> None:
+    sql = f"select * from (select {column} as x from s.patients) p"
+    assert sql_sources(sql, dialect, lambda *_: ["ID", "EMAIL"], ["X"]).columns == [("X", {sources})]

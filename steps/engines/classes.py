@@ -1,0 +1,119 @@
+"""Finds the columns of a query that would lose a class, from its SQL and the real columns of its tables.
+
+A permit rests on the names of columns, and on the sources that a definition declares or a forecast finds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cache
+
+from comity.node.client import PermittedOutput
+from comity.node.client.sql.columns import ALL_COLUMNS, SqlSources
+from comity.node.client.sql.sources import sql_sources
+from comity.node.client.value_forms import PermitValues
+from comity.protocol.column_classes import KEY_BYTES, column_key, keys_of_name
+from comity.protocol.spelling import column_spelled
+from comity.protocol.value_obligations import CONDITIONS
+from comity.steps.engines.port import Engine
+from comity.steps.permits.names import allowed_names, any_case, named, replaced_names
+from comity.steps.permits.obligations import changes_in, unfit
+from comity.steps.tables.formats import unwritable
+
+
+def for_query(engine: Engine, rows: str, permitted: PermittedOutput) -> PermittedOutput:
+    """The permit of a `Query`, as `followed` gives it. If it lists no columns, no copy of a replaced column passes.
+
+    Raises:
+        UnwritableError: a column would lose a class, or keep the real values of a replaced column.
+    """
+    earlier = [each.column for each in (permitted.values or PermitValues()).of(permitted.asset).replaced()]
+    changes = [
+        each
+        for each in changes_in(() if permitted.columns else permitted.obligations)
+        if each.code not in CONDITIONS and not named(earlier, each.column)
+    ]
+    if not (permitted.classed or changes):
+        return permitted
+    found = sources_of(engine, rows[1:-1])
+    if permitted.classed and not found.is_read:
+        said = "Comity cannot parse the query, so it cannot tell which columns are made from a classed column"
+        raise unwritable(
+            "columns_undeclared", f"{said}. Simplify the SQL, or list the asset's columns in the policy"
+        )
+    if not permitted.columns:
+        # No forecast has followed the classes that the asset's own entry gives by name.
+        permitted = replace(permitted, classed=[replace(each, read=each.made) for each in permitted.classed])
+    permitted = followed(found, permitted, engine, _cure)
+    names = [name for name, _ in found.columns]
+    real = allowed_names(names, permitted, engine.folded).keys() - replaced_names(names, permitted)
+    for name, sources in (each for each in found.columns if each[0] in real):
+        for change in (each for each in changes if any_case(each.column) in map(any_case, sources)):
+            cure = "Drop that column, name it in the rule, or declare the asset's columns"
+            raise unfit(
+                change, f"the column {name!r} is made from it, and would keep the real values. {cure}"
+            )
+    return permitted
+
+
+def _cure(given: str) -> str:
+    return (
+        "Declare its sources in the asset's definition (`dagster/column_lineage`, or `sources` of comity.Asset), or"
+        f" give it the class {given} there"
+    )
+
+
+def sources_of(engine: Engine, sql: str) -> SqlSources:
+    """The sources of each column of a query. The engine names the columns, and reads no row."""
+
+    @cache
+    def columns_of(_: tuple[str, ...], table: str) -> list[str]:
+        return list(engine.columns(table))
+
+    return sql_sources(sql, engine.parser, columns_of, list(engine.columns(f"({sql}\n)")))
+
+
+def followed(
+    found: SqlSources, permitted: PermittedOutput, engine: Engine, cure: Callable[[str], str]
+) -> PermittedOutput:
+    """A permit that also withholds the columns that turn out to be made from a withheld class.
+
+    Args:
+        cure: says how to give a column a class.
+
+    Raises:
+        UnwritableError: a column is made from another class, or is a declared one, and its record would lose the class.
+    """
+    withheld, more = keys_in(permitted.withheld_keys), set[str]()
+    classes = [(each.column_class, keys_in(each.read), keys_in(each.made)) for each in permitted.classed]
+    allowed = allowed_names([name for name, _ in found.columns], permitted, engine.folded)
+    for name, sources in (each for each in found.columns if each[0] in allowed):
+        lost = [
+            (made <= withheld, given, min(classed))
+            for given, read, made in classes
+            if read and made.isdisjoint(_all_keys(name))
+            if (classed := [each for each in sources if each == ALL_COLUMNS or _all_keys(each) & read])
+        ]
+        is_withheld, given, source = max(lost, default=(False, "", ""))
+        if is_withheld:
+            more.add(key_of(name))
+        elif lost:
+            source = "a column" if source == ALL_COLUMNS else f"the column {source!r}"
+            said = f"its column {name!r} may be made from {source} of the class {given}. This could not be seen before"
+            raise unwritable(
+                "columns_undeclared", f"{said} the run, so the record would lose the class. {cure(given)}"
+            )
+    return replace(permitted, withheld_keys="".join(sorted(withheld | more)))
+
+
+def key_of(name: str) -> str:
+    return column_key(column_spelled(name)).hex()
+
+
+def keys_in(joined: str) -> set[str]:
+    return {joined[at : at + 2 * KEY_BYTES] for at in range(0, len(joined), 2 * KEY_BYTES)}
+
+
+def _all_keys(name: str) -> set[str]:
+    return {key.hex() for key in keys_of_name(column_spelled(name))}

@@ -1,0 +1,88 @@
+"""A class stays with its values through the SQL of a query, with a real node."""
+
+import pytest
+
+import comity
+from comity.steps.course.errors import WriteRefused
+from warehouse_clinic import PATIENTS, running_clinic, step
+from warehouses import in_engines, warehouse_of
+
+RENAMES = "with p as (select id, upper(email) as contact from {s}.patients) select * from p"
+
+
+@pytest.fixture(scope="module")
+def node():
+    with running_clinic() as member:
+        yield member
+
+
+def clinic_in(node, dialect):
+    warehouse = warehouse_of(dialect)
+    patients = comity.Asset("patients", table=warehouse.table("patients"), writes_itself=True)
+    with step(node, outputs=[patients]):
+        warehouse.run(PATIENTS)
+
+    def write(name, sql, *, reads=patients, **declared):
+        table = name.rpartition("/")[2]
+        asset = comity.Asset(name, table=warehouse.table(table), **declared)
+        with step(node, inputs=[reads], outputs=[asset]) as block:
+            block.write(name, warehouse.query(sql))
+        return warehouse.columns(table), block.versions[0].columns_withheld
+
+    return warehouse, write
+
+
+@pytest.mark.parametrize("dialect", in_engines("duckdb", "postgresql"))
+def test_a_column_that_is_made_from_a_withheld_class_is_withheld(node, dialect):
+    _, write = clinic_in(node, dialect)
+    assert write("out/renamed", RENAMES) == (["id"], ("contact",))
+    counts = "select ward, count(email) as n from {s}.patients where email like '%a%' group by ward"
+    assert write("out/counted", counts) == (["ward", "n"], ())
+
+
+@pytest.mark.parametrize("columns", [None, ["id", "contact"]])
+def test_a_class_that_is_not_withheld_stays_or_the_query_is_refused(node, columns):
+    warehouse, write = clinic_in(node, "duckdb")
+    with pytest.raises(
+        WriteRefused, match=r"'contact' may be made from the column 'email' of the class identifier"
+    ):
+        write("own/renamed", RENAMES, columns=columns)
+    assert (
+        warehouse.run(
+            f"from duckdb_tables() where schema_name = '{warehouse.schema}' and table_name = 'renamed'"
+        )
+        == []
+    )
+    assert write("own/renamed", RENAMES, columns=columns, sources={"contact": ["email"]}) == (
+        ["id", "contact"],
+        (),
+    )
+    renamed = comity.Asset("own/renamed", table=warehouse.table("renamed"))
+    assert write("out/later", "select * from {s}.renamed", reads=renamed) == (["id"], ("contact",))
+
+
+def test_a_declared_column_gets_no_withheld_class_under_another_name(node):
+    _, write = clinic_in(node, "duckdb")
+    with pytest.raises(WriteRefused, match="Declare its sources"):
+        write("out/declared", RENAMES, columns=["id", "contact"])
+    said = {"columns": ["id", "contact"], "sources": {"contact": ["email"]}}
+    assert write("out/declared", RENAMES, **said) == (["id"], ("contact",))
+    # The owner has judged the columns that a policy lists.
+    assert (
+        write("listed/short", "select id, email, left(email, 1) as ward, days from {s}.patients")[0][1]
+        == "ward"
+    )
+
+
+def test_no_copy_of_a_replaced_column_keeps_the_real_values(node):
+    _, write = clinic_in(node, "duckdb")
+    with pytest.raises(
+        WriteRefused, match="pseudonym of the column 'id', but the column 'copy' is made from it"
+    ):
+        write("own/pseudonyms", "select id, email, id + 0 as copy from {s}.patients")
+
+
+def test_a_query_that_cannot_be_traced_is_refused(node):
+    _, write = clinic_in(node, "duckdb")
+    with pytest.raises(WriteRefused, match="cannot tell which columns are made from a classed column"):
+        write("out/hidden", "select * from query('select email as contact from {s}.patients')")
