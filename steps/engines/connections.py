@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias, cast
 from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ComityError, ConfigError
 from comity.steps.engines import adapters
-from comity.steps.engines.port import Engine, EngineError
+from comity.steps.engines.port import Engine, EngineError, Kind
 from comity.steps.engines.table import Name, Table
 from comity.steps.permits.names import as_permitted
 from comity.steps.tables.formats import unwritable
@@ -84,15 +84,15 @@ class Target:
                 raise unwritable("partitions_not_mapped", said)
             column, kind = engine.quote(name), engine.kind(types[name])
             if isinstance(wanted, str):
-                text = column if kind == "text" else f"cast({column} as {engine.types['text']})"
+                text = column if kind == "text" else engine.cast(column, "text")
                 tests.append(f"{text} = {engine.literal(wanted)}")
                 continue
-            to = engine.types["zoned" if kind == "zoned" else "time"]
+            to: Kind = "zoned" if kind == "zoned" else "time"
             times = [
                 each.astimezone(UTC) if kind == "zoned" else each.replace(tzinfo=None) for each in wanted
             ]
-            start, end = (f"cast('{each.isoformat(' ')}' as {to})" for each in times)
-            time = column if kind in ("time", "zoned") else f"cast({column} as {to})"
+            start, end = (engine.cast(f"'{each.isoformat(' ')}'", to) for each in times)
+            time = column if kind in ("time", "zoned") else engine.cast(column, to)
             tests.append(f"{time} >= {start} and {time} < {end}")
         return " and ".join(tests)
 

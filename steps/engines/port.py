@@ -26,6 +26,8 @@ Function: TypeAlias = Callable[[Any], Any]
 PSEUDONYM_FORM: Final = "^(p_[0-9a-f]{32})?$"
 ERROR_CHARS: Final = 500
 """Most characters of an engine's own error that a message repeats."""
+BATCH_ROWS: Final = 50_000
+"""Rows or distinct values that are in Python at a time."""
 LOWER: Final = str.maketrans(ascii_uppercase, ascii_lowercase)
 """Engines take other letters for different ones: `Ä` and `ä` are two names."""
 
@@ -49,7 +51,7 @@ class Engine(ABC):
     """Its name in records."""
     drivers: ClassVar[Sequence[str]] = ()
     """The top-level packages whose connections it takes."""
-    parser: ClassVar[str] = ""
+    parser: str = ""
     """Its name in sqlglot."""
     can_restrict: ClassVar[bool] = True
     """Whether it has what obligations and digests need."""
@@ -92,6 +94,10 @@ class Engine(ABC):
     def folded(self, name: str) -> str:
         """The form in which the name of a column is compared with the names in a policy."""
         return name.translate(LOWER)
+
+    def cast(self, value: str, kind: Kind) -> str:
+        """An expression in the widest type of a family."""
+        return f"cast({value} as {self.types[kind]})"
 
     # Statements
 
@@ -170,17 +176,16 @@ class Engine(ABC):
         del rows
         return {}
 
-    # Values
+    # Values. An engine that cannot restrict needs only `distinct`.
 
-    @abstractmethod
     def example(self, rows: str, column: str) -> Any:
         """An empty array of Arrow in the type that a function gets for a column; None if there is no such type."""
+        raise NotImplementedError
 
     @abstractmethod
     def distinct(self, rows: str, column: str) -> Iterator[Any]:
         """Yield the distinct values of a column, in arrays of bounded size."""
 
-    @abstractmethod
     def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
         """Apply a function of Python to a column. Neither SQL text, nor a plan, nor a log gets what the function holds.
 
@@ -189,18 +194,22 @@ class Engine(ABC):
         Args:
             result: the engine's type of the results.
         """
+        raise NotImplementedError
 
-    @abstractmethod
     def is_pseudonym(self, text: str) -> str:
         """The condition that an expression has the form `PSEUDONYM_FORM`."""
+        raise NotImplementedError
 
-    @abstractmethod
     def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
         """The SHA-256 (hex) and the number of rows of each group of row hashes, whatever the session has set."""
+        raise NotImplementedError
 
-    @abstractmethod
-    def loaded(self, rows: str) -> object:
+    def loaded(self, rows: str) -> Any:
         """All rows, as a table of Arrow or pandas: the one that the engine's usual IO manager would load."""
+        from comity.steps.tables.arrow import pd
+
+        found = self.run(f"select * from {rows} comity_rows")
+        return pd.DataFrame.from_records(found, columns=list(self.columns(rows)), coerce_float=True)
 
     # Tables
 
@@ -216,9 +225,10 @@ class Engine(ABC):
     def obstacle(self, name: Name) -> str:
         """Why the rows of a table cannot be replaced, or not without a change of another table; empty if they can."""
 
-    @abstractmethod
     def required(self, name: Name) -> set[str]:
         """The columns of a table that take no missing value."""
+        del name
+        return set()
 
     def dataset(self, name: Name) -> DatasetForm | None:
         """The name of a table in OpenLineage. It has no user and no password."""

@@ -15,7 +15,7 @@ from comity.node.client import PermittedOutput, WithheldForm
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.value_obligations import CONDITIONS, FIXED, PSEUDONYM, Change
 from comity.steps.engines.port import Computed, Engine
-from comity.steps.permits.names import allowed_names, changes_for, groups_for, require_columns
+from comity.steps.permits.names import allowed_names, any_case, changes_for, groups_for, require_columns
 from comity.steps.permits.obligations import (
     MIN_COUNT,
     PASSES_MAX,
@@ -23,6 +23,7 @@ from comity.steps.permits.obligations import (
     all_obliged,
     changes_in,
     endless,
+    no_numbers,
     unfit,
 )
 from comity.steps.tables.formats import unwritable
@@ -127,7 +128,10 @@ def _changed(
     if not changes:
         return rows
     columns = {name: _column(engine, name) for name in types}
-    for change in (each for each in changes if each.code in CONDITIONS):
+    for number, change in enumerate(each for each in changes if each.code in CONDITIONS):
+        if number and not engine.joins:
+            # An optimizer may test two conditions in any order, and a function may refuse a value.
+            rows = engine.temporary(f"select * from {rows} comity_rows")
         stays = _computed(engine, rows, types[change.column], change, values)
         rows = f"({_select(engine, columns, rows)} {stays.join} where {stays.expression})"
     new = {
@@ -173,6 +177,8 @@ def without_small_groups(
     Raises:
         UnwritableError: the rows lack a column, or the passes do not end.
     """
+    require_columns(types, obligations)
+    _require_numbers(engine, rows, types, obligations)
     groups = [each for each in obligations if each.code != MIN_COUNT]
     if len(groups) <= 1:
         return within_obligations(engine, rows, types, obligations)
@@ -190,33 +196,53 @@ def within_obligations(
 ) -> str:
     """The rows that are left after one pass of each obligation. Raises: UnwritableError: they lack a column."""
     require_columns(types, obligations)
-    names = ", ".join(map(engine.quote, types))
+    names, stays = ", ".join(map(engine.quote, types)), "comity_stays"
+    while stays in map(any_case, types):
+        stays += "_"
     for each in sorted(obligations, key=lambda each: each.code != MIN_COUNT):
-        judged = (
-            f"select comity_rows.*, {_stays(engine, types, each)} as comity_stays from {rows} comity_rows"
-        )
-        rows = f"(select {names} from ({judged}) comity_rows where comity_stays = 1)"
+        judged = f"select comity_rows.*, {_stays(engine, types, each)} as {stays} from {rows} comity_rows"
+        rows = f"(select {names} from ({judged}) comity_rows where {stays} = 1)"
     return rows
 
 
 def too_few(engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[Obliged]) -> int:
     """The number of rows in small groups, or with low counts."""
+    _require_numbers(engine, rows, types, obligations)
     stays = " * ".join(_stays(engine, types, each) for each in obligations)
     judged = f"(select {stays} as comity_stays from {rows} comity_rows)"
     return engine.numbers(judged, ["sum(1 - comity_stays)"])[0]
 
 
+def _require_numbers(
+    engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[Obliged]
+) -> None:
+    """Refuse counts that are no numbers. Engines differ in the texts and times that they take for a number."""
+    for name in (each.column for each in obligations if each.code == MIN_COUNT):
+        if (kind := engine.kind(types[name])) == "text":
+            from comity.steps.permits.restriction import numbers_in
+            from comity.steps.tables.arrow import pa
+
+            for values in engine.distinct(rows, name):
+                numbers_in(pa.chunked_array([values]), name)
+        elif kind in ("time", "zoned", "nested"):
+            raise no_numbers(name)
+
+
 def _stays(engine: Engine, types: Mapping[str, str], obliged: Obliged) -> str:
     """An expression that is 1 for a row that meets an obligation, and otherwise 0."""
-    column, double = _column(engine, obliged.column), engine.types["fraction"]
+    column, kind = _column(engine, obliged.column), engine.kind(types[obliged.column])
+    text = engine.cast(column, "text")
     if obliged.code == MIN_COUNT:
+        number = f"cast({column} as integer)" if types[obliged.column].lower() == "boolean" else column
         # A missing number is no proof that it is enough. Engines take NaN for the largest number.
-        test = f"cast({column} as {double}) between {obliged.least} and cast('infinity' as {double})"
+        most = engine.cast("'infinity'", "fraction")
+        test = f"{engine.cast(number, 'fraction')} between {obliged.least} and {most}"
     else:
+        # A collation may take `ab` and `AB` for one text. Every engine has MD5, which tells them apart.
+        group = f"md5({text}), {column}" if kind == "text" else column
         # A row without a value is in no group. NaN counts as a missing value.
-        test = f"count({column}) over (partition by {column}) >= {obliged.least}"
-        if engine.kind(types[obliged.column]) == "fraction":
-            test += f" and lower(cast({column} as {engine.types['text']})) <> 'nan'"
+        test = f"count({column}) over (partition by {group}) >= {obliged.least}"
+        test += f" and lower({text}) <> 'nan'" if kind == "fraction" else ""
     return f"(case when {test} then 1 else 0 end)"
 
 

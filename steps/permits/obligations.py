@@ -146,6 +146,15 @@ def endless() -> UnwritableError:
     return unwritable("obligation_unmet", "the obligations of the permit take out rows without end")
 
 
+def no_numbers(column: str) -> UnwritableError:
+    """The error for a column of counts with other values."""
+    return unwritable(
+        "obligation_column_invalid",
+        f"column {column!r} has values that are not numbers, so the permit's minimum group size cannot be checked:"
+        " make it a column of numbers",
+    )
+
+
 def unfit(change: Change, why: str) -> UnwritableError:
     """The error for a column that cannot be changed."""
     said = f"the permit asks for {change.code} of the column {change.column!r}, but {why}"

@@ -27,6 +27,7 @@ from comity.steps.permits.obligations import (
     Obliged,
     all_obliged,
     endless,
+    no_numbers,
     withholds,
 )
 from comity.steps.permits.replacing import Changing
@@ -282,7 +283,7 @@ def _summed(table: Table) -> Table:
 
 def _too_low(table: Table, each: Obliged) -> tuple[Any, list[str]]:
     """A mask of the rows whose number is too low, and these numbers. A missing number is no proof that it is enough."""
-    numbers = _numbers(table.column(each.column), each.column)
+    numbers = numbers_in(table.column(each.column), each.column)
     low = ~(numbers >= each.least)
     return low, sorted({_text(value) for value in numbers[low].tolist()})[:VALUES_MAX]
 
@@ -325,16 +326,12 @@ def _keep_large_groups(
     ]
 
 
-def _numbers(column: Any, name: str) -> Any:
+def numbers_in(column: Any, name: str) -> Any:
     """A column's numbers; NaN for a missing one. Cells of CSV are texts."""
     try:
         return decoded(column).combine_chunks().cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
     except pa.ArrowException:
-        raise unwritable(
-            "obligation_column_invalid",
-            f"column {name!r} has values that are not numbers, so the permit's minimum group size cannot be checked:"
-            " make it a column of numbers",
-        ) from None
+        raise no_numbers(name) from None
 
 
 def _group_codes(column: Any) -> tuple[Any, list[str]]:

@@ -15,6 +15,8 @@ import pytest
 import comity
 from comity.steps.engines.connections import connected
 
+FAKESNOW_WARNS = pytest.mark.filterwarnings("ignore:Arrow output on a DB-API result")
+"""DuckDB warns about the way in which fakesnow calls it."""
 _numbers = itertools.count()
 _running = ExitStack()
 
@@ -71,6 +73,5 @@ def stop_all() -> None:
 def in_engines(*dialects: str) -> Iterator[Any]:
     """Parameters for tests. Only DuckDB is quick, and one worker runs all tests of another engine."""
     for each in dialects:
-        yield pytest.param(
-            each, marks=() if each == "duckdb" else (pytest.mark.slow, pytest.mark.xdist_group(each))
-        )
+        marks = () if each == "duckdb" else (pytest.mark.slow, pytest.mark.xdist_group(each))
+        yield pytest.param(each, marks=(*marks, FAKESNOW_WARNS) if each == "snowflake" else marks)

@@ -1,0 +1,179 @@
+"""Any other connection of the DB-API. Comity publishes a query there only whole, and computes no digest.
+
+Many databases commit when a table is made. So the transaction begins only when the old rows are replaced.
+"""
+
+from __future__ import annotations
+
+import importlib
+import re
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from typing import Any, Final
+
+from comity.steps.engines.port import BATCH_ROWS, Engine, Kind
+from comity.steps.engines.table import Name
+
+_PARSERS: Final = {
+    **{name: name for name in ("bigquery", "databricks", "snowflake", "trino")},
+    **dict.fromkeys(("mysql", "pymysql", "mysqldb", "mariadb"), "mysql"),
+    "sqlite3": "sqlite",
+    "oracledb": "oracle",
+}
+"""The name in sqlglot, by a part of the driver's name. Other drivers get standard SQL."""
+_MISSING: Final = re.compile(
+    r"no such table|(not|n't) exist|(not|cannot be) found|invalid object", re.IGNORECASE
+)
+_TRIGGERS: Final = (
+    "select 1 from information_schema.triggers where event_object_table = {table} and event_manipulation <> 'UPDATE'"
+    " union all select 1 from information_schema.referential_constraints"
+)
+_OBSTACLES: Final = {
+    "sqlite": "select 1 from {schema}.sqlite_master m where type in ('trigger', 'view') and tbl_name = {table} collate"
+    ' nocase or exists (select 1 from pragma_foreign_key_list(m.name) where "table" = {table} collate nocase)',
+    "mysql": _TRIGGERS
+    + " where referenced_table_name = {table} union all select 1 from information_schema.tables"
+    " where table_name = {table} and coalesce(engine, '') <> 'InnoDB'",
+    "": _TRIGGERS
+    + " r join information_schema.table_constraints c on c.constraint_name = r.unique_constraint_name"
+    " and c.constraint_schema = r.unique_constraint_schema where c.table_name = {table}",
+}
+
+
+class Other(Engine):
+    can_restrict = False
+
+    def __init__(self, connection: Any) -> None:
+        super().__init__(connection)
+        self._has_begun = False
+        if not self.drivers:
+            words = [word for each in type(connection).__mro__ for word in each.__module__.lower().split(".")]
+            driver = next((word for word in words if word in _PARSERS), words[0])
+            self.dialect, self.parser = re.sub(r"[^a-z0-9_]", "_", driver), _PARSERS.get(driver, "")
+        self._sqlglot: Any = importlib.import_module("sqlglot")
+
+    @classmethod
+    def takes(cls, given: object) -> bool:
+        has_methods = all(callable(getattr(given, name, None)) for name in ("cursor", "commit", "close"))
+        return has_methods and not isinstance(given, type) and (not cls.drivers or super().takes(given))
+
+    def quote(self, name: str) -> str:
+        return str(self._sqlglot.exp.to_identifier(name, quoted=True).sql(self.parser))
+
+    def literal(self, text: str) -> str:
+        return str(self._sqlglot.exp.Literal.string(text).sql(self.parser))
+
+    def unquoted(self, word: str) -> str:
+        dialect = self._sqlglot.Dialect.get_or_raise(self.parser)
+        return str(dialect.normalize_identifier(self._sqlglot.exp.to_identifier(word, quoted=False)).name)
+
+    def cast(self, value: str, kind: Kind) -> str:
+        if (self.parser, kind) == ("sqlite", "time"):
+            # SQLite keeps times as texts, and a cast would leave only the year.
+            return f"datetime({value})"
+        types = {"text": "char", "time": "datetime(6)"} if self.parser == "mysql" else self.types
+        return f"cast({value} as {types[kind]})"
+
+    def batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
+        """Run one statement, and yield its rows."""
+        with closing(self.connection.cursor()) as cursor:
+            cursor.execute(sql)
+            while (self.drivers or cursor.description) and (rows := cursor.fetchmany(BATCH_ROWS)):
+                yield [tuple(row.values() if isinstance(row, dict) else row) for row in rows]
+
+    def run(self, sql: str) -> list[tuple[Any, ...]]:
+        return [row for rows in self.batches(sql) for row in rows]
+
+    @contextmanager
+    def transaction(self, *, writes: bool) -> Generator[None]:
+        del writes
+        self.connection.commit()
+        try:
+            yield
+            self._end("commit")
+        except BaseException:
+            with suppress(Exception):
+                self._end("rollback")
+            raise
+        finally:
+            with suppress(Exception):
+                self.drop_temporaries()
+                self.connection.commit()
+
+    def _begin(self) -> None:
+        self.connection.commit()
+        try:
+            self.run("begin")
+            self._has_begun = True
+        except Exception:
+            # Some drivers begin by themselves, and refuse the statement. `obstacle` has tried whether that holds.
+            if self.drivers or getattr(self.connection, "autocommit", False) is True:
+                raise
+
+    def _end(self, how: str) -> None:
+        """A driver that commits each statement may ignore its own `commit` and `rollback`."""
+        has_begun, self._has_begun = self._has_begun, False
+        if has_begun:
+            self.run(how)
+        getattr(self.connection, how)()
+
+    def columns(self, rows: str) -> dict[str, str]:
+        with closing(self.connection.cursor()) as cursor:
+            cursor.execute(f"select * from {rows} comity_rows where 1 = 0")
+            cursor.fetchall()
+            return {each[0]: f"type {each[1]}" for each in cursor.description}
+
+    def kind(self, name: str) -> Kind:
+        del name
+        return "other"
+
+    def distinct(self, rows: str, column: str) -> Iterator[Any]:
+        from comity.steps.tables.arrow import pa
+
+        # With `distinct`, a collation could take two subjects for one.
+        found = self.batches(f"select comity_rows.{self.quote(column)} from {rows} comity_rows")
+        return (pa.array(list({value for (value,) in each})) for each in found)
+
+    def found(self, name: Name) -> Name | None:
+        try:
+            self.columns(self.named(name))
+        except Exception as exc:
+            if not _MISSING.search(str(exc)):
+                raise
+            with suppress(Exception):
+                self.connection.rollback()
+            return None
+        return name
+
+    def beside(self, name: Name) -> list[str]:
+        sql = "select table_name from information_schema.tables"
+        if self.parser == "sqlite":
+            sql = f"select name from {self.named(name[:-1]) or 'main'}.sqlite_master where type = 'table'"
+        elif len(name) > 1:
+            sql += f" where table_schema = {self.literal(name[-2])}"
+        return [each for (each,) in self.run(sql)]
+
+    def obstacle(self, name: Name) -> str:
+        try:
+            trial = self.temporary("select 1 as n")
+            self._begin()
+            self.run(f"delete from {trial}")
+            self._end("rollback")
+            if not self.count(trial):
+                return f"{self.dialect} does not roll back here, so a failure could leave half of the table"
+            sql = _OBSTACLES.get(self.parser, _OBSTACLES[""])
+            found = self.run(sql.format(schema=self.named(name[:-1]) or "main", table=self.literal(name[-1])))
+        except Exception as exc:  # noqa: BLE001  # each driver has errors of its own
+            needs = "temporary tables, transactions, and a catalogue of triggers and foreign keys"
+            return f"that needs {needs} in {self.dialect} ({self.said(exc, hides=False)})"
+        return "it is no plain table, or it has a trigger, or a foreign key points at it" if found else ""
+
+    def create(self, name: Name, query: str) -> None:
+        self.run(f"create table {self.named(name)} as {query}")
+
+    def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
+        self._begin()
+        super().replace(name, columns, staged, where)
+
+
+ENGINE: Final = Other

@@ -1,0 +1,178 @@
+"""Snowflake, through `snowflake.connector`. It is tested against fakesnow.
+
+The query history shows the text of statements, and bound values too. So Snowflake numbers the distinct values of a
+column, and Python uploads a file with the result for each number.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import re
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any, ClassVar, Final
+
+from comity.node.client.forms import DatasetForm
+from comity.steps.engines.adapters.other import Other
+from comity.steps.engines.port import PSEUDONYM_FORM, Computed, EngineError, Function, Kind, new_name
+from comity.steps.engines.table import Name
+from comity.steps.storage.dataset_names import table_dataset
+
+_TYPES: Final[dict[str, tuple[Kind, str, str]]] = {
+    "text": ("text", "string", "sha2({0}, 256)"),
+    r"number\(\d+,0\)": ("whole", "int64", "cast({0} as text)"),
+    # The text of a float has only about ten digits. The difference from that text has the others.
+    "double": (
+        "fraction",
+        "float64",
+        "cast({0} as text) || ' ' || cast({0} - cast(cast({0} as text) as double) as text)",
+    ),
+    "boolean": ("other", "bool", "cast({0} as text)"),
+    "date": ("time", "date32", "cast(datediff(day, date '1970-01-01', {0}) as text)"),
+    "time": ("other", "", "to_char({0}, 'HH24:MI:SS.FF9')"),
+    "timestamp_ntz": ("time", "timestamp[us]", "cast(date_part(epoch_nanosecond, {0}) as text)"),
+    "timestamp_l?tz": ("zoned", "timestamp[us]", "cast(date_part(epoch_nanosecond, {0}) as text)"),
+    "binary": ("other", "", "hex_encode({0})"),
+    "variant|object|array|map": ("nested", "", "sha2(to_json(cast({0} as variant)), 256)"),
+    ".*": ("other", "", "sha2(cast({0} as text), 256)"),
+}
+"""By the form of a type: its family, its type in Arrow, and a text of a value that no format or collation changes."""
+
+
+class Snowflake(Other):
+    dialect = "snowflake"
+    drivers = ("snowflake", "fakesnow")
+    parser = "snowflake"
+    can_restrict = True
+    joins = True
+    types: ClassVar[Mapping[str, str]] = {**Other.types, "time": "timestamp_ntz", "zoned": "timestamp_tz"}
+
+    def columns(self, rows: str) -> dict[str, str]:
+        names = importlib.import_module("snowflake.connector.constants").FIELD_ID_TO_NAME
+        with closing(self.connection.cursor()) as cursor:
+            found = [
+                (each, names[each.type_code]) for each in cursor.describe(f"select * from {rows} comity_rows")
+            ]
+        return {
+            each.name: f"number({each.precision},{each.scale})"
+            if kind == "FIXED"
+            else kind.lower().replace("real", "double")
+            for each, kind in found
+        }
+
+    def kind(self, name: str) -> Kind:
+        return _about(name)[0]
+
+    def example(self, rows: str, column: str) -> Any:
+        return _array([], self.columns(rows)[column])
+
+    def distinct(self, rows: str, column: str) -> Iterator[Any]:
+        kind = self.columns(rows)[column]
+        found = self.batches(self._keyed(rows, column, kind))
+        return (_array([value for _, value in each], kind) for each in found)
+
+    def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
+        kind, results = self.columns(rows)[column], new_name()
+        keyed = self._keyed(rows, column, kind)
+        keys = self.temporary(f"select row_number() over (order by k) as n, k, v from ({keyed})")
+        self.run(f"create temporary table {results} (v variant)")
+        self.temporaries.append(results)
+        with tempfile.TemporaryDirectory() as folder:
+            for batch in self.batches(f"select n, v from {keys}"):
+                changed = function(_array([value for _, value in batch], kind)).cast("string").to_pylist()
+                lines = (json.dumps({"n": int(n), "c": c}) for (n, _), c in zip(batch, changed, strict=True))
+                file = Path(folder, f"{batch[0][0]}.json")
+                file.write_text("\n".join(lines), encoding="ascii")
+                self.run(f"put {self.literal(f'file://{file.as_posix()}')} @%{results}")
+        self.run(f"copy into {results} from @%{results} file_format = (type = json) purge = true")
+        if self.count(results) != self.count(keys):
+            raise EngineError(
+                f"Snowflake has not loaded all new values of {column!r}: materialize the asset again"
+            )
+        join = f"join {keys} on {keys}.k = {self._cell(column, kind)}"
+        join += f" join {results} on {results}.v:n::bigint = {keys}.n"
+        return Computed(f"cast({results}.v:c::varchar as {result})", join)
+
+    def _cell(self, column: str, kind: str) -> str:
+        return f"coalesce({_about(kind)[2].format(f'comity_rows.{self.quote(column)}')}, '-')"
+
+    def _keyed(self, rows: str, column: str, kind: str) -> str:
+        value = f"any_value(comity_rows.{self.quote(column)})"
+        return f"select {self._cell(column, kind)} as k, {value} as v from {rows} comity_rows group by 1"
+
+    def is_pseudonym(self, text: str) -> str:
+        return f"regexp_like(collate({text}, ''), '{PSEUDONYM_FORM}')"
+
+    def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
+        cells = " || ',' || ".join(self._cell(*each) for each in types.items())
+        hashes = f"select sha2({cells}, 256) as h, count(*) as n from {rows} comity_rows group by 1"
+        joined = "listagg(h || cast(n as text), ',') within group (order by h)"
+        found = self.run(f"select sha2({joined}, 256), sum(n) from ({hashes}) group by left(h, 3)")
+        return [(digest, int(count)) for digest, count in found]
+
+    def loaded(self, rows: str) -> Any:
+        return super().loaded(rows).rename(columns=str.lower)
+
+    def _whole(self, name: Name) -> Name:
+        whole = (self.connection.database, self.connection.schema)[: 3 - len(name)] + name
+        if not all(whole):
+            raise EngineError(
+                f"the connection has no database or schema for {self.named(name)}: give it both"
+            )
+        return whole
+
+    def _listed(self, what: str, view: str, name: Name, also: str = "") -> list[str]:
+        """A column of `information_schema`, for the rows about a schema or a table."""
+        parts = zip(("table_schema", "table_name"), name[1:], strict=False)
+        where = " and ".join(f"{column} = {self.literal(part)}" for column, part in parts)
+        found = self.run(
+            f"select {what} from {self.quote(name[0])}.information_schema.{view} where {where} {also}"
+        )
+        return [each for (each,) in found]
+
+    def found(self, name: Name) -> Name | None:
+        whole = self._whole(name)
+        return whole if any(self._listed("1", view, whole) for view in ("tables", "views")) else None
+
+    def beside(self, name: Name) -> list[str]:
+        return self._listed("table_name", "tables", name[:2])
+
+    def obstacle(self, name: Name) -> str:
+        plain = "and table_type = 'BASE TABLE' and is_dynamic = 'NO' and is_hybrid = 'NO'"
+        return "" if self._listed("1", "tables", name, plain) else "it is a view, or no standard table"
+
+    def required(self, name: Name) -> set[str]:
+        return set(self._listed("column_name", "columns", name, "and is_nullable = 'NO'"))
+
+    def dataset(self, name: Name) -> DatasetForm | None:
+        return table_dataset(f"snowflake://{getattr(self.connection, 'account', '')}", *name)
+
+    def lock(self, name: Name) -> None:
+        """`DELETE` takes the lock later. Temporary tables need a schema: that of the table, if the session has none."""
+        whole, before = self._whole(name), (self.connection.database, self.connection.schema)
+        schemata = self.run(f"select schema_name from {self.quote(whole[0])}.information_schema.schemata")
+        if (whole[1],) not in schemata:
+            # This needs a right even if the schema exists, and it changes the schema of the session.
+            self.run(f"create schema if not exists {self.named(whole[:2])}")
+        if (whole[1],) not in schemata or not all(before):
+            self.run(f"use schema {self.named(before if all(before) else whole[:2])}")
+
+
+def _about(kind: str) -> tuple[Kind, str, str]:
+    return next(each for form, each in _TYPES.items() if re.fullmatch(form, kind))
+
+
+def _array(values: Sequence[Any], kind: str) -> Any:
+    from comity.steps.tables.arrow import pa
+
+    family, alias, _ = _about(kind)
+    is_large = family == "whole" and any(abs(int(each or 0)) >> 63 for each in values)
+    if (number := re.fullmatch(r"number\((\d+),(\d+)\)", kind)) and (is_large or not alias):
+        return pa.array(values, pa.decimal128(*map(int, number.groups())))
+    return pa.array(values, pa.timestamp("us", "UTC") if family == "zoned" else alias) if alias else None
+
+
+ENGINE: Final = Snowflake

@@ -1,0 +1,163 @@
+"""The contract that each adapter meets. `engine_contract.ENGINES` lists them."""
+
+from __future__ import annotations
+
+import base64
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import pytest
+
+import comity
+from comity.node.client import PermittedOutput, TermForm
+from comity.node.client.subject_index import keyed
+from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
+from comity.steps.engines.connections import all_engines, connected, opened
+from comity.steps.engines.contents import measured, recorded_content
+from comity.steps.engines.port import EngineError
+from comity.steps.engines.publishing import publish, require_publishable
+from comity.steps.tables.formats import UnwritableError
+from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, published
+from warehouses import warehouse_of
+
+WHOLE = PermittedOutput("north/export", "", "execute", [], all_columns=True)
+NO_EMAIL = PermittedOutput("north/export", "", "restrict", ["id"], all_columns=False)
+PEOPLE = "select * from (values (1, 'ada@mail.example'), (2, 'bo@mail.example')) as given (id, email)"
+KEY, LIST_KEY = b"the key for pseudonyms, 32 bytes", b"the key of the list"
+ENTRY = keyed(LIST_KEY, "2")[:LISTED_BYTES]
+OBLIGED = replace(
+    WHOLE,
+    mode="restrict",
+    obligations=[
+        TermForm("pseudonym", {"column": "email"}),
+        TermForm("without_listed", {"column": "id", "list": "them"}),
+    ],
+    values=PermitValues({"own": KEY}, {"them": ListedValues(LIST_KEY, ENTRY)}),
+)
+
+
+@pytest.fixture(params=FAST_ENGINES)
+def warehouse(request):
+    return warehouse_of(request.param)
+
+
+def refusal(*arguments) -> str:
+    with pytest.raises(UnwritableError) as raised:
+        published(*arguments)
+    return raised.value.cause.code
+
+
+def test_each_adapter_that_restricts_is_listed():
+    assert {each.dialect for each in all_engines() if each.can_restrict} == set(ENGINES)
+
+
+def test_a_table_is_replaced_under_its_views_and_verifies(warehouse):
+    first = published(warehouse, "export", PEOPLE, WHOLE).contents[""]
+    warehouse.run("create view {s}.seen as select * from {s}.export")
+    # The query reads its own table, and the permit has become stricter.
+    second = published(warehouse, "export", "select id + 5 as id, email from {s}.export", NO_EMAIL).contents[
+        ""
+    ]
+    assert warehouse.rows("seen") == [(6, None), (7, None)]
+    assert (second.rows, list(second.columns)) == (2, ["id"])
+    with opened(warehouse.table("export"), "asset") as target:
+        assert recorded_content(target, {}, second.media_type).digest == second.digest != first.digest
+        with pytest.raises(UnwritableError, match="view"):
+            require_publishable(
+                replace(target, name=(target.name[0], target.engine.unquoted("seen"))), WHOLE, {"": {}}
+            )
+
+
+def test_a_partition_replaces_its_own_rows(warehouse):
+    def write(day: int, number: int, of: int = 0):
+        window = datetime(2025, 1, of or day, tzinfo=UTC), datetime(2025, 1, (of or day) + 1, tzinfo=UTC)
+        sql = f"select date '2025-01-0{day}' as seen, 'a' as ward, {number} as n"
+        return published(warehouse, "days", sql, WHOLE, {"key": {"seen": window, "ward": "a"}})
+
+    assert [write(*each).contents["key"].rows for each in ((1, 10), (2, 20), (1, 11))] == [1, 1, 1]
+    with pytest.raises(UnwritableError, match="no partition of this run"):
+        write(2, 21, of=1)
+    assert [row[2] for row in warehouse.rows("days")] == [11, 20]
+
+
+def test_hard_names_stay_names(warehouse):
+    name, column = ENGINES[warehouse.dialect].hard_name, 'It\'s "a.B"; --'
+    with connected(warehouse.connection, "the test") as engine:
+        table = comity.Table((engine.unquoted(warehouse.schema), name), warehouse.connection)
+        sql, quoted = f"select 1 as {engine.quote(column)}, 2 as other", engine.quote(name)
+    for _ in range(2):
+        found = published(warehouse, table, sql, replace(NO_EMAIL, columns=[column]))
+    assert (list(found.contents[""].columns), warehouse.rows(quoted)) == ([column], [(1,)])
+
+
+def test_a_digest_binds_each_cell_and_no_order(warehouse):
+    tables = [
+        "('a', 'b', 1), ('c', 'd', 1)",
+        "('c', 'd', 1), ('a', 'b', 1)",
+        "('a', 'd', 1), ('c', 'b', 1)",
+        "('ab', '', 1), ('c', 'd', 1)",
+        "('ab', null, 1), ('c', 'd', 1)",
+        "('ab', '-', 1), ('c', 'd', 1)",
+        "('A', 'b', 1), ('c', 'd', 1)",
+        "('a', 'b', 1), ('c', 'd', 1), ('c', 'd', 1), ('c', 'd', 1)",
+        "('a', 'b', 1.0000000000000002), ('c', 'd', 1)",
+    ]
+    with connected(warehouse.connection, "the test") as engine, engine.transaction(writes=False):
+        form = f"(select a, b, {engine.cast('c', 'fraction')} as {{}} from (values {{}}) as given (a, b, c))"
+        queries = [*(form.format("c", each) for each in tables), form.format("d", tables[0])]
+        digests = [measured(engine, each, is_applied=True).digest for each in queries]
+    assert digests[0] == digests[1]
+    assert len(set(digests)) == len(queries) - 1
+
+
+def test_a_refusal_or_failure_leaves_the_old_rows(warehouse):
+    published(warehouse, "export", PEOPLE, WHOLE)
+    for sql, code in {
+        "select 1 as id": "columns_changed",
+        "select 'x' as id, 'y' as email": "columns_changed",
+        "delete from {s}.export": "query_invalid",
+        "select 1; drop table {s}.export": "query_invalid",
+    }.items():
+        assert refusal(warehouse, "export", sql, WHOLE) == code
+    with pytest.raises(EngineError) as raised:
+        published(warehouse, "export", "select cast(email as integer) as id, email from {s}.export", NO_EMAIL)
+    assert "mail.example" not in str(raised.value)
+    assert warehouse.rows("export") == [(1, "ada@mail.example"), (2, "bo@mail.example")]
+
+
+@in_every_engine
+def test_no_statement_has_a_secret_and_nothing_temporary_stays(warehouse, monkeypatch):
+    warehouse.run(f"create table {{s}}.people as {PEOPLE}")
+    query, sent = warehouse.query("select * from {s}.people"), []
+    with opened(warehouse.table("export"), "asset") as target:
+        engine = target.engine
+        way = "batches" if hasattr(engine, "batches") else "run"
+        send = getattr(engine, way)
+        monkeypatch.setattr(engine, way, lambda sql: sent.append(sql) or send(sql))
+        publish(target, query, OBLIGED, {"": {}})
+        with pytest.raises(UnwritableError, match="no key"):
+            publish(target, query, replace(OBLIGED, values=replace(OBLIGED.values, keys={})), {"": {}})
+        with engine.transaction(writes=False):
+            assert not engine.run(ENGINES[warehouse.dialect].temporaries)
+            assert sorted(map(str.lower, engine.beside(engine.found(target.name)))) == ["export", "people"]
+    pseudonym = "p_" + keyed(KEY, "ada@mail.example")[:16].hex()
+    assert warehouse.rows("export") == [(1, pseudonym)]
+    keys = [KEY, LIST_KEY, ENTRY, bytes(each ^ 0x36 for each in KEY)]
+    forms = [
+        form for key in keys for form in (key.hex(), key.decode("latin-1"), base64.b64encode(key).decode())
+    ]
+    assert sent
+    assert not [
+        each for each in (*forms, pseudonym, "mail.example") if each.lower() in " ".join(sent).lower()
+    ]
+
+
+def test_a_query_that_gives_other_rows_each_time_runs_once(warehouse):
+    digits = "(values " + ", ".join(f"({each})" for each in range(12)) + ")"
+    chance = ENGINES[warehouse.dialect].chance
+    sql = f"select cast({chance} * 90 as integer) as id from {digits} as a (n), {digits} as b (n)"
+    terms = [TermForm("pseudonym", {"column": "id"}), TermForm("min_group_rows", {"column": "id", "rows": 2})]
+    found = published(warehouse, "export", sql, replace(OBLIGED, obligations=terms))
+    rows = warehouse.rows("export")
+    assert min(map(rows.count, rows)) >= 2
+    assert len(rows) + found.restricted.rows_withheld == 12 * 12

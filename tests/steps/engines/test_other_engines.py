@@ -1,0 +1,122 @@
+"""A connection without an adapter of its own gets only queries that the permit does not restrict."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from datetime import UTC, datetime
+
+import pytest
+import sqlalchemy
+
+import comity
+from comity.node.client import PermittedOutput
+from comity.protocol.errors import ComityError, ConfigError
+from comity.steps.engines.connections import connected
+from comity.steps.engines.port import EngineError
+from comity.steps.storage.port import UNBOUND
+from comity.steps.tables.formats import UnwritableError
+from engine_contract import published
+from warehouse_clinic import running_clinic, step
+from warehouses import Warehouse, in_engines, warehouse_of
+
+WHOLE = PermittedOutput("north/export", "", "execute", [], all_columns=True)
+PATIENTS = "select 1 as id, 'ada@mail.example' as email, 'A' as ward, 3 as days"
+
+
+class Unknown:
+    """The connection of a driver that Comity has never heard of."""
+
+    def __init__(self, real) -> None:
+        self.cursor, self.commit, self.rollback, self.close = (
+            real.cursor,
+            real.commit,
+            real.rollback,
+            real.close,
+        )
+
+
+@pytest.fixture(params=["driver", "autocommit", "sqlalchemy"])
+def sqlite(request, tmp_path):
+    file, options = tmp_path / "tables.db", {"isolation_level": None} if request.param == "autocommit" else {}
+    if request.param == "sqlalchemy":
+        engine = sqlalchemy.create_engine(f"sqlite:///{file}", poolclass=sqlalchemy.NullPool)
+        return Warehouse("sqlite3", engine, "main")
+    return Warehouse("sqlite3", lambda: closing(sqlite3.connect(file, **options)), "main")
+
+
+@pytest.mark.parametrize("sqlite", ["driver"], indirect=True)
+def test_only_an_unrestricted_query_is_published(sqlite):
+    patients = comity.Asset("patients", table=sqlite.table("patients"))
+    export, worked = comity.Asset("out/export", table=sqlite.table("export")), []
+    with running_clinic() as node:
+        with step(node, outputs=[patients]) as block:
+            block.write("patients", comity.Query(PATIENTS))
+        with (
+            pytest.raises(ComityError, match="cannot restrict a query in sqlite3"),
+            step(node, inputs=[patients], outputs=[export]),
+        ):
+            worked.append(True)
+        assert node.version("patients")["columns"] == ["id", "email", "ward", "days"]
+    assert (worked, sqlite.run("select name from sqlite_master")) == ([], [("patients",)])
+
+
+def test_rows_are_replaced_whole_or_not_at_all(sqlite):
+    sqlite.run("create table export (id integer check (id < 9))")
+    content = published(sqlite, "export", "select 1 as id", WHOLE).contents[""]
+    assert (content.digest, content.rows) == (UNBOUND.digest, 1)
+    assert "dialect=sqlite3;" in content.media_type
+    with pytest.raises(EngineError, match="stays as it was"):
+        published(sqlite, "export", "select 2 as id union all select 9", WHOLE)
+    assert sqlite.rows("export") == [(1,)]
+
+
+def test_the_last_day_of_a_year_replaces_only_itself(sqlite):
+    sqlite.run("create table days as select '2024-12-30' as day, 1 as n union all select '2024-12-31', 2")
+    window = datetime(2024, 12, 31, tzinfo=UTC), datetime(2025, 1, 1, tzinfo=UTC)
+    published(sqlite, "days", "select '2024-12-31' as day, 3 as n", WHOLE, {"key": {"day": window}})
+    assert sqlite.rows("days") == [("2024-12-30", 1), ("2024-12-31", 3)]
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "create table visits (id integer references EXPORT (id) on delete cascade)",
+        "create trigger noted after delete on export begin select 1; end",
+    ],
+)
+def test_a_table_that_would_change_another_is_refused(sqlite, statement):
+    sqlite.run("create table export (id integer primary key)", statement)
+    with pytest.raises(UnwritableError, match="trigger, or a foreign key"):
+        published(sqlite, "export", "select 1 as id", WHOLE)
+
+
+@pytest.mark.parametrize("dialect", in_engines("postgresql"))
+def test_an_unknown_driver_gets_standard_sql(dialect):
+    known = warehouse_of(dialect)
+    with known.connection() as real:
+        other = Warehouse("", Unknown(real), known.schema)
+        for number in (1, 2):
+            published(other, "export", f"select {number} as id", WHOLE)
+        assert known.rows("export") == [(2,)]
+        known.run(
+            "alter table {s}.export add unique (id)",
+            "create table {s}.visits (id int references {s}.export (id))",
+        )
+        with pytest.raises(UnwritableError, match="trigger, or a foreign key"):
+            published(other, "export", "select 3 as id", WHOLE)
+
+
+def test_a_connection_that_cannot_roll_back_replaces_nothing():
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as real:
+        real.execute("create table export as select 1 as id")
+        real.set_authorizer(lambda action, *_: sqlite3.SQLITE_IGNORE * (action == sqlite3.SQLITE_TRANSACTION))
+        with pytest.raises(UnwritableError, match="does not roll back"):
+            published(Warehouse("", real, "main"), "export", "select 2 as id", WHOLE)
+        assert real.execute("select * from export").fetchall() == [(1,)]
+
+
+@pytest.mark.parametrize("given", [{"host": "db"}, 7])
+def test_an_object_that_is_no_connection_is_named(given):
+    with pytest.raises(ConfigError, match=f"is a {type(given).__name__}"), connected(given, "the table"):
+        pass

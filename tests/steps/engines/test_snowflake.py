@@ -1,0 +1,79 @@
+"""Snowflake's own ways, against fakesnow. `test_contract.py` has the rest."""
+
+from __future__ import annotations
+
+import dagster as dg
+import pytest
+from dagster_snowflake import SnowflakeResource
+from fakesnow.instance import FakeSnow
+
+import comity
+from comity.node.client import PermittedOutput
+from comity.steps.engines.connections import connected
+from comity.steps.engines.contents import measured
+from engine_contract import published
+from warehouse_clinic import PATIENTS, materialize, running_clinic
+from warehouses import FAKESNOW_WARNS, Warehouse, warehouse_of
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("snowflake"), FAKESNOW_WARNS]
+
+
+def test_a_resource_of_dagster_and_a_policy_in_lower_case(monkeypatch):
+    account = FakeSnow()
+    monkeypatch.setattr("snowflake.connector.connect", account.connect)
+    # The session has no schema, and commits only when it is told to.
+    resource = SnowflakeResource(
+        account="made-up", user="me", password="-", database="clinic", autocommit=False
+    )
+    warehouse = Warehouse("snowflake", resource, "study")
+
+    def asset(key: str, sql: str, *deps: str):
+        table = comity.Table("study.{name}", "snowflake")
+        return dg.asset(key=key.split("/"), deps=deps, metadata={"comity/data": table})(
+            lambda: comity.Query(sql)
+        )
+
+    made = ("out/export", "own/pseudonyms", "own/groups")
+    assets = [
+        asset("patients", PATIENTS.partition(" as ")[2]),
+        *(asset(key, "select * from study.patients", "patients") for key in made),
+    ]
+    with running_clinic() as node, account.duck_conn:
+        for _ in range(2):
+            assert materialize(node, assets, resources={"snowflake": resource}).success
+        assert node.version("out/export")["columns"] == ["ID", "WARD", "DAYS"]
+        assert node.version("patients")["columns"] == ["id", "email", "ward", "days"]
+        assert warehouse.columns("export") == ["ID", "WARD", "DAYS"]
+        assert {cell[:2] for row in warehouse.rows("pseudonyms") for cell in row[:2]} == {"p_"}
+        assert [row[0] for row in warehouse.rows("groups")] == [1, 2]
+
+
+def test_no_statement_that_commits_stands_in_the_transaction(monkeypatch):
+    warehouse, sent = warehouse_of("snowflake"), []
+    warehouse.run(PATIENTS)
+    with warehouse.connection() as connection:
+        cursor = type(connection.cursor())
+        execute = cursor.execute
+        monkeypatch.setattr(
+            cursor, "execute", lambda self, sql: sent.append(sql.split()[0].lower()) or execute(self, sql)
+        )
+    permit = PermittedOutput("north/patients", "", "restrict", ["id"], all_columns=False)
+    published(warehouse, "patients", "select * from {s}.patients", permit)
+    within = sent[sent.index("begin") + 1 :]
+    within = [each for each in within[: within.index("commit")] if each not in ("select", "describe")]
+    assert within == ["delete", "insert"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "one", "other"),
+    [
+        ("time", "'10:00:00.001'", "'10:00:00.002'"),
+        ("timestamp_tz", "'2025-01-01 10:00:00.001+01:00'", "'2025-01-01 10:00:00.002+01:00'"),
+        ("binary", "x'00'", "x'01'"),
+        ("variant", "parse_json('[1]')", "parse_json('[2]')"),
+    ],
+)
+def test_the_digest_covers_each_type(kind, one, other):
+    with connected(warehouse_of("snowflake").connection, "the test") as engine:
+        queries = (f"(select cast({each} as {kind}) as c)" for each in (one, other, "null"))
+        assert len({measured(engine, each, is_applied=True).digest for each in queries}) == 3

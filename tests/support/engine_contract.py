@@ -1,0 +1,62 @@
+"""The engines that restrict, for the tests that hold all of them to one contract. A new engine adds one line."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+
+import pytest
+
+from comity.steps.engines.connections import opened
+from comity.steps.engines.publishing import Published, publish
+from warehouses import Warehouse, in_engines
+
+
+@dataclass(frozen=True)
+class Spelling:
+    """The SQL in which the tests differ by engine.
+
+    Attributes:
+        any_case: a text under a collation that ignores letter case.
+        temporaries: a query with one row for each temporary object of the connection.
+        examples: the random tables that it gets in an ordinary run. With only one, it gets few other tests too.
+        prepare: a statement that the others need.
+        chance: a random number from 0 to 1.
+        hard_name: the hardest name that a table can have.
+    """
+
+    any_case: str
+    temporaries: str
+    examples: int
+    prepare: str = "select 1"
+    chance: str = "random()"
+    hard_name: str = 'Q3."final" it\'s'
+
+
+_OF_DUCKDB = "select table_name from duckdb_tables() where temporary"
+_ICU = "create collation {s}.any_case (provider = icu, locale = 'und-u-ks-level2', deterministic = false)"
+_OF_POSTGRESQL = "select relname from pg_class where relnamespace = pg_my_temp_schema()"
+
+ENGINES = {
+    "duckdb": Spelling("{0} collate nocase", _OF_DUCKDB, 30),
+    "postgresql": Spelling("{0} collate {s}.any_case", _OF_POSTGRESQL, 40, _ICU),
+    "snowflake": Spelling(
+        "collate({0}, 'nocase')",
+        _OF_DUCKDB,
+        6,
+        chance="ascii(uuid_string()) * ascii(right(uuid_string(), 1)) / 9000",
+        hard_name="Q3.final; x",
+    ),
+    "spark": Spelling("{0} collate utf8_lcase", "show views like 'comity*'", 1, hard_name="Q3_final"),
+}
+EVERY_ENGINE = list(in_engines(*ENGINES))
+_THOROUGH = os.environ.get("COMITY_THOROUGH") == "1"
+FAST_ENGINES = list(in_engines(*(name for name, each in ENGINES.items() if _THOROUGH or each.examples > 1)))
+"""A thorough run has every engine here."""
+in_every_engine = pytest.mark.parametrize("warehouse", EVERY_ENGINE, indirect=True)
+
+
+def published(warehouse: Warehouse, table, sql: str, permit, parts=None) -> Published:
+    """Publish a query, without a node. `table` is a `comity.Table`, or a name in the schema."""
+    with opened(warehouse.table(table) if isinstance(table, str) else table, "asset") as target:
+        return publish(target, warehouse.query(sql), permit, parts or {"": {}})

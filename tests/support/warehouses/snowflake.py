@@ -1,0 +1,15 @@
+"""Snowflake's connector over a DuckDB in this process. Nothing is contacted."""
+
+from contextlib import contextmanager
+
+from fakesnow.instance import FakeSnow
+
+from warehouses import Warehouse
+
+
+@contextmanager
+def started():
+    account = FakeSnow()
+    with account.duck_conn:
+        account.duck_conn.execute("set threads = 1")
+        yield Warehouse("snowflake", lambda: account.connect(database="clinic", schema="public"))
