@@ -22,6 +22,7 @@ from comity.dagster_bridge.dagster_facts.column_facts import column_notes
 from comity.dagster_bridge.dagster_facts.instance import project_instance
 from comity.dagster_bridge.dagster_facts.project_managers import ValuesThrough
 from comity.dagster_bridge.gate.gate import GateOptions, options_of
+from comity.dagster_bridge.gate.lake_tables import InLake
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
 from comity.dagster_bridge.projects.program import definitions_in
 from comity.dagster_bridge.projects.selection import ProjectError, selections_of
@@ -70,10 +71,19 @@ class _Version:
     partition: str
     content: Measured
     notes: Sequence[ColumnNoteForm] = ()
+    lake: InLake | None = None
+
+    def output(self) -> OutputForm:
+        """The rows of a compacted table keep their classes."""
+        return OutputForm(
+            self.asset, self.partition, column_notes=list(self.notes), keeps_rows=bool(self.lake)
+        )
 
 
-def _content_of(manager: dg.IOManager, context: dg.InputContext) -> Measured:
+def _content_of(manager: dg.IOManager, context: dg.InputContext) -> Measured | InLake:
     """The content of an input, instead of its value."""
+    if (lake := InLake.of(manager, context)) is not None:
+        return lake
     if isinstance(manager, BindsContent):
         return manager.kept(context)
     found, value = kept_by(manager, context)
@@ -134,8 +144,7 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
 
     outcomes: set[StepOutcome] = set()
     for purpose, some in _by_purpose(versions, wish, options).items():
-        outputs = [OutputForm(each.asset, each.partition, column_notes=list(each.notes)) for each in some]
-        asked = replace(form, outputs=outputs, purpose=purpose)
+        asked = replace(form, outputs=[each.output() for each in some], purpose=purpose)
         say(f"asking for a decision; versions: {len(some)}" + (f"; purpose: {purpose}" if purpose else ""))
         answer = decided(client, asked, wish.wait_s, tell)
         try:
@@ -157,6 +166,8 @@ def _is_known(client: NodeClient, version: _Version) -> bool:
     """Whether a version is in lineage already, with the content that it has now."""
     content = version.content
     known = client.read(ReadForm("", version.asset, content.digest, content.size, version.partition))
+    if version.lake is not None and (earlier := version.lake.as_recorded(known.media_type)):
+        return _is_known(client, replace(version, content=earlier, lake=None))
     return known.admitted and not known.unrecorded_in and (known.bound or content is UNBOUND)
 
 
@@ -222,7 +233,7 @@ def _content(
     key: dg.AssetKey,
     place: DataPlace | None,
     partition: str,
-) -> Measured:
+) -> Measured | InLake:
     """The content of one partition: in its declared place, or as its IO manager keeps it if it has a value."""
     if place is not None:
         return declared_content(place, partition)[0]
@@ -234,7 +245,12 @@ def _content(
 
 
 def _versions(
-    name: str, shown: str, partitions: Sequence[str], found: Callable[[str], Measured], *, known: bool
+    name: str,
+    shown: str,
+    partitions: Sequence[str],
+    found: Callable[[str], Measured | InLake],
+    *,
+    known: bool,
 ) -> Iterator[_Version | NotAdopted]:
     """Yield the version of each partition that has data.
 
@@ -253,10 +269,11 @@ def _versions(
             else:
                 missing, why = missing + 1, f"there are no data: {type(exc).__name__}: {exc}"[:WHY_CHARS]
                 continue
+        lake, content = (content, content.content) if isinstance(content, InLake) else (None, content)
         if partition and content.bound_by == "table" and not content.rows:
             missing, why = missing + 1, "the table has no rows of it"
             continue
-        yield _Version(name, partition, content)
+        yield _Version(name, partition, content, lake=lake)
     if missing:
         yield NotAdopted(asset=shown, partitions=missing, why=why)
 
@@ -280,7 +297,16 @@ def _record(course: Course, versions: Sequence[_Version], report: AdoptionReport
             contents.setdefault(version.asset, {})[Slot((version.asset,), version.partition)] = content
     if outputs:
         course.start(outputs, has_read=False)
-    for asset, some in contents.items():
+    for version in versions:
+        # Its rows are compared with keys and lists, which the node gives at the start.
+        some, slot = contents.get(version.asset, {}), Slot((version.asset,), version.partition)
+        try:
+            if version.lake is not None and slot in some:
+                some[slot] = version.lake.adopted(course, version.asset, version.partition)
+        except UnwritableError as exc:
+            del some[slot]
+            refused.setdefault(version.asset, []).append(str(exc))
+    for asset, some in filter(lambda each: each[1], contents.items()):
         course.record_kept(some)
         bound = all(content.bound_by != "nothing" for content in some.values())
         entry = AdoptedAsset(asset=asset, partitions=len(some), content="bound" if bound else "not bound")
@@ -308,6 +334,8 @@ def _adoptable(course: Course, version: _Version) -> tuple[PermittedOutput, Meas
             (each for each in answer.left_out if each.asset.partition("/")[2] == version.asset), answer
         )
         raise _NotAdoptableError(listed(own.causes or own.needs))
+    if version.lake is not None:
+        return output, version.content
     try:
         columns = require_within(Result(version.content.columns, folded=any_case, what="the table"), output)
     except UnwritableError as exc:

@@ -31,7 +31,6 @@ from comity.dagster_bridge.dagster_facts.internals import (
 )
 from comity.protocol.identifiers import sha256
 from comity.steps.project_stores.kept_content import KeptTable
-from comity.steps.project_stores.lake_tables import changes_schema, columns_behind, columns_in_files
 from comity.steps.tables.formats import UnwritableError, unwritable
 from comity.steps.tables.open_file import AnyPath
 
@@ -43,8 +42,6 @@ _CATALOGUES: Final = (
     "(SELECT name column_name, iif(\"notnull\", 'NO', 'YES') is_nullable FROM pragma_table_info('{table}'))",
 )
 """The lists of the columns of a table: in most databases, in BigQuery, and in SQLite."""
-_OF_DATABASES: Final = ("duckdb", "snowflake", "bigquery")
-"""Clients that are not asked: a connection to them takes time, and they have no such table."""
 _BY_POSITION: Final = (".csv", ".tsv")
 """Files in which the cells of an added row belong to columns by their position."""
 _ERROR_CHARS: Final = 300
@@ -192,27 +189,6 @@ def storing_context(
     """The context in which an IO manager stores an output."""
     given: Any = context
     return given.get_output_context(StepOutputHandle(context.step.key, output_name), metadata)
-
-
-def fixed_columns(manager: Any, context: StepExecutionContext, output_name: str) -> tuple[str, list[str]]:
-    """The name and the columns of the table that an IO manager writes to.
-
-    There are no columns if it is not such a table, does not exist, cannot be read, or may change its columns.
-    """
-    # Each library has errors of its own. The write reports them.
-    with contextlib.suppress(Exception):
-        storing = storing_context(context, output_name, None)
-        if changes_schema(storing.definition_metadata) or changes_schema(storing.resource_config):
-            return "", []
-        for path in (files_of(manager, storing) or {}).values():
-            if found := columns_in_files(path):
-                return found
-        client = getattr(manager._db_client, "_client", manager._db_client) if is_database(manager) else None
-        if client is not None and not any(each in type(client).__name__.lower() for each in _OF_DATABASES):
-            table = manager._get_table_slice(storing, storing)
-            with client.connect(storing, table) as connection:
-                return columns_behind(connection, f"{table.schema}.{table.table}")
-    return "", []
 
 
 def _table_loaded(manager: Any, storing: Any, value: object) -> KeptTable | None:

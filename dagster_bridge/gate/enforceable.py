@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from types import NoneType
 
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import asset_name, declared_columns
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, assets_defs_of
-from comity.dagster_bridge.dagster_facts.project_managers import fixed_columns
 from comity.dagster_bridge.dagster_facts.returned_values import origins_in, origins_of
 from comity.dagster_bridge.gate.output_stores import BindsContent, place_of, table_of
 from comity.node.client import TermForm
 from comity.protocol.errors import ConfigError
 from comity.steps.course.errors import WriteRefused
-from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE
+from comity.steps.permits.obligations import NOT_ENFORCEABLE
 from comity.steps.project_stores.enforceable import NO_ROWS, Held
 from comity.steps.project_stores.kept_content import DataPlace
 
@@ -62,25 +61,10 @@ def require_enforceable(context: StepExecutionContext, held_of: Callable[[dg.Ass
             continue
         kind = origin.kind()
         # An op of a graph does not have the IO managers of the other ops.
-        is_own = origin.op.name == context.op_def.name
         manager = getattr(context.resources, origin.output.io_manager_key, None)
         is_held = held.restricts and isinstance(manager, BindsContent) and manager.holds(kind, held.permitted)
         if (manager is not None or kind is NoneType) and (text := held.obstacle(kind, is_held=is_held)):
             raise _refused(held, f"{text}. The step does not begin")
-        if is_own and held.is_strict and kind is not NoneType and not isinstance(manager, BindsContent):
-            _require_fit(held, *fixed_columns(manager, context, origin.output.name))
-
-
-def _require_fit(held: Held, table: str, columns: Sequence[str]) -> None:
-    """Check that a table whose columns cannot change has no column that the new rows will lack."""
-    allowed = held.permitted.allowed(columns)
-    if beyond := ", ".join([repr(name) for name in columns if name not in allowed][:NAMED_MAX]):
-        text = (
-            f"the permit of {held.permitted.asset} does not allow {beyond}: {held.rules()}. But {table} has that"
-            " column, and takes no rows without it. Remove the column from the table, or let the IO manager overwrite"
-            " the table's schema, and materialize the asset again. The step does not begin"
-        )
-        raise _refused(held, text, TermForm("columns_changed", message=text))
 
 
 def refused_late(held: Held, text: str, value: object = None, cause: TermForm | None = None) -> WriteRefused:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import dagster as dg
 
@@ -18,6 +18,7 @@ from comity.dagster_bridge.gate.enforceable import require_enforceable
 from comity.dagster_bridge.gate.engine_inputs import EngineInput
 from comity.dagster_bridge.gate.engine_tables import EngineTables
 from comity.dagster_bridge.gate.failures import INTENT, OUTCOME, Metadata, term_values
+from comity.dagster_bridge.gate.lake_tables import lake_outputs
 from comity.dagster_bridge.gate.output_stores import BindsContent, Unbound, manager_of, place_of, writer_of
 from comity.dagster_bridge.gate.preview_writes import written_in_place
 from comity.dagster_bridge.gate.subject_columns import require_tables
@@ -34,6 +35,9 @@ from comity.steps.permits.obligations import withholds
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import DATA, DataPlace, KeptInput, declared_content
 from comity.steps.storage.port import Slot
+
+if TYPE_CHECKING:
+    from comity.steps.project_stores.lakes.writing import LakeOutput
 
 CONTENT: Final = "comity/content"
 """On a materialization: `bound` if the record has a content hash, and otherwise `not bound`."""
@@ -80,6 +84,10 @@ class GovernedStep(Course):
     """Entries that the step's functions attached, and that were withheld from Dagster's log."""
     dbt: DbtModels | None = None
     """The models that the step makes with dbt; None if it does not use dbt."""
+    lakes: dict[dg.AssetKey, dict[str, LakeOutput]] = field(
+        default_factory=dict[dg.AssetKey, dict[str, "LakeOutput"]]
+    )
+    """The partitions of the outputs in Delta or Iceberg."""
     checks: CheckReports = field(init=False)
     tables: EngineTables = field(init=False)
     _held_more: bool = False
@@ -349,6 +357,9 @@ class GovernedStep(Course):
         goes_on = context.node_handle.parent is not None and context.previous_attempt_count == 0
         has_read = any(self.verifies(each.asset) for each in self.form.inputs)
         self.start(begins, has_read=has_read, goes_on=goes_on)
+        # Old rows are compared with keys and lists, which the node gives at the start.
+        kept = [each for each in own if self.dbt is None and each[1] not in in_engines]
+        self.lakes = {key: lake_outputs(self, context, name, self.held(context, key)) for name, key in kept}
 
     def _in_engines(self, context: StepExecutionContext) -> set[dg.AssetKey]:
         """Check the outputs that may stay in an engine before the work. Returns those that are known to stay there.

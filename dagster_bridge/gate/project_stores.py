@@ -40,6 +40,7 @@ from comity.dagster_bridge.gate.engine_inputs import EngineInput
 from comity.dagster_bridge.gate.failures import Metadata, as_failures
 from comity.dagster_bridge.gate.gate import Gate
 from comity.dagster_bridge.gate.governed_step import CONTENT, NOT_BOUND, GovernedStep
+from comity.dagster_bridge.gate.lake_tables import LakeInput
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, manager_of
 from comity.dagster_bridge.gate.stored_table import stored_content, value_to_store
 from comity.dagster_bridge.gate.subject_columns import require_no_subjects, say_not_indexed, subjects_of
@@ -110,10 +111,11 @@ class ProjectStores:
         if not verifies:
             return manager.load_input(context)
 
-        empty, hashed = set[str](), set[str]()
+        empty, hashed, lake = set[str](), set[str](), LakeInput(step, name, manager, context)
 
         def content(partition: str) -> tuple[Measured, object]:
-            found, value = kept_by(manager, of_partition(context, partition))
+            files = lake.content(partition)
+            found, value = (files, UNREAD) if files else kept_by(manager, of_partition(context, partition))
             hashed.add(found.media_type)
             if partition and found.bound_by == "table" and not found.rows:
                 empty.add(partition)
@@ -140,7 +142,7 @@ class ProjectStores:
         if len(values) == 1 and values[0] is not UNREAD and not context.definition_metadata:
             return values[0]
         # The IO manager puts partitions together, and chooses columns.
-        return manager.load_input(context)
+        return lake.loaded()
 
     def for_log(self, gate: ComputeGate, context: StepExecutionContext, output: Any) -> Any:
         """An output without its metadata and tags, if the step has seen values that its permit withholds."""
@@ -195,7 +197,8 @@ class ProjectStores:
             step.require_same_code()
             step.checks.require_none_bars(name)
             self._opened[at] = keep_open(manager, context, output)
-            value, given = value_to_store(context, manager, output, permitted, held)
+            lakes = list(step.lakes.get(key, {}).values())
+            value, given = value_to_store(context, manager, output, permitted, held, lakes)
             value, self._subjects[at] = subjects_of(
                 context, key, value, keeps_class=given.restricted is not None
             )
@@ -268,14 +271,15 @@ class ProjectStores:
             )
 
         try:
-            found = [_tried(context.log, name, content, partition) for partition in partitions]
+            found = [each.stored(given) for each in step.lakes.get(key, {}).values() if given is not None]
+            found = found or [_tried(context.log, name, content, partition) for partition in partitions]
         except UnwritableError as exc:
             text = f"{name} was stored and is not recorded: {exc}"
             if manager is None or held.place is not None:
                 raise refused_late(held, text, cause=exc.cause) from exc
             text += f". The data stay in the store of {type(manager).__name__}"
             raise WriteRefused(text, [exc.cause], step.answer) from exc
-        if given is not None:
+        if given is not None and not step.lakes.get(key):
             rows = sum(each.rows for each in found)
             found = [replace(each, older_columns=given.older_columns(each.columns, rows)) for each in found]
         if subjects := self._subjects.get((step_context.run_id, step_context.step.key)):

@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Any
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
+from comity.dagster_bridge.dagster_facts.lake_managers import mode_of
 from comity.dagster_bridge.dagster_facts.project_managers import (
     files_of,
     has_files,
     is_database,
     replaces_whole,
+    storing_context,
     table_kept,
     to_load,
 )
@@ -29,6 +31,7 @@ from comity.steps.storage.port import UNBOUND, Measured
 from comity.steps.tables.formats import UnwritableError, is_table, unwritable
 
 if TYPE_CHECKING:
+    from comity.steps.project_stores.lakes.writing import LakeOutput
     from comity.steps.tables.seen_tables import Seen
 
 
@@ -38,8 +41,9 @@ def value_to_store(
     output: dg.Output[Any],
     permitted: Sequence[PermittedOutput],
     held: Held,
+    lakes: Sequence[LakeOutput],
 ) -> tuple[Any, Given]:
-    """As `narrowed`, for an IO manager."""
+    """As `narrowed`, for an IO manager. `lakes` has the partitions of an output in a lake table."""
     value, had_data = output.value, has_files(manager, context, output)
     if value.__class__.__module__ == "builtins" and not (limits(held.permitted) or held.must_see):
         is_list = value.__class__ is list
@@ -49,7 +53,14 @@ def value_to_store(
     def kept(withheld: Sequence[str]) -> KeptTable | None:
         return table_kept(manager, context, output, withheld) if withheld or is_database(manager) else None
 
-    return narrowed(value, permitted, held, kept, had_data=had_data)
+    if not lakes:
+        return narrowed(value, permitted, held, kept, had_data=had_data)
+    # The output's own metadata may ask for another mode than its definition.
+    mode = mode_of(manager, storing_context(context, output.output_name, output.metadata))
+    for each in lakes:
+        each.require_room(mode)
+    value, given = narrowed(value, permitted, held, lambda _: None, had_data=had_data)
+    return lakes[0].fitted(value, given.restricted), given
 
 
 def stored_content(

@@ -12,6 +12,7 @@ import dagster as dg
 from comity.dagster_bridge.dagster_facts.asset_facts import asset_name
 from comity.dagster_bridge.dagster_facts.instance import project_instance
 from comity.dagster_bridge.dagster_facts.internals import variables_in
+from comity.dagster_bridge.dagster_facts.lake_managers import lake_of
 from comity.dagster_bridge.dagster_facts.project_managers import ValuesThrough, for_partition
 from comity.dagster_bridge.gate.gate import options_of
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
@@ -84,6 +85,12 @@ def _verified(manager: dg.IOManager, context: dg.InputContext) -> object:
 
     metadata = context.definition_metadata or {}
     metadata[_FIRST].setdefault(context.asset_key, (manager, context))
+    partition = metadata[_WANTED].partition
+    if (lake := lake_of(manager, context, partition)) is not None and metadata[_WANTED].admits(
+        lake.content()
+    ):
+        table = lake.table()
+        return table if lake.is_same(lake_of(manager, context, partition)) else None
     content, value = kept()
     if not metadata[_WANTED].admits(content):
         return None

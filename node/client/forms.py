@@ -367,6 +367,8 @@ class ReadAnswer:
     """The names of coalitions whose policy covers the asset, and that have no record of this version."""
     media_type: str = ""
     """If the digest is not that of the wanted version: the media type of that version. It says how to hash the data."""
+    pseudonym_keys: list[str] = field(default_factory=list[str])
+    """In the same case: the ids of the keys of that version's pseudonyms."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -182,10 +182,11 @@ class BegunOutput:
             dataset=found.dataset,
             subjects=found.index,
             older_columns=list(found.older_columns),
-            pseudonym_keys=self._pseudonym_keys() if self.keys is None else list(self.keys),
+            pseudonym_keys=self.pseudonym_keys() if self.keys is None else list(self.keys),
         )
 
-    def _pseudonym_keys(self) -> list[str]:
+    def pseudonym_keys(self) -> list[str]:
+        """The ids of the keys that its obligations use."""
         keys = self.permitted.values.keys if self.permitted.values is not None else {}
         used = {
             term.parameters.get("key", OWN) for term in self.permitted.obligations if term.code == PSEUDONYM

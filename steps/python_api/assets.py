@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 from comity.node.client import ColumnNoteForm
 from comity.protocol.errors import ConfigError
@@ -51,6 +51,11 @@ class Asset:
             the class that the block wrote; a relation or a file comes as a pandas data frame, a reader as an Arrow
             table. Such outputs are recorded before the staged outputs. The store may keep old rows, so a column keeps
             its classes until a version lacks it. A preview refuses `save`, and a local node with rules never calls it.
+        write_mode: if `load` returns a `deltalake.DeltaTable` or a table of pyiceberg: whether `save` keeps old rows
+            (`append`, also for a merge), replaces them (`overwrite`), or the columns too (`overwrite_schema`). The
+            step is refused before the block if rows that stay break the permit.
+        merge_on: for such a table: the columns on which `save` merges. The permit must leave them as they are.
+        partition_column: for such a table: the column by which it is partitioned, and which holds `partition`.
         columns: the columns of an output. Others are dropped. By default the policy's list applies, if it has one.
         classes: an additional class for columns of an output, such as `{"score": "personal"}`. Any word is a class, so
             a misspelled class escapes its rule: check with `comity why ASSET.COLUMN`.
@@ -74,6 +79,9 @@ class Asset:
     writes_itself: bool = False
     load: Callable[[], object] | None = None
     save: Callable[[Any], object] | None = None
+    write_mode: Literal["append", "overwrite", "overwrite_schema"] = "append"
+    merge_on: Sequence[str] = ()
+    partition_column: str = ""
     columns: Sequence[str] | None = None
     classes: Mapping[str, str] = field(default_factory=dict[str, str])
     sources: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
@@ -90,6 +98,11 @@ class Asset:
             raise ConfigError(f"{self.name} needs table=comity.Table(name, connection)")
         if self.save is not None and self.load is None:
             raise ConfigError(f"{self.name} needs load beside save: Comity records what the store holds")
+        require_texts(f"merge_on of {self.name}", self.merge_on)
+        if self.write_mode not in ("append", "overwrite", "overwrite_schema"):
+            raise ConfigError(f"write_mode of {self.name} has to be append, overwrite or overwrite_schema")
+        if self.load is None and (self.write_mode != "append" or self.merge_on or self.partition_column):
+            raise ConfigError(f"{self.name} needs load beside write_mode, merge_on and partition_column")
         if self.file is not None and Path(self.file).suffix[1:].lower() not in FORMATS:
             raise ConfigError(
                 f"the file of {self.name} has to end with .parquet or .csv, or give load and save"

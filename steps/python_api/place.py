@@ -49,6 +49,9 @@ class Place(ABC):
     def require_room(self, course: Course) -> None:  # noqa: B027  # most places have room
         """Check before the work that the output could be kept."""
 
+    def begin(self, course: Course) -> None:  # noqa: B027  # most places need nothing
+        """Check before the work, when the permit has its keys and lists, that the output could be kept."""
+
     def require_in_place(self, course: Course, writer: str) -> None:
         """Raises: WriteRefused: the output has to be kept apart from production's, and its writer cannot do that."""
         if kept_in(course.answer) != IN_PLACE:

@@ -23,9 +23,11 @@ from comity.steps.permits.checking import require_within, result_in
 from comity.steps.permits.restriction import Restricted, restricted
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import PICKLE, KeptInput, loaded_content
+from comity.steps.project_stores.lakes.writing import LakeOutput
 from comity.steps.project_stores.stored_table import distinct_values, placed_content
 from comity.steps.python_api.assets import Asset, StoreOrPath, store_at
 from comity.steps.python_api.in_engine import InEngine
+from comity.steps.python_api.in_lake import begun_output, lake_content, snapshot
 from comity.steps.python_api.place import Place, require_table
 from comity.steps.storage.declared_columns import Declared
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file
@@ -155,19 +157,40 @@ class WithCaller(Unstaged):
     def __init__(self, asset: Asset, load: Callable[[], object]) -> None:
         super().__init__(asset)
         self._load = load
+        self._lake: LakeOutput | None = None
 
     def parsed(self, found: Found[Any]) -> object:
-        return arrow_table(found.content)
+        return arrow_table(found.content() if callable(found.content) else found.content)
 
     def require_room(self, course: Course) -> None:
         self.require_in_place(course, "`save`")
 
+    def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
+        del loads
+
+        def content(partition: str) -> tuple[Measured, object]:
+            loaded = self._load()
+            if (lake := snapshot(self.asset, loaded)) is None:
+                return self._content_of(loaded)
+            recorded = course.recorded_as(self.name, partition) if course.verifies(self.name) else ""
+            return lake_content(lake, recorded, lambda: snapshot(self.asset, loaded))
+
+        return KeptInput(self.name, content, partners=self.is_partners)
+
+    def begin(self, course: Course) -> None:
+        self._lake = begun_output(course, self.asset, self._load)
+
     def _content(self) -> tuple[Measured, object]:
-        table = require_table(self._load(), "what `load` returns")
+        return self._content_of(self._load())
+
+    def _content_of(self, loaded: object) -> tuple[Measured, object]:
+        table = require_table(loaded, "what `load` returns")
         # A query is executed once, so that the block gets the rows that were hashed.
         return loaded_content(arrow_table(table) if is_lazy(table) else table)
 
     def _save(self, table: object) -> None:
+        if self._lake is not None:
+            table = self._lake.fitted(table, self._kept)
         if self.asset.save is not None:
             self.asset.save(table)
 
@@ -178,7 +201,10 @@ class WithCaller(Unstaged):
         given = Given(
             kept, table.column_names, table.num_rows, had_data=True, distinct=distinct, is_counted=True
         )
-        _, loaded = self._content()
+        loaded = self._load()
+        if (lake := snapshot(self.asset, loaded)) is not None:
+            return (self._lake or LakeOutput(course, replace(held, place=None), lambda: lake)).stored(given)
+        _, loaded = self._content_of(loaded)
         content = placed_content(lambda *_: loaded, held, given, must_see=held.must_see)
         if content.bound_by == "nothing":
             raise unwritable(

@@ -381,6 +381,9 @@ def _governed(
         block._verify_tables()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         if permitted:
             course.start(permitted, has_read=bool(course.reads))
+            for place in outputs:
+                with _refusing(WriteRefused, f"{place.name} is not materialized", course):
+                    place.begin(course)
         course.client.work_begins(log.warning)
         yield block
         block._commit()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, TypeVar
 
 from comity.node.client import NodeClient, ReadAnswer, ReadForm, TermForm
-from comity.steps.storage.port import FileError, FileMissingError, Found, Slot, Storage, words_of
+from comity.steps.storage.port import LAKE_TABLE, FileError, FileMissingError, Found, Slot, Storage, words_of
 from comity.steps.storage.unpromoted import IN_PLACE, is_kept_apart
 
 C = TypeVar("C")
@@ -36,6 +36,11 @@ def why_refused(answer: ReadAnswer, *, partners: bool) -> list[TermForm]:
         helps = "that version is not kept here any more, or was changed: materialize the asset again"
     elif first.code == "content_changed":
         helps = "materialize the asset again, or restore the recorded data"
+        if answer.media_type.startswith(LAKE_TABLE):
+            helps += (
+                ". If the table was compacted, run `comity adopt` for the asset. With `comity.step`, append an empty"
+                " table instead"
+            )
     if helps and not partners:
         first = replace(first, message=f"{first.message or first.code}; {helps}")
     return [first, *others]

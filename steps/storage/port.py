@@ -105,6 +105,8 @@ class Measured:
 
 UNBOUND: Final = Measured(hashlib.sha256(b"").hexdigest(), 0, "", bound_by="nothing")
 """The content of a version that nobody can hash."""
+LAKE_TABLE: Final = "application/vnd.comity.lake-table.v1"
+"""The media type of the files of a Delta or Iceberg table."""
 
 
 def with_older_rows(found: Measured, *, kept: bool) -> Measured:

@@ -101,7 +101,8 @@ def _verified(core: Core, form: ReadForm, digest: bytes, wanted: bytes, pointed:
         return _of_another(actuation.body, asset, form.partition)
     content = actuation.body.content
     if content.bound_by != "nothing" and (content.digest, content.size) != (digest, form.size):
-        return replace(_changed(core, form, actuation, pointed), media_type=content.media_type)
+        changed, keys = _changed(core, form, actuation, pointed), list(actuation.body.pseudonym_keys)
+        return replace(changed, media_type=content.media_type, pseudonym_keys=keys)
     own = actuation.member == core.identity.member and not form.sidecar
     return ReadAnswer(
         admitted=True,

@@ -1,7 +1,5 @@
 """An IO manager of the project gets its metadata and its class of table, and its store is looked at after the write."""
 
-import contextlib
-from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,8 +12,6 @@ import pyarrow as pa
 import pyarrow.dataset
 import pytest
 import trio
-from dagster._core.storage.db_io_manager import DbIOManager
-from dagster_duckdb_pandas import DuckDBPandasTypeHandler
 from upath import UPath
 
 from api_calls import solo
@@ -238,29 +234,6 @@ def test_an_old_row_is_found_if_the_store_merges_as_many_new_ones(
     node.otherwise = restricted(ALL, flagged)
     text, _ = failure(materialize(node, people, resources={"io_manager": manager}), "people")
     assert "still has rows that the permit leaves out" in text
-
-
-class Catalog:
-    """The client of a format such as Iceberg, with one table."""
-
-    @contextlib.contextmanager
-    def connect(self, context: Any, table: Any) -> Iterator[Any]:
-        yield self
-
-    def load_table(self, name: str) -> Any:
-        return SimpleNamespace(schema=lambda: SimpleNamespace(column_names=["name", "days"]))
-
-
-def test_a_table_of_a_lake_with_a_withheld_column_is_named_before_the_work(node: FakeNode) -> None:
-    @dg.asset
-    def export() -> pd.DataFrame:
-        raise AssertionError("the function has run")
-
-    node.otherwise = restricted(["days"])
-    manager = DbIOManager(type_handlers=[DuckDBPandasTypeHandler()], db_client=Catalog(), database="lake")
-    text, _ = failure(materialize(node, export, resources={"io_manager": manager}), "export")
-    assert "does not allow 'name'" in text
-    assert "the Iceberg table public.export has that column" in text
 
 
 def test_rows_that_are_left_out_of_a_written_file_are_counted(node: FakeNode, tmp_path: Path) -> None:

@@ -1,0 +1,102 @@
+"""The tables and the modes of the IO managers of dagster-deltalake, dagster-iceberg and dagster-polars."""
+
+# ruff: noqa: SLF001  # Dagster has no public way to look at what an IO manager keeps
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import dagster as dg
+
+from comity.dagster_bridge.dagster_facts.project_managers import files_of, is_database, of_partition, to_load
+
+if TYPE_CHECKING:
+    from comity.steps.project_stores.lakes.port import Lake, Where
+    from comity.steps.project_stores.lakes.writing import Mode
+
+_DELTA: Final = "DeltaLakeDbClient"
+_ICEBERG: Final = "IcebergDbClient"
+_POLARS: Final = "PolarsDeltaIOManager"
+_REBUILD: Final = {
+    _DELTA: 'materialize it once with the metadata {"mode": "overwrite", "overwrite_schema": True}',
+    _POLARS: 'materialize it once with mode="overwrite" and schema_mode="overwrite"',
+    _ICEBERG: 'materialize it once with the metadata {"write_mode": "overwrite"}',
+}
+"""By the class of an IO manager or of its client: how it replaces a table."""
+
+
+def lake_kind(manager: Any) -> str:
+    """The kind of an IO manager that keeps lake tables; empty for any other."""
+    own = getattr(manager._db_client, "_client", manager._db_client) if is_database(manager) else manager
+    return next((each.__name__ for each in own.__class__.__mro__ if each.__name__ in _REBUILD), "")
+
+
+def lake_of(manager: Any, context: Any, partition: str) -> Lake | None:
+    """The snapshot of a partition that an IO manager loads or writes to; None if it has no lake table."""
+    if not (kind := lake_kind(manager)):
+        return None
+    from comity.steps.project_stores.lakes.delta import delta_at
+    from comity.steps.project_stores.lakes.iceberg import iceberg_in
+
+    is_input = isinstance(context, dg.InputContext)
+    one: Any = of_partition(context, partition) if is_input else to_load(context, None, partition)
+    if kind == _POLARS:
+        path = (files_of(manager, one) or {})[partition]
+        is_shared = partition and (one.upstream_output.definition_metadata or {}).get("partition_by")
+        where: Where = (
+            {name: keys[0] for name, _, keys in manager.get_partition_filters(one)} if is_shared else {}
+        )
+        # A reader can ask for an earlier version, which may hold withheld values.
+        asked = (context.definition_metadata or {}).get("version") if is_input else None
+        asked = manager.version if is_input and asked is None else asked
+        return delta_at(str(path), manager.storage_options, where, None if asked is None else int(asked))
+    table = manager._get_table_slice(one, one.upstream_output)
+    where = {each.partition_expr: _wanted(each.partitions) for each in table.partition_dimensions or ()}
+    with manager._db_client.connect(one, table) as connection:
+        if kind == _ICEBERG:
+            return iceberg_in(connection, f"{table.schema}.{table.table}", where)
+        return delta_at(connection.table_uri, connection.storage_options, where)
+
+
+def _wanted(keys: Any) -> Any:
+    is_window = isinstance(keys, dg.TimeWindow)
+    return (keys.start.replace(tzinfo=None), keys.end.replace(tzinfo=None)) if is_window else str(keys[0])
+
+
+def mode_of(manager: Any, context: Any) -> Mode:
+    """The way in which an IO manager for lake tables will write an output."""
+    from comity.steps.project_stores.lakes.writing import Mode
+
+    kind, said, config = lake_kind(manager), context.definition_metadata or {}, context.resource_config or {}
+    by = (
+        said.get("partition_by" if kind == _POLARS else "partition_expr")
+        if context.has_asset_partitions
+        else None
+    )
+    columns: Any = [by] if isinstance(by, str) else list((_plain(by) or {}).values())
+    keys: Any = ()
+    if kind == _ICEBERG:
+        late = context.output_metadata or {}
+        mode, new_schema = _plain(late.get("write_mode") or said.get("write_mode")), False
+        for options in (_plain(each.get("upsert_options")) for each in (said, late) if mode == "upsert"):
+            keys = dict(options or {}).get("join_cols", keys)
+    elif kind == _DELTA:
+        mode = _plain(said.get("mode") or config.get("mode"))
+        new_schema = bool(said.get("overwrite_schema") or config.get("overwrite_schema"))
+    else:
+        mode, options = _plain(said.get("mode") or manager.mode), said.get("delta_write_options") or {}
+        new_schema = _plain(manager.schema_mode or options.get("schema_mode")) == "overwrite"
+        # A predicate of the user replaces only some rows.
+        mode = "append" if options.get("predicate") and not columns else mode
+    keeps_rows = mode not in (None, "overwrite")
+    rebuild = f"To rebuild the table, {_REBUILD[kind]}"
+    if kind == _ICEBERG or columns:
+        rebuild += ". If a column needs another type or has to become optional, drop the table first"
+    return Mode(
+        rebuild, keeps_rows, new_schema and not keeps_rows and not columns, tuple(keys), tuple(columns)
+    )
+
+
+def _plain(value: Any) -> Any:
+    """A setting without the enum or the metadata value around it."""
+    return getattr(value, "value", value)

@@ -1,0 +1,108 @@
+"""The outputs and inputs of a step that IO managers keep in Delta or Iceberg (`steps/project_stores/lakes`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import dagster as dg
+
+from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
+from comity.dagster_bridge.dagster_facts.lake_managers import lake_kind, lake_of, mode_of
+from comity.dagster_bridge.dagster_facts.project_managers import is_database, partitions_in, storing_context
+from comity.dagster_bridge.gate.output_stores import kept_by, manager_of
+from comity.node.client import TermForm
+from comity.steps.course.course import Course
+from comity.steps.course.errors import ReadRefused, WriteRefused, refusing
+from comity.steps.project_stores.enforceable import Held
+from comity.steps.storage.port import LAKE_TABLE, Measured
+
+if TYPE_CHECKING:
+    from comity.steps.project_stores.lakes.port import Lake
+    from comity.steps.project_stores.lakes.writing import LakeOutput
+
+
+def lake_outputs(
+    course: Course, context: StepExecutionContext, output_name: str, held: Held | None
+) -> dict[str, LakeOutput]:
+    """The partitions of an output whose work has begun, if its IO manager keeps it in a lake table.
+
+    Raises:
+        WriteRefused: the table cannot take rows under the permit, or its old rows break the permit.
+    """
+    if held is None or not lake_kind(manager := manager_of(context, output_name)):
+        return {}
+    from comity.steps.project_stores.lakes.writing import LakeOutput
+
+    storing, found = storing_context(context, output_name, None), dict[str, LakeOutput]()
+    with refusing(WriteRefused, f"the step of {held.permitted.asset} does not begin", course.answer):
+        for partition in partitions_in(storing):
+            one = replace(held, permitted=course.permitted(held.permitted.asset, partition))
+            found[partition] = LakeOutput(course, one, partial(lake_of, manager, storing, partition))
+            found[partition].require_room(mode_of(manager, storing))
+    return found
+
+
+class LakeInput:
+    """An input whose partitions are verified by their files, and then loaded by its IO manager."""
+
+    def __init__(self, course: Course, name: str, manager: Any, context: dg.InputContext) -> None:
+        self._course, self._name, self._manager, self._context = course, name, manager, context
+        self._seen: dict[str, Lake] = {}
+
+    def content(self, partition: str) -> Measured | None:
+        """The content of a partition; None if it is not in a lake table, or its record has another kind of digest."""
+        if not lake_kind(self._manager):
+            return None
+        recorded = self._course.recorded_as(self._name, partition)
+        if recorded and not recorded.startswith(LAKE_TABLE):
+            return None
+        from comity.steps.project_stores.lakes.writing import readable
+
+        with refusing(ReadRefused, f"{self._name} is not verified", self._course.answer), readable():
+            if (lake := lake_of(self._manager, self._context, partition)) is None:
+                return None
+            self._seen[partition] = lake
+            return lake.content()
+
+    def loaded(self) -> object:
+        """The value that the IO manager loads. Raises: ReadRefused: the table has changed since it was verified."""
+        value = self._manager.load_input(self._context)
+        if self._seen and is_database(self._manager):
+            from comity.steps.tables.arrow import is_query, is_reader
+
+            # As with other databases, the step gets the rows that were verified.
+            if is_query(value) or is_reader(value):
+                value = value.collect().lazy() if is_query(value) else value.read_all().to_reader()
+        for partition, lake in self._seen.items():
+            if not lake.is_same(lake_of(self._manager, self._context, partition)):
+                text = f"{lake.name} has changed while {self._name} was loaded. Run the step again"
+                raise ReadRefused(text, [TermForm("content_changed", message=text)], self._course.answer)
+        return value
+
+
+@dataclass(frozen=True, slots=True)
+class InLake:
+    """A partition that `comity adopt` has found in a lake table. `kept` hashes it as earlier releases did."""
+
+    lake: Lake
+    content: Measured
+    kept: Callable[[], tuple[Measured, object]]
+
+    @staticmethod
+    def of(manager: object, context: dg.InputContext) -> InLake | None:
+        lake = lake_of(manager, context, partitions_in(context)[0]) if lake_kind(manager) else None
+        return None if lake is None else InLake(lake, lake.content(), partial(kept_by, manager, context))
+
+    def as_recorded(self, media_type: str) -> Measured | None:
+        """The content for a record with another kind of digest; None for any other record."""
+        return self.kept()[0] if media_type and not media_type.startswith(LAKE_TABLE) else None
+
+    def adopted(self, course: Course, asset: str, partition: str) -> Measured:
+        """The content for the record. Raises: UnwritableError: the rows do not show that they meet the permit."""
+        from comity.steps.project_stores.lakes.writing import LakeOutput
+
+        held = Held(course.answer, course.permitted(asset, partition), (), None)
+        return LakeOutput(course, held, lambda: self.lake).adopted(self.lake, self.content)

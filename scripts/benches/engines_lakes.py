@@ -1,0 +1,67 @@
+"""The process in which `engines` measures appends to lake tables: `ROUNDS`. It prints one line of JSON.
+
+The same rows are appended to a small and to a large table, by turns, with and without Comity. The permit withholds a
+column. A record covers each governed table before the first measured append.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+import comity
+from benches.engines_job import COLUMNS
+from lake_clinic import Stored
+
+APPENDED: Final = 10_000
+SIZES: Final = {"small": 20_000, "large": 2_000_000}
+FILE_ROWS: Final = 250_000
+"""Most rows in a file of a table that exists."""
+
+
+def rows(count: int) -> pa.Table:
+    """Rows in which no value repeats."""
+    numbers = pc.random(count)
+    return pa.table({name: pc.multiply(numbers, at).cast(pa.string()) for at, name in enumerate(COLUMNS, 1)})
+
+
+def governed(stored: Stored, table: pa.Table) -> None:
+    output = comity.Asset(stored.asset, load=stored.load, save=stored.write)
+    with comity.step(outputs=[output], purpose="study") as step:
+        step.write(stored.asset, table)
+
+
+def main(rounds: int) -> None:
+    new, old = rows(APPENDED), rows(FILE_ROWS)
+    old = old.set_column(COLUMNS.index("email"), "email", pa.nulls(FILE_ROWS, pa.string()))
+    appends: dict[str, Callable[[], None]] = {}
+    with tempfile.TemporaryDirectory() as folder:
+        for form, size in ((form, size) for form in ("delta", "iceberg") for size in SIZES):
+            own, plain = (
+                Stored(form, Path(folder), f"withheld/{form}_{size}{end}") for end in ("", "_plain")
+            )
+            for first in range(0, SIZES[size], FILE_ROWS):
+                for stored in (own, plain):
+                    stored.write(old.slice(0, SIZES[size] - first))
+            governed(own, new)
+            appends[f"{form} {size}"] = partial(governed, own, new)
+            appends[f"{form} {size} plain"] = partial(plain.write, new)
+        times: dict[str, list[float]] = {name: [] for name in appends}
+        for name in list(appends) * rounds:
+            began = time.perf_counter()
+            appends[name]()
+            times[name].append(time.perf_counter() - began)
+    print(json.dumps({"times": times}))
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

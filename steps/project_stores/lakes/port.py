@@ -1,0 +1,170 @@
+"""A snapshot of a lake table, or one partition of it, and the digest of its files."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from comity.protocol.encoding import pack
+from comity.steps.storage.dataset_names import file_dataset
+from comity.steps.storage.port import LAKE_TABLE, Measured
+from comity.steps.tables.arrow import Table, pa, pq
+from comity.steps.tables.open_file import PART_BYTES
+from comity.steps.tables.seen_tables import Seen
+
+Where: TypeAlias = Mapping[str, "str | tuple[datetime, datetime]"]
+"""The rows of a partition: by column, a value or a window of time without a zone."""
+Hashes: TypeAlias = dict[str, tuple[str, int]]
+"""The SHA-256 (hex) and the size of files, by their marks."""
+
+_NOTES: Final = "_comity"
+"""The folder in a table with the hashes of its files. `VACUUM` leaves folders with an underscore alone."""
+
+
+@dataclass(frozen=True, slots=True)
+class File:
+    """A file below a table. Its `mark` changes with its name and size, and on a local disk with each write."""
+
+    name: str
+    mark: str
+
+
+@dataclass(frozen=True, slots=True)
+class DataFile:
+    """A data file of a snapshot.
+
+    Attributes:
+        rows: the number of its rows; 0 if they have to be counted.
+        facts: the data about its rows that the log holds: partition values, and the hash of a deletion vector.
+        deletes: the files that delete some of its rows.
+    """
+
+    file: File
+    rows: int
+    facts: tuple[str, ...]
+    deletes: tuple[File, ...] = ()
+
+
+class Lake(ABC):
+    """A snapshot. The methods raise the errors of the format's library.
+
+    Attributes:
+        name: the table in a sentence.
+        schema: its columns, as a schema of Arrow.
+        fields: each column as the digest names it.
+    """
+
+    format: str
+    name: str
+    schema: Any
+    fields: Sequence[str]
+    files: frozenset[DataFile]
+
+    def __init__(self, location: str, where: Where) -> None:
+        self.location, self.where = location.rstrip("/"), where
+
+    @abstractmethod
+    def parts(self, names: Sequence[str], files: Collection[DataFile]) -> Iterator[Table]:
+        """Some columns of some files, without deleted rows. Rows of the snapshot's other files may be among them."""
+
+    @abstractmethod
+    def _open(self, name: str, *, to_write: bool = False) -> Any: ...
+
+    def _path(self, name: str) -> str:
+        return name if ":/" in name or name.startswith("/") else f"{self.location}/{name}"
+
+    def _file(self, name: str, size: int) -> File:
+        scheme, _, path = self._path(name).rpartition("://")
+        stamp = [size]
+        if scheme in ("", "file"):
+            with contextlib.suppress(OSError):
+                found = Path(path).stat()
+                stamp += [found.st_size, found.st_mtime_ns, found.st_ctime_ns]
+        return File(name, _hashed([name, stamp]))
+
+    def rows(self, files: Collection[DataFile]) -> int:
+        if all(each.rows for each in files):
+            return sum(each.rows for each in files)
+        return sum(map(len, self.parts(self.schema.names[:1], files)))
+
+    def seen(self, files: Collection[DataFile]) -> Seen:
+        return Seen(self.schema.names, lambda: self.rows(files), lambda names: self.parts(names, files))
+
+    def table(self, names: Sequence[str] | None = None) -> Table:
+        """All rows, of all columns or of some."""
+        schema = pa.schema([self.schema.field(name) for name in names or self.schema.names])
+        parts = (part.cast(schema) for part in self.parts(schema.names, self.files))
+        return pa.concat_tables([schema.empty_table(), *parts])
+
+    def is_same(self, other: Lake | None) -> bool:
+        """Whether nobody has changed these rows until another look. Other partitions may have changed."""
+        return other is not None and (other.files, other._bound()) == (self.files, self._bound())  # noqa: SLF001
+
+    def content(self, hashes: Hashes | None = None) -> Measured:
+        """The digest of the schema and the files. Files that `hashes` lacks are read, and added to it."""
+        known: Hashes = {} if hashes is None else hashes
+
+        def entry(file: File) -> list[str]:
+            if file.mark not in known:
+                hashing, size = hashlib.sha256(), 0
+                with self._open(file.name) as opened:
+                    while part := opened.read(PART_BYTES):
+                        hashing.update(part)
+                        size += len(part)
+                known[file.mark] = hashing.hexdigest(), size
+            return [file.name, known[file.mark][0]]
+
+        files = sorted(
+            [entry(one.file), list(one.facts), sorted(map(entry, one.deletes))] for one in self.files
+        )
+        return Measured(
+            _hashed([self.format, self._bound(), files]),
+            sum(known[mark][1] for mark in self._marks()),
+            f"{LAKE_TABLE}; format={self.format}",
+            self.rows(self.files),
+            tuple(self.schema.names),
+            "table",
+            file_dataset(self.location),
+        )
+
+    def _bound(self) -> list[str]:
+        """The fields in the digest. A partition goes without the columns that the write of another one has added."""
+        if not self.where or not self.files:
+            return sorted(self.fields)
+        with self._open(min(each.file.name for each in self.files)) as opened:
+            own = pq.read_schema(opened).names
+        return sorted(
+            field
+            for name, field in zip(self.schema.names, self.fields, strict=True)
+            if name in own
+            or any(part[name].null_count < len(part) for part in self.parts([name], self.files))
+        )
+
+    def _marks(self) -> set[str]:
+        return {file.mark for each in self.files for file in (each.file, *each.deletes)}
+
+    def noted(self) -> Hashes:
+        """The hashes that the last write has noted. Anybody can change them: trust them only if a record agrees."""
+        with contextlib.suppress(Exception), self._open(self._note()) as opened:
+            return msgspec.json.decode(opened.read(), type=Hashes)
+        return {}
+
+    def note(self, hashes: Hashes) -> None:
+        """Keep the hashes for the next write. If that fails, the next write hashes all files."""
+        with contextlib.suppress(Exception), self._open(self._note(), to_write=True) as opened:
+            opened.write(msgspec.json.encode({mark: hashes[mark] for mark in self._marks()}))
+
+    def _note(self) -> str:
+        return f"{_NOTES}/{_hashed(str(sorted(self.where.items())))}.json"
+
+
+def _hashed(value: Any) -> str:
+    return hashlib.sha256(pack(value)).hexdigest()

@@ -1,0 +1,238 @@
+"""A write to a lake table: its old rows are checked before the work, and its new files afterwards.
+
+An append neither hashes nor reads old files if the previous record covers exactly these files. The media type of that
+record names the restrictions that its rows have met.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Callable, Generator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from comity.node.client import NodeError, PermittedOutput, ReadAnswer, ReadForm
+from comity.node.client.earlier_values import KEYS_DIFFER
+from comity.node.client.value_forms import PermitValues
+from comity.protocol.value_obligations import LISTS
+from comity.steps.course.course import Course
+from comity.steps.course.errors import StepError, WriteRefused, unanswered
+from comity.steps.permits.checking import require_within, result_in
+from comity.steps.permits.names import allowed_names, any_case, replaced_names
+from comity.steps.permits.obligations import MIN_GROUP_ROWS, NOT_ENFORCEABLE, limits, withheld_groups
+from comity.steps.permits.restriction import Restricted
+from comity.steps.project_stores.enforceable import Given, Held
+from comity.steps.project_stores.lakes.fitting import fitted, misfit
+from comity.steps.project_stores.lakes.port import DataFile, Hashes, Lake
+from comity.steps.project_stores.stored_table import require_placed, within_permit
+from comity.steps.storage.port import UNBOUND, Measured, with_older_rows
+from comity.steps.tables.arrow import pa, shows_no_value
+from comity.steps.tables.data_frames import kind_of_class
+from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.seen_tables import seen_in
+
+_MET_BYTES: Final = 16
+"""Bytes of the hash of the restrictions in a media type, which has to stay short."""
+
+
+@dataclass(frozen=True, slots=True)
+class Mode:
+    """The way in which a table is written, as its writer declares it. The check afterwards does not rely on it.
+
+    Attributes:
+        rebuild: tells the user how to replace the table.
+        partition_columns: the columns by which the writer finds the rows of a partition.
+    """
+
+    rebuild: str
+    keeps_rows: bool
+    replaces_schema: bool = False
+    merge_on: Sequence[str] = ()
+    partition_columns: Sequence[str] = ()
+
+
+class LakeOutput:
+    """One partition of an output whose work has begun. The methods raise `UnwritableError`."""
+
+    def __init__(self, course: Course, held: Held, opened: Callable[[], Lake | None]) -> None:
+        self._course, self._held, self._opened = course, held, opened
+        self._mode: Mode | None = None
+        self._before: Lake | None = None
+        self._old = frozenset[DataFile]()
+        """The files whose rows are known to meet the permit."""
+        self._hashes: Hashes = {}
+
+    def require_room(self, mode: Mode) -> None:
+        """Check that the table can take rows under the permit, and that the rows which stay meet it."""
+        if mode == self._mode:
+            return
+        self._mode, permitted = mode, self._held.permitted
+        _require_keys(mode, permitted)
+        with readable():
+            lake = self._before = None if mode.replaces_schema else self._opened()
+            if lake is not None and self._held.restricts and (why := misfit(lake.schema, permitted)):
+                raise unwritable("columns_changed", f"{lake.name} {why}. {mode.rebuild}")
+            if lake is None or not mode.keeps_rows or not lake.files:
+                return
+            self._hashes = lake.noted()
+            is_noted = bool(self._hashes)
+            is_recorded = self._recorded(lake.content(self._hashes)).admitted
+            if is_noted and not is_recorded:
+                self._hashes = {}
+                is_recorded = self._recorded(lake.content(self._hashes)).admitted
+            previous = self._recorded(UNBOUND)
+            try:
+                self._require_same_keys(previous)
+                if not (is_recorded and self._met(lake) in previous.media_type):
+                    self._checked(UNBOUND, lake)
+            except UnwritableError as exc:
+                rules = f" ({self._held.rules()})" if exc.cause.code != KEYS_DIFFER else ""
+                said = (
+                    f"{lake.name} would keep old rows, and {_fact(exc)}{rules}. Comity changes no old rows."
+                    f" {mode.rebuild}"
+                )
+                raise unwritable(exc.cause.code, said, **exc.cause.parameters) from None
+            self._old = lake.files
+
+    def fitted(self, value: Any, kept: Restricted | None) -> Any:
+        """The restricted value as the table takes it."""
+        if kept is None or not limits(self._held.permitted) or kind_of_class(value.__class__) is None:
+            return value
+        schema = self._before.schema if self._before is not None else pa.schema([])
+        replaced = replaced_names(schema.names, self._held.permitted)
+        value = fitted(value, schema, kept.columns_withheld, replaced)
+        if self._before and self._old and self._mode and self._mode.merge_on and self._groups():
+            self._require_groups_stay(self._before, value, list(self._mode.merge_on))
+        return value
+
+    def stored(self, given: Given) -> Measured:
+        """The content after the write. Only the new files are hashed and read."""
+        if self._held.place is not None and self._held.must_see:
+            require_placed(self._held, given, must_see=False)
+        with readable():
+            lake = self._opened()
+            if lake is None:
+                raise FileNotFoundError
+            found, new, gone = lake.content(self._hashes), lake.files - self._old, self._old - lake.files
+            # A merge writes old rows into new files.
+            moved = self._before.rows(gone) if self._before is not None else 0
+            has_old = bool(self._old) or (given.is_counted and found.rows > given.rows)
+            if limits(self._held.permitted):
+                known = replace(given, rows=given.rows + moved, distinct={} if gone else given.distinct)
+                checked = within_permit(found, lake.seen(new), self._held, replace(known, had_data=True))
+                found = replace(checked, rows=found.rows)
+                if gone and self._groups():
+                    self._checked(found, lake, replace(self._held.permitted, obligations=self._groups()))
+        lake.note(self._hashes)
+        met = self._met(lake) if found.columns else ""
+        found = replace(
+            found, media_type=found.media_type + met, older_columns=found.columns if has_old else ()
+        )
+        return with_older_rows(found, kept=has_old)
+
+    def adopted(self, lake: Lake, found: Measured) -> Measured:
+        """The content of a table as it is, as after a compaction. All its rows have to meet the permit."""
+        try:
+            self._require_same_keys(self._recorded(UNBOUND), must_know=True)
+            return with_older_rows(self._checked(found, lake), kept=True)
+        except UnwritableError as exc:
+            raise unwritable(
+                exc.cause.code, f"{lake.name} has old rows, and {_fact(exc)}. Rebuild the table"
+            ) from None
+
+    def _checked(self, found: Measured, lake: Lake, permitted: PermittedOutput | None = None) -> Measured:
+        """The content with its permitted columns, after a look at all rows."""
+        held = replace(self._held, permitted=permitted or self._held.permitted)
+        given = Given(names=list(allowed_names(lake.schema.names, held.permitted, any_case)), had_data=True)
+        return within_permit(found, lake.seen(lake.files), held, given)
+
+    def _recorded(self, found: Measured) -> ReadAnswer:
+        """The node's comparison of a content with the newest record."""
+        permitted, realm = self._held.permitted, self._course.answer.apart
+        form = ReadForm("", permitted.asset, found.digest, found.size, permitted.partition, realm=realm)
+        try:
+            return self._course.client.read(form)
+        except NodeError as exc:
+            raise unanswered(WriteRefused, f"the record of {permitted.asset} cannot be read", exc) from exc
+
+    def _require_same_keys(self, previous: ReadAnswer, *, must_know: bool = False) -> None:
+        now, before = self._course.begun(self._held.permitted).pseudonym_keys(), previous.pseudonym_keys
+        if now and (before or must_know) and not (set(now) <= set(before) or set() < set(before) <= set(now)):
+            said = (
+                "their pseudonyms are of another key"
+                if before
+                else "no record names the key of their pseudonyms"
+            )
+            raise unwritable(KEYS_DIFFER, f"{said}, so one person could have two pseudonyms")
+
+    def _met(self, lake: Lake) -> str:
+        """The part of a media type that names the restrictions, with the entries of their lists."""
+        permitted = self._held.permitted
+        allowed = allowed_names(lake.schema.names, permitted, any_case)
+        terms = sorted((each.code, str(sorted(each.parameters.items()))) for each in permitted.obligations)
+        hashing = hashlib.sha256(
+            ascii([[name for name in lake.schema.names if name not in allowed], terms]).encode()
+        )
+        lists = (permitted.values or PermitValues()).lists
+        for name in sorted(
+            str(each.parameters["list"]) for each in permitted.obligations if each.code in LISTS
+        ):
+            for part in (lists[name].key, lists[name].hashes) if name in lists else ():
+                hashing.update(hashlib.sha256(part).digest())
+        return f"; met={hashing.digest()[:_MET_BYTES].hex()}"
+
+    def _groups(self) -> list[Any]:
+        return [each for each in self._held.permitted.obligations if each.code == MIN_GROUP_ROWS]
+
+    @shows_no_value
+    def _require_groups_stay(self, lake: Lake, value: Any, keys: list[str]) -> None:
+        """Check before a merge that it leaves no small group behind: it can move rows to other groups."""
+        names = list(dict.fromkeys([*keys, *(str(each.parameters["column"]) for each in self._groups())]))
+        old, seen = lake.table(names), seen_in(value)
+        for new in (part.cast(old.schema) for part in seen.parts(names)) if seen is not None else ():
+            merged = pa.concat_tables(
+                [old.join(new.select(keys), keys, join_type="left anti").cast(old.schema), new]
+            )
+            result = replace(result_in(merged, "older"), what="the merged table")
+            require_within(result, replace(self._held.permitted, obligations=self._groups()))
+
+
+def _require_keys(mode: Mode, permitted: PermittedOutput) -> None:
+    """Check that the permit leaves alone the columns by which a writer finds old rows."""
+    merging = f"Overwrite the table each time, or merge on a column that stays as it is. {mode.rebuild}"
+    for names, role, cure in (
+        (mode.merge_on, "the key of the merge", merging),
+        (
+            mode.partition_columns,
+            "by which the table finds the rows of a partition",
+            "Partition by another column",
+        ),
+    ):
+        allowed, replaced = allowed_names(names, permitted, any_case), replaced_names(names, permitted)
+        for name in (name for name in names if name in replaced or name not in allowed):
+            what = "replaces" if name in allowed else "withholds"
+            said = f"the permit {what} the column {name!r}, {role}, so new rows would not find their old rows. {cure}"
+            raise unwritable(NOT_ENFORCEABLE, said)
+    for each in withheld_groups(permitted) if mode.merge_on else ():
+        if each.code == MIN_GROUP_ROWS:
+            said = f"a merge can make groups small, and the permit withholds their column {each.column!r}"
+            raise unwritable(NOT_ENFORCEABLE, f"{said}. Append or overwrite instead")
+
+
+def _fact(error: UnwritableError) -> str:
+    """The first sentence of an error about a store. The others give advice for other stores."""
+    said = str(error).partition(". ")[0]
+    return said.removeprefix("its store keeps older rows, and ").replace("its store still", "it still")
+
+
+@contextlib.contextmanager
+def readable() -> Generator[None]:
+    """Turn the errors of a format's library into `UnwritableError`. Their text may hold values."""
+    try:
+        yield
+    except (UnwritableError, StepError):
+        raise
+    except Exception as exc:  # noqa: BLE001  # each library has errors of its own
+        said = f"its Delta or Iceberg table cannot be read ({type(exc).__name__}). Check its log and its data files"
+        raise unwritable("file_unusable", said) from None

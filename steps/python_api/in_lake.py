@@ -1,0 +1,79 @@
+"""An asset of `comity.step` whose `load` returns a table of Delta or Iceberg."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from comity.steps.course.course import Course
+from comity.steps.project_stores.enforceable import Held
+from comity.steps.project_stores.kept_content import loaded_content
+from comity.steps.project_stores.lakes import has_library, lake_in
+from comity.steps.project_stores.lakes.port import Lake
+from comity.steps.project_stores.lakes.writing import LakeOutput, Mode, readable
+from comity.steps.python_api.assets import Asset
+from comity.steps.storage.port import LAKE_TABLE, Measured
+from comity.steps.tables.formats import UnwritableError, unwritable
+
+_NO_TABLE: Final = ("TableNotFoundError", "NoSuchTableError")
+_REBUILD: Final = (
+    'To rebuild the table, let `save` overwrite it once, and say so with write_mode="overwrite". If a column needs'
+    ' another type or has to become optional, drop the table first, or use write_mode="overwrite_schema"'
+)
+
+
+def snapshot(asset: Asset, loaded: object) -> Lake | None:
+    """The snapshot of an asset's partition; None if `load` has returned another kind of table."""
+    where = {asset.partition_column: asset.partition} if asset.partition_column and asset.partition else {}
+    with readable():
+        return lake_in(loaded, where)
+
+
+def lake_content(lake: Lake, recorded: str, again: Callable[[], Lake | None]) -> tuple[Measured, object]:
+    """The content of an input, hashed as its record says. Its rows may come from a function, after the verification."""
+    with readable():
+        if recorded and not recorded.startswith(LAKE_TABLE):
+            return loaded_content(lake.table())
+        found = lake.content()
+
+    def rows() -> object:
+        with readable():
+            table = lake.table()
+            if not lake.is_same(again()):
+                raise unwritable(
+                    "content_changed", f"{lake.name} has changed while it was read. Run the step again"
+                )
+        return table
+
+    return found, rows
+
+
+def begun_output(course: Course, asset: Asset, load: Callable[[], object]) -> LakeOutput | None:
+    """An output whose table has passed the check before the work; None if `load` shows no lake table."""
+
+    def opened() -> Lake | None:
+        try:
+            lake = snapshot(asset, load())
+        except Exception as exc:
+            if type(exc).__name__ in _NO_TABLE:
+                return None
+            raise
+        if lake is None:
+            raise TypeError("`load` returns no table of Delta or Iceberg")
+        return lake
+
+    try:
+        if not (has_library() or asset.merge_on or asset.partition_column or asset.write_mode != "append"):
+            return None
+        opened()
+    except UnwritableError:
+        raise
+    except Exception:  # noqa: BLE001  # the caller's own code may raise anything
+        return None
+    held = Held(course.answer, course.permitted(asset.name, asset.partition), asset.columns or (), None)
+    output, columns = LakeOutput(course, held, opened), tuple(filter(None, [asset.partition_column]))
+    is_whole = asset.write_mode == "overwrite_schema"
+    output.require_room(
+        Mode(_REBUILD, asset.write_mode == "append", is_whole, tuple(asset.merge_on), columns)
+    )
+    return output

@@ -1,0 +1,265 @@
+"""Tables of Delta and Iceberg, with the real IO managers and a real node."""
+
+import os
+import shutil
+from datetime import date
+
+import dagster as dg
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pytest
+from dagster_deltalake import DeltaLakePyarrowIOManager, LocalConfig
+from dagster_deltalake_pandas import DeltaLakePandasIOManager
+from dagster_deltalake_polars import DeltaLakePolarsIOManager
+from dagster_iceberg.config import IcebergCatalogConfig
+from dagster_iceberg.io_manager.arrow import PyArrowIcebergIOManager
+from dagster_iceberg.io_manager.pandas import PandasIcebergIOManager
+from dagster_iceberg.io_manager.polars import PolarsIcebergIOManager
+from dagster_polars import PolarsDeltaIOManager
+
+from comity.dagster_bridge import adoption, govern
+from comity.dagster_bridge.dagster_facts import lake_managers
+from dagster_runs import failure, materialized
+from lake_clinic import Stored, asset_in, running_lake_clinic, visits
+from warehouse_clinic import CODE, materialize
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("lakes"),
+    pytest.mark.filterwarnings(
+        "ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning", "ignore::UserWarning:pyiceberg"
+    ),
+]
+
+MANAGERS = {
+    "delta-pandas": (DeltaLakePandasIOManager, pd.DataFrame),
+    "iceberg-arrow": (PyArrowIcebergIOManager, pa.Table),
+    "polars-polars": (PolarsDeltaIOManager, pl.DataFrame),
+    "delta-arrow": (DeltaLakePyarrowIOManager, pa.Table),
+    "delta-polars": (DeltaLakePolarsIOManager, pl.DataFrame),
+    "delta-lazy": (DeltaLakePolarsIOManager, pl.LazyFrame),
+    "iceberg-pandas": (PandasIcebergIOManager, pd.DataFrame),
+    "iceberg-polars": (PolarsIcebergIOManager, pl.DataFrame),
+    "polars-lazy": (PolarsDeltaIOManager, pl.LazyFrame),
+}
+IN_KIND = {
+    pd.DataFrame: pa.Table.to_pandas,
+    pa.Table: pa.table,
+    pl.DataFrame: pl.DataFrame,
+    pl.LazyFrame: pl.LazyFrame,
+}
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with running_lake_clinic(tmp_path_factory.mktemp("lists")) as member:
+        yield member
+
+
+class Project:
+    """One asset in a lake table, and a reader of it."""
+
+    def __init__(self, node, folder, manager, rules):
+        self.node, (made, self.kind) = node, MANAGERS[manager]
+        self.stored = stored = Stored(manager.partition("-")[0], folder, asset_in(rules))
+        if stored.format == "iceberg":
+            stored.catalog()
+            self.manager = made(
+                name="clinic", config=IcebergCatalogConfig(properties=stored.properties), namespace="lake"
+            )
+        elif stored.format == "delta":
+            self.manager = made(root_uri=str(folder), storage_options=LocalConfig(), schema="lake")
+        else:
+            self.manager = made(base_dir=str(folder))
+        self.partitions, self.metadata, self.has_run, self.got = None, {}, False, None
+
+    def partition_by(self, column, partitions):
+        self.partitions = partitions
+        self.metadata["partition_by" if self.stored.format == "polars" else "partition_expr"] = column
+
+    def asset(self, table=None, mode="overwrite", late=None, **metadata):
+        def made():
+            self.has_run = True
+            return dg.Output(IN_KIND[self.kind](table), metadata=late)
+
+        made.__annotations__["return"] = dg.Output[self.kind]
+        metadata |= self.metadata | {"write_mode" if self.stored.format == "iceberg" else "mode": mode}
+        return dg.asset(key=self.stored.asset.split("/"), metadata=metadata, partitions_def=self.partitions)(
+            made
+        )
+
+    def run(self, assets, **options):
+        self.has_run, resources = False, {"io_manager": self.manager, "memory": dg.InMemoryIOManager()}
+        return materialize(self.node, assets, resources=resources, **options)
+
+    def write(self, table, mode="overwrite", *, partition=None, purpose="study", **metadata):
+        """Returns why the step has failed; empty if it has not."""
+        self.result = self.run([self.asset(table, mode, **metadata)], partition=partition, purpose=purpose)
+        return "" if self.result.success else failure(self.result, self.stored.asset.replace("/", "__"))[0]
+
+    def read(self, partition=None, **metadata):
+        """Returns the ids that a reader gets, or why it is refused."""
+
+        def reader(table):
+            self.got = pa.table(table.collect() if self.kind is pl.LazyFrame else table)["id"].to_pylist()
+
+        reader.__annotations__["table"] = self.kind
+        name, ins = (
+            asset_in("own/readers"),
+            {"table": dg.AssetIn(self.stored.asset.split("/"), metadata=metadata)},
+        )
+        made = dg.asset(
+            key=name.split("/"), ins=ins, io_manager_key="memory", partitions_def=self.partitions
+        )(reader)
+        result = self.run([self.asset(), made], select=[name], partition=partition)
+        return sorted(self.got) if result.success else failure(result, name.replace("/", "__"))[0]
+
+
+@pytest.fixture
+def project(request, node, tmp_path):
+    return lambda rules: Project(node, tmp_path, request.param, rules)
+
+
+def by(*formats):
+    """Runs a test with one IO manager of each of these libraries, or with all in a thorough run."""
+    chosen = list(MANAGERS)[: None if os.environ.get("COMITY_THOROUGH") == "1" else 3]
+    return pytest.mark.parametrize(
+        "project", [each for each in chosen if each.startswith(formats)], indirect=True
+    )
+
+
+@by("delta", "iceberg", "polars")
+def test_a_table_that_exists_keeps_its_columns_and_its_old_rows_are_not_changed(project):
+    here = project("withheld")
+    here.stored.write(visits(1))
+    said = here.write(visits(2), "append")
+    assert not here.has_run
+    assert all(each in said for each in ("'email'", "no-addresses", "To rebuild", "overwrite"))
+    assert here.stored.column("email") == ["patient1@mail.example"]
+
+    assert here.write(visits(2)) == ""
+    assert here.write(visits(3), "append") == ""
+    assert materialized(here.result)[here.stored.asset]["comity/columns_withheld"] == ["email"]
+    assert here.stored.column("email") == [None, None]
+    version = here.node.version(here.stored.asset)
+    assert (version["rows"], version["columns"]) == (2, ["id", "ward", "days", "born", "out"])
+    assert here.read() == [2, 3]
+
+    shutil.copy(*here.stored.files()[-2:])
+    assert "are not those that" in here.read()
+
+
+@by("delta", "iceberg")
+def test_all_obligations_are_met_by_an_overwrite_and_by_appends(project):
+    here = project("own/several")
+    here.stored.write(visits(1))
+    assert here.write(pa.concat_tables([visits(2, 3, 4, flagged=4), visits(5, ward="B")])) == ""
+    assert here.write(visits(6), "append") == ""
+    assert here.write(visits(17, 18), "append") == ""
+    stored = here.stored
+    assert (stored.column("id"), stored.column("days")) == ([17, 18, 2, 3], [10, 10, 20, 20])
+    assert (stored.column("born"), {each[:2] for each in stored.column("email")}) == ([None] * 4, {"p_"})
+
+
+@by("delta", "polars")
+def test_a_column_of_another_type_is_refused_with_a_way_that_works(project):
+    here = project("own/years")
+    here.stored.write(visits(1))
+    assert "has the type date32[day] in the column 'born'" in here.write(visits(2))
+    assert not here.has_run
+    assert (
+        here.write(visits(2), overwrite_schema=True, delta_write_options={"schema_mode": "overwrite"}) == ""
+    )
+    assert here.stored.column("born") == [1982]
+
+
+@by("iceberg")
+def test_an_upsert_needs_its_key_and_leaves_no_small_group(project):
+    def upsert(here, table, key):
+        return here.write(table, "upsert", upsert_options={"join_cols": [key]})
+
+    here = project("own/several")
+    here.stored.write(visits())
+    assert here.write(visits(1, 2, 3)) == ""
+    assert "replaces the column 'email', the key of the merge" in upsert(here, visits(1, 2), "email")
+    assert not here.has_run
+    assert "by min_group_rows" in upsert(here, visits(2, 3, ward="B"), "id")
+    assert upsert(here, visits(3, 4, ward="B"), "id") == ""
+    assert here.stored.column("ward") == ["A", "A", "B", "B"]
+
+    here = project("withheld")
+    here.stored.write(visits(1))
+    assert "withholds the column 'email', the key of the merge" in upsert(here, visits(1), "email")
+    assert "would keep old rows" in here.write(visits(2), late={"write_mode": "append"})
+    assert here.stored.column("id") == [1]
+    assert (here.write(visits(1, 2)), upsert(here, visits(2, 3, ward="B"), "id")) == ("", "")
+    assert here.stored.column("ward") == ["A", "B", "B"]
+
+
+@by("delta", "iceberg", "polars")
+def test_a_partition_has_its_own_record(project):
+    here = project("withheld")
+    is_daily = here.stored.format != "delta"
+    if is_daily:
+        keys = ["1981-03-12", "1982-03-12"]
+        here.partition_by("born", dg.DailyPartitionsDefinition(start_date=keys[0], end_date="1982-03-14"))
+    else:
+        keys = ["A", "B ü/%20"]
+        here.partition_by("ward", dg.StaticPartitionsDefinition(keys))
+    assert here.write(visits(1), partition=keys[0]) == ""
+    assert here.write(visits(2, ward=keys[1]), partition=keys[1]) == ""
+    assert here.write(visits(2, ward=keys[1]), "append", partition=keys[1]) == ""
+    assert (here.read(keys[0]), here.read(keys[1])) == ([1], [2, 2])
+    assert here.stored.column("born") == [date(1981, 3, 12), date(1982, 3, 12), date(1982, 3, 12)]
+
+
+@by("polars")
+def test_a_reader_cannot_ask_for_a_snapshot_with_withheld_values(project):
+    here = project("withheld")
+    here.stored.write(visits(1))
+    assert here.write(visits(2)) == ""
+    assert "are not those that" in here.read(version=0)
+
+
+@by("polars")
+def test_a_table_that_changes_after_the_verification_is_not_handed_over(project):
+    class Overtaken(PolarsDeltaIOManager):
+        def load_input(self, context):
+            here.stored.write(visits(9))
+            return super().load_input(context)
+
+    here = project("own/plain")
+    assert here.write(visits(1)) == ""
+    here.manager = Overtaken(base_dir=here.manager.base_dir)
+    assert "has changed while" in here.read()
+
+
+def adopt(here, monkeypatch):
+    definitions = dg.Definitions([here.asset()], resources={"io_manager": here.manager})
+    definitions = govern(definitions, home=here.node.home, code_root=CODE, purpose="study")
+    monkeypatch.setattr(adoption, "definitions_in", lambda *_: (definitions, CODE))
+    return adoption.adopt({"home": str(here.node.home), "select": here.stored.asset}, lambda _: None)
+
+
+@by("delta", "iceberg")
+def test_adoption_mends_a_compaction_and_no_table_that_breaks_the_permit(project, monkeypatch):
+    here = project("own/several")
+    here.stored.write(visits())
+    assert (here.write(visits(1, 2)), here.write(visits(3, 4), "append")) == ("", "")
+    here.stored.compact()
+    assert "run `comity adopt`" in here.read()
+    assert [each["content"] for each in adopt(here, monkeypatch)["adopted"]] == ["bound"]
+    assert here.read() == [1, 2, 3, 4]
+    here.stored.write(visits(5))
+    assert "that the permit replaces" in adopt(here, monkeypatch)["left_out"][0]["why"]
+
+
+@by("delta", "polars")
+def test_a_record_with_the_digest_of_an_earlier_release_verifies(project, monkeypatch):
+    here = project("own/plain")
+    with monkeypatch.context() as earlier:
+        earlier.setattr(lake_managers, "_REBUILD", {})
+        assert here.write(visits(1)) == ""
+    assert here.read() == [1]
+    assert adopt(here, monkeypatch)["known"] == 1

@@ -1,0 +1,189 @@
+"""`comity.step` with tables of Delta and Iceberg: old rows, the cost of an append, and the files in a record."""
+
+import json
+import shutil
+import string
+import struct
+
+import deltalake
+import pyarrow as pa
+import pytest
+
+import comity
+from comity.steps.project_stores.lakes import lake_in
+from lake_clinic import Stored, asset_in, running_lake_clinic, visits, withdraw
+from warehouse_clinic import CODE
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("lakes"),
+    pytest.mark.filterwarnings("ignore::UserWarning:pyiceberg"),
+]
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with running_lake_clinic(tmp_path_factory.mktemp("lists")) as member:
+        yield member
+
+
+@pytest.fixture(params=["delta", "iceberg"])
+def table_in(request, tmp_path):
+    return lambda rules: Stored(request.param, tmp_path, asset_in(rules))
+
+
+def write(node, stored, table, *, purpose="study", save=None, **options):
+    output = comity.Asset(stored.asset, load=stored.load, save=save or stored.write, **options)
+    with comity.step(outputs=[output], home=node.home, code_root=CODE, purpose=purpose) as step:
+        assert table is not None, "the block has run"
+        step.write(stored.asset, table)
+    return step.versions[0]
+
+
+def read(node, stored, **options):
+    inputs = [comity.Asset(stored.asset, load=stored.load, **options)]
+    with comity.step(inputs=inputs, home=node.home, code_root=CODE, purpose="study") as step:
+        return sorted(step.read(stored.asset)["id"])
+
+
+def test_an_append_neither_hashes_nor_reads_old_files(node, table_in, monkeypatch):
+    stored, opened = table_in("own/several"), []
+    stored.write(visits())
+    write(node, stored, visits(1, 2))
+    old, kind = stored.files()[-1].name, type(lake_in(stored.load(), {}))
+    for name in ("_open", "parts"):
+        real = getattr(kind, name)
+        monkeypatch.setattr(
+            kind, name, lambda *args, real=real, **more: opened.append(str(args)) or real(*args, **more)
+        )
+    assert write(node, stored, visits(3, 4).to_pandas()).rows == 4
+    assert old not in "".join(opened)
+
+    # A list that no record confirms is not used.
+    (note,) = (stored.path / "_comity").iterdir()
+    note.write_text(
+        json.dumps({mark: ["0" * 64, size] for mark, (_, size) in json.loads(note.read_text()).items()})
+    )
+    write(node, stored, visits(5, 6))
+    assert old in "".join(opened)
+    assert read(node, stored) == [1, 2, 3, 4, 5, 6]
+
+
+def test_an_old_file_that_was_replaced_is_looked_at_again(node, table_in):
+    stored = table_in("withheld")
+    stored.write(visits(1))
+    write(
+        node, stored, visits(1), write_mode="overwrite", save=lambda table: stored.write(table, "overwrite")
+    )
+    shutil.copy(*stored.files()[-2:])
+    with pytest.raises(comity.ReadRefused, match="append an empty table"):
+        read(node, stored)
+    with pytest.raises(
+        comity.WriteRefused, match=r"still has values in the column 'email'|cannot be compared"
+    ):
+        write(node, stored, None)
+
+
+def test_rows_of_another_writer_get_no_record(node, table_in):
+    stored = table_in("withheld")
+    stored.write(visits())
+    with pytest.raises(comity.WriteRefused, match="still has values in the column 'email'"):
+        write(node, stored, visits(1), save=lambda table: (stored.write(table), stored.write(visits(2))))
+
+
+def test_an_empty_append_mends_a_compaction(node, table_in):
+    stored = table_in("withheld")
+    for each in (1, 2):
+        write(node, stored, visits(each))
+    stored.compact()
+    write(node, stored, visits())
+    assert read(node, stored) == [1, 2]
+
+
+def test_a_required_column_is_named_before_the_block(node, table_in):
+    stored, table = table_in("withheld"), visits(1)
+    stored.write(table.cast(pa.schema(each.with_nullable(each.name != "email") for each in table.schema)))
+    with pytest.raises(comity.WriteRefused, match="requires values in the column 'email'"):
+        write(node, stored, None, write_mode="overwrite")
+
+
+def test_old_rows_need_the_same_key_and_the_same_list(node, tmp_path):
+    stored = Stored("delta", tmp_path, asset_in("own/pseudonyms"))
+    write(node, stored, visits(1))
+    with pytest.raises(comity.WriteRefused, match="pseudonyms are of another key"):
+        write(node, stored, None, purpose="care")
+
+    stored = Stored("delta", tmp_path, asset_in("own/hidden"))
+    write(node, stored, visits(1, 2))
+    assert write(node, stored, visits(2, 3)).rows == 2
+    withdraw(node, tmp_path, 1, 2)
+    with pytest.raises(
+        comity.WriteRefused, match=r"nobody can tell whether they meet without_listed.*To rebuild"
+    ):
+        write(node, stored, None)
+
+
+def test_a_merge_keeps_the_column_that_is_withheld(node, tmp_path):
+    def merge(table):
+        merging = stored.load().merge(table, "old.id = new.id", source_alias="new", target_alias="old")
+        merging.when_matched_update_all().when_not_matched_insert_all().execute()
+
+    stored = Stored("delta", tmp_path, asset_in("withheld"))
+    stored.write(visits())
+    write(node, stored, visits(1, 2))
+    assert write(node, stored, visits(2, 3, ward="B"), save=merge, merge_on=["id"]).rows == 3
+    assert (stored.column("ward"), stored.column("email")) == (["A", "B", "B"], [None] * 3)
+    with pytest.raises(comity.WriteRefused, match="the key of the merge"):
+        write(node, stored, None, merge_on=["email"])
+
+
+def test_a_partition_may_add_a_column_and_overwrite_its_own_old_rows(node, tmp_path):
+    def save(ward):
+        return lambda table: stored.write(
+            table, "overwrite", predicate=f"ward = '{ward}'", schema_mode="merge"
+        )
+
+    stored, options = Stored("delta", tmp_path, asset_in("withheld")), {"partition_column": "ward"}
+    stored.write(pa.concat_tables([visits(1), visits(2, ward="B")]).drop_columns("out"), partition_by="ward")
+    write(
+        node,
+        stored,
+        visits(3).drop_columns("out"),
+        save=save("A"),
+        write_mode="overwrite",
+        partition="A",
+        **options,
+    )
+    with pytest.raises(comity.WriteRefused, match="would keep old rows"):
+        write(node, stored, None, partition="B", **options)
+    write(node, stored, visits(4, ward="B"), save=save("B"), write_mode="overwrite", partition="B", **options)
+    assert [read(node, stored, partition=ward, **options) for ward in "AB"] == [[3], [4]]
+
+
+def test_a_deletion_vector_is_a_part_of_the_content(node, tmp_path):
+    stored = Stored("delta", tmp_path, asset_in("withheld"))
+    deltalake.write_deltalake(stored.path, visits(), configuration={"delta.enableDeletionVectors": "true"})
+    write(node, stored, visits(1, 2, 3))
+    assert read(node, stored) == [1, 2, 3]
+    log = max((stored.path / "_delta_log").glob("*.json"))
+    (added,) = (line["add"] for line in map(json.loads, log.read_text().splitlines()) if "add" in line)
+    digests = set()
+    for row in (0, 1):
+        lines = [
+            {"remove": {"path": added["path"], "dataChange": True}},
+            {"add": added | {"deletionVector": vector(row)}},
+        ]
+        log.with_stem(f"{int(log.stem) + 1:020}").write_text("\n".join(map(json.dumps, lines)))
+        found = lake_in(stored.load(), {})
+        assert found.table()["id"].to_pylist() == [2 - row, 3]
+        digests.add(found.content().digest)
+    assert len(digests) == 2
+
+
+def vector(row):
+    """A deletion vector of one row inside the log: a roaring bitmap in Z85. `deltalake` writes none."""
+    data = struct.pack("<IQIIIHHIH", 1681511377, 1, 0, 12346, 1, 0, 0, 16, row)
+    digits = string.digits + string.ascii_letters + ".-:+=^!/*?&<>()[]{}@%$#"
+    words = struct.unpack(">9I", data.ljust(36, b"\0"))
+    text = "".join(digits[word // 85**place % 85] for word in words for place in range(4, -1, -1))
+    return {"storageType": "i", "pathOrInlineDv": text, "sizeInBytes": len(data), "cardinality": 1}
