@@ -24,15 +24,18 @@ from comity.dagster_bridge.dagster_facts.project_managers import ValuesThrough
 from comity.dagster_bridge.gate.gate import GateOptions, options_of
 from comity.dagster_bridge.gate.lake_tables import InLake
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
+from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.program import definitions_in
 from comity.dagster_bridge.projects.selection import ProjectError, selections_of
 from comity.node.client import NodeClient, OutputForm, PermittedOutput, ReadForm, StepAnswer, StepForm
 from comity.node.client.forms import ColumnNoteForm, StepOutcome
 from comity.node.client.version_answers import AdoptedAsset, AdoptionReport, NotAdopted
+from comity.protocol.errors import ConfigError
 from comity.protocol.limits import ITEMS_MAX
 from comity.steps.course.asking import PERMITTED, decided, listed
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError
+from comity.steps.engines.table import Table
 from comity.steps.evidence.measurement import measure_code, measure_context
 from comity.steps.node_access.governed_assets import GovernedAssets, read_governed_assets
 from comity.steps.node_access.patient_client import PatientClient
@@ -40,7 +43,7 @@ from comity.steps.node_access.preview_choice import preview_of
 from comity.steps.permits.checking import Result, require_within
 from comity.steps.permits.names import any_case
 from comity.steps.project_stores.kept_content import UNREAD, DataPlace, declared_content, shaped
-from comity.steps.storage.port import UNBOUND, Measured, Slot
+from comity.steps.storage.port import UNBOUND, FileError, Measured, Slot
 from comity.steps.tables.formats import UnhashableError, UnwritableError
 
 WHY_CHARS: Final = 300
@@ -72,11 +75,16 @@ class _Version:
     content: Measured
     notes: Sequence[ColumnNoteForm] = ()
     lake: InLake | None = None
+    table: DeclaredTable | None = None
+    """Its table in an engine, which is checked and hashed once there is a permit."""
 
     def output(self) -> OutputForm:
-        """The rows of a compacted table keep their classes."""
+        """The rows of a table that was compacted or changed keep their classes."""
         return OutputForm(
-            self.asset, self.partition, column_notes=list(self.notes), keeps_rows=bool(self.lake)
+            self.asset,
+            self.partition,
+            column_notes=list(self.notes),
+            keeps_rows=bool(self.lake or self.table),
         )
 
 
@@ -111,7 +119,7 @@ def adopt(values: Mapping[str, Any], say: Callable[[str], None]) -> AdoptionRepo
     versions: list[_Version] = []
     data: Mapping[str, DataPlace] = options.data if options is not None else {}
     governed = read_governed_assets(Path(wish.home))
-    for found in _found(definitions, wish.select, data, governed, say):
+    for found in _found(definitions, wish.select, data, governed, client, say):
         if not isinstance(found, _Version):
             report["left_out"].append(found)
         elif _is_known(client, found):
@@ -187,6 +195,7 @@ def _found(
     select: str,
     data: Mapping[str, Any],
     governed: GovernedAssets | None,
+    client: NodeClient,
     say: Callable[[str], None],
 ) -> Iterator[_Version | NotAdopted]:
     """Yield each version that a selection names, or why an asset has none."""
@@ -209,11 +218,21 @@ def _found(
                 continue
             say(f"looking at {shown} ({number} of {len(keys)})")
             place = place_of("/".join(key.path), node.metadata, data)
-            found = partial(_content, finder, node.assets_def, key, place)
-            partitions = _partitions(node.partitions_def, key, instance)
             name, notes = asset_name(key, node.metadata), column_notes(node.metadata)
+            table = DeclaredTable(definitions, node, place) if isinstance(place, Table) else None
+            if table is not None and not table.keeps_asset():
+                table = place = None
+            found: Callable[[str], Measured | InLake] = partial(_content, finder, node.assets_def, key, place)
+            if table is not None:
+                found = partial(table.content, partial(_recorded_as, client, name))
+            partitions = _partitions(node.partitions_def, key, instance)
             for each in _versions(name, shown, partitions, found, known=not node.is_external):
-                yield replace(each, notes=notes) if isinstance(each, _Version) else each
+                yield replace(each, notes=notes, table=table) if isinstance(each, _Version) else each
+
+
+def _recorded_as(client: NodeClient, asset: str, partition: str) -> str:
+    """The media type of the newest version, if it has a digest."""
+    return client.read(ReadForm("", asset, UNBOUND.digest, 0, partition)).media_type
 
 
 def _partitions(
@@ -336,6 +355,11 @@ def _adoptable(course: Course, version: _Version) -> tuple[PermittedOutput, Meas
         raise _NotAdoptableError(listed(own.causes or own.needs))
     if version.lake is not None:
         return output, version.content
+    if version.table is not None:
+        try:
+            return output, version.table.checked(output)
+        except (UnwritableError, FileError, ConfigError) as exc:
+            raise _NotAdoptableError(str(exc)) from exc
     try:
         columns = require_within(Result(version.content.columns, folded=any_case, what="the table"), output)
     except UnwritableError as exc:

@@ -26,6 +26,7 @@ from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, missing, refusing
 from comity.steps.engines.connections import Belongs, Target, opened
 from comity.steps.engines.contents import recorded_content
+from comity.steps.engines.reading import is_of_rows
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput
 from comity.steps.storage.port import UNBOUND, FileMissingError, Measured
 from comity.steps.tables.formats import is_table
@@ -59,7 +60,7 @@ class EngineInput:
         Raises:
             StepError: a record does not vouch for the table, or there is no such table.
         """
-        if all(map(_is_of_rows, self._ask(partitions))):
+        if all(map(is_of_rows, self._ask(partitions))):
             self._compare(partial(self.tables.opened, self.context, self.key))
 
     def verify_for(self, manager: Any, loading: dg.InputContext) -> bool:
@@ -130,15 +131,6 @@ class EngineInput:
                         or target().has_rows(belongs(partition))
                     ):
                         raise
-
-
-def _is_of_rows(media_type: str) -> bool:
-    """Whether a version can be compared with a table in an engine: it is no file, and no other value."""
-    if not media_type or is_in_engine(media_type):
-        return True
-    from comity.steps.storage.content_digest import TABLE_CONTENT
-
-    return media_type.startswith(TABLE_CONTENT)
 
 
 def _of_manager(manager: Any, loading: dg.InputContext, stack: contextlib.ExitStack) -> Target | None:

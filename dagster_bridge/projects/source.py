@@ -16,9 +16,13 @@ from comity.dagster_bridge.dagster_facts.lake_managers import lake_of
 from comity.dagster_bridge.dagster_facts.project_managers import ValuesThrough, for_partition
 from comity.dagster_bridge.gate.gate import options_of
 from comity.dagster_bridge.gate.output_stores import BindsContent, kept_by, place_of
+from comity.dagster_bridge.projects.declared_table import DeclaredTable
 from comity.dagster_bridge.projects.program import definitions_in
+from comity.node.client.engine_types import is_in_engine
 from comity.protocol.spelling import asset_spelled
 from comity.steps.agent_queries.sources import Wanted, table_in
+from comity.steps.engines.reading import is_of_rows, loaded_as
+from comity.steps.engines.table import Table
 from comity.steps.project_stores.kept_content import UNREAD, DataPlace, loaded_content
 from comity.steps.storage.disk.asset_folder import read_own
 from comity.steps.storage.port import Measured
@@ -34,7 +38,7 @@ class ProjectSource:
             name: value for name, value in variables_in(root).items() if not name.startswith("COMITY_")
         }
         definitions, _ = definitions_in(str(file), "", [str(root)])
-        self._root, self._graph = root, definitions.resolve_asset_graph()
+        self._root, self._definitions, self._graph = root, definitions, definitions.resolve_asset_graph()
         keys = self._graph.get_all_asset_keys()
         self._keys = {asset_spelled(asset_name(key, self._graph.get(key).metadata)): key for key in keys}
         options = options_of(definitions)
@@ -54,7 +58,15 @@ class ProjectSource:
             return None
         os.chdir(self._root)
         place = place_of("/".join(key.path), self._graph.get(key).metadata, self._places)
-        if place is not None:
+        if isinstance(place, Table):
+            if not (kind := wanted.recorded_as()):
+                return None
+            table = DeclaredTable(self._definitions, self._graph.get(key), place)
+            if is_in_engine(kind) or (is_of_rows(kind) and table.keeps_asset()):
+                with table.opened(wanted.partition) as (target, belongs):
+                    content, rows = loaded_as(target, belongs, kind)
+                return rows if wanted.admits(content) else None
+        elif place is not None:
             return _declared(place, wanted)
         if self._loader is None:
             instance = self._open.enter_context(project_instance())

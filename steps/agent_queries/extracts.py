@@ -10,6 +10,7 @@ from typing import Any, cast
 
 from comity.node.client import PermittedOutput, ReadAnswer, ReadForm, TermForm
 from comity.node.client.earlier_values import Replaced
+from comity.node.client.engine_types import is_in_engine
 from comity.node.client.runner_forms import Done, Opened, Permitted
 from comity.protocol.errors import ComityError
 from comity.protocol.extracts import source_of
@@ -118,7 +119,9 @@ def _read(
     def check(digest: str, size: int) -> ReadAnswer:
         asked.append(ReadForm(course.answer.intent, table.asset, digest, size, partition))
         answer = course.client.read(asked[-1])
-        problems.extend([] if answer.admitted else [listed(answer.causes)])
+        # Without a size, a source only asks how the version was hashed.
+        only_asks = not size and is_in_engine(answer.media_type)
+        problems.extend([] if answer.admitted or only_asks else [listed(answer.causes)])
         return replace(answer, admitted=answer.admitted and answer.bound)
 
     for source in sources:

@@ -13,9 +13,14 @@ from pathlib import Path
 from typing import Any, Final, Protocol, TypeAlias, cast
 
 from comity.node.client import ReadAnswer
+from comity.node.client.engine_types import is_in_engine
 from comity.node.client.runner_forms import Opened
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import assets_as_written
+from comity.steps.engines import table as engine_table
+from comity.steps.engines.adapters.duckdb import DuckDB
+from comity.steps.engines.connections import Target
+from comity.steps.engines.reading import loaded_as
 from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.disk.asset_folder import (
     APART_FOLDER,
@@ -30,7 +35,7 @@ from comity.steps.storage.duckdb.connection import opened
 from comity.steps.storage.duckdb.storage import DuckDBStorage
 from comity.steps.storage.duckdb.versions import rows_of
 from comity.steps.storage.exchange.location import name_of
-from comity.steps.storage.port import FileError, Measured, Slot
+from comity.steps.storage.port import UNBOUND, FileError, Measured, Slot
 from comity.steps.storage.unpromoted import is_kept_apart
 from comity.steps.tables.arrow import ReadBounds, Table, pa, parse_table, written_table
 from comity.steps.tables.csv_cells import as_moments, quoted_in
@@ -70,6 +75,10 @@ class Wanted:
 
     def admits(self, content: Measured | TableDigest | ReadFile | LargeFile) -> bool:
         return self.check(content.digest, content.size).admitted
+
+    def recorded_as(self) -> str:
+        """The media type of the version, which says how to hash it; empty if it has no digest."""
+        return self.check(UNBOUND.digest, 0).media_type
 
 
 class Source(Protocol):
@@ -161,13 +170,20 @@ class _Database:
             kept = storage.current(Slot(wanted.path, wanted.partition))
             if kept is not None and wanted.admits(kept.digest):
                 return kept.parsed()
-        for table in self._candidates(wanted):
+        for name, table in self._candidates(wanted):
             with contextlib.suppress(UnhashableError):
-                if wanted.admits(content_digest(table)):
+                content = content_digest(table)
+                if (answer := wanted.check(content.digest, content.size)).admitted:
                     return cast("object", table)
+                if is_in_engine(answer.media_type):
+                    with opened(self._path, writes=False) as connection:
+                        target = Target(DuckDB(connection), name, engine_table.Table(name, connection))
+                        content, rows = loaded_as(target, {}, answer.media_type)
+                    if wanted.admits(content):
+                        return rows
         return None
 
-    def _candidates(self, wanted: Wanted) -> Iterator[Table]:
+    def _candidates(self, wanted: Wanted) -> Iterator[tuple[tuple[str, str], Table]]:
         """The tables and views that are named like the asset, and then those with its columns, as under an alias."""
         columns: dict[tuple[str, str], set[str]] = {}
         with opened(self._path, writes=False) as connection:
@@ -185,4 +201,4 @@ class _Database:
             ):
                 table = marked_as(rows_of(connection, source), connection.sql(f"FROM {source}"))
             if table is not None:
-                yield table
+                yield each, table

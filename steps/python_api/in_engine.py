@@ -7,9 +7,10 @@ from typing import Any
 from comity.steps.course.course import Course
 from comity.steps.course.versions import NewVersion
 from comity.steps.engines.connections import Belongs, opened
-from comity.steps.engines.contents import content_as, recorded_content
+from comity.steps.engines.contents import recorded_content
 from comity.steps.engines.looking import look_after, look_before, require_checkable
 from comity.steps.engines.publishing import publish, require_publishable
+from comity.steps.engines.reading import loaded_as
 from comity.steps.engines.table import Query, Table
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput
 from comity.steps.python_api.assets import Asset
@@ -34,15 +35,17 @@ class InEngine(Place):
 
     def input(self, course: Course, *, loads: bool) -> InputAsset[Any]:
         def content(partition: str) -> tuple[Measured, object]:
-            media_type = course.recorded_as(self.name, partition) if course.verifies(self.name) else ""
+            is_verified = self.is_partners or course.verifies(self.name)
+            media_type = course.recorded_as(self.name, partition) if is_verified else ""
+            if not (loads or media_type):
+                return UNBOUND, UNREAD
+            if loads and partition and not self._belongs:
+                said = f"nothing tells the partitions of {self._table} apart: name their column in `partition_column`"
+                raise unwritable("partitions_not_mapped", said)
             with opened(self._table, self.asset.name) as target:
-                engine = target.engine
-                if not loads:
-                    return recorded_content(target, self._belongs, media_type), UNREAD
-                # The block gets the rows that were hashed.
-                with engine.shielded(f"{target} cannot be read"), engine.transaction(writes=False):
-                    found = content_as(target, self._belongs, media_type) if media_type else UNBOUND
-                    return found, engine.loaded(target.rows(self._belongs))
+                if loads:
+                    return loaded_as(target, self._belongs, media_type)
+                return recorded_content(target, self._belongs, media_type), UNREAD
 
         return KeptInput(self.name, content, partners=self.is_partners)
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from comity.node.client import InputForm, NodeError, OutputForm, RefusalForm, StepAnswer, StepForm, TermForm
+from comity.node.client.engine_types import is_in_engine
 from comity.node.client.local_node import OUTSIDE, LocalNode, answers
 from comity.protocol.errors import ConfigError
 from comity.steps.course import asking
@@ -170,6 +171,7 @@ class Step:
         self._course, self._inputs, self._outputs = course, inputs, outputs
         self._written: dict[int, Place] = {}
         self._columns_read: dict[str, set[str]] = {}
+        self._not_verified: set[int] = set()
         self._is_open = True
         self.versions: list[Version] = []
 
@@ -286,9 +288,21 @@ class Step:
             advice = ". If it lies elsewhere, name its store with store=... or COMITY_STORE"
             text = f"{place.asset.name} is not read: {exc}{'' if place.asset.table else advice}"
             raise missing(text, place.asset.name) from exc
+        except ReadRefused as exc:
+            is_other = (
+                exc.codes == ["content_changed"] and isinstance(place, WithCaller) and not place.is_partners
+            )
+            if not (is_other and is_in_engine(self._course.recorded_as(place.name, partition))):
+                raise
+        said = "Comity: %s is read unverified, because only its engine can hash it. Give it table=comity.Table(...)."
+        log.warning(said, place.asset.slot.words())
+        self._not_verified.add(id(place))
+        return asset.find(partition)
 
     def _is_verified(self, place: Place) -> bool:
-        return place.is_partners or self._course.verifies(place.name)
+        return id(place) not in self._not_verified and (
+            place.is_partners or self._course.verifies(place.name)
+        )
 
     def _verify_tables(self) -> None:
         """Verify the inputs in engines. The block reads them with its own SQL."""
@@ -299,7 +313,8 @@ class Step:
 
     def _commit(self) -> None:
         """Check all outputs, and only then record them."""
-        self._written |= {id(place): place for place in self._outputs if place.asset.writes_itself}
+        # A query may read a table that the block has written, so such tables are checked first.
+        self._written = {id(each): each for each in self._outputs if each.asset.writes_itself} | self._written
         course, written = self._course, list(self._written.values())
         for place in self._outputs:
             if id(place) not in self._written:

@@ -1,0 +1,27 @@
+"""A table in an engine for a reader that wants its rows."""
+
+from __future__ import annotations
+
+from comity.node.client.engine_types import is_in_engine
+from comity.steps.engines.connections import Belongs, Target
+from comity.steps.engines.contents import content_as
+from comity.steps.storage.port import UNBOUND, FileMissingError, Measured
+
+
+def is_of_rows(media_type: str) -> bool:
+    """Whether a version can be compared with a table in an engine: it is no file, and no other value."""
+    if not media_type or is_in_engine(media_type):
+        return True
+    from comity.steps.storage.content_digest import TABLE_CONTENT
+
+    return media_type.startswith(TABLE_CONTENT)
+
+
+def loaded_as(target: Target, belongs: Belongs, media_type: str) -> tuple[Measured, object]:
+    """As `recorded_content`, with the rows that were hashed."""
+    engine = target.engine
+    with engine.shielded(f"{target} cannot be read"), engine.transaction(writes=False):
+        if engine.found(target.name) is None:
+            raise FileMissingError(f"{target} does not exist")
+        found = content_as(target, belongs, media_type) if media_type else UNBOUND
+        return found, engine.loaded(target.rows(belongs))

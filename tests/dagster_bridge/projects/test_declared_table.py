@@ -1,0 +1,157 @@
+"""A project with tables in an engine, outside of a run of production: adoption, agents, and trials."""
+
+import os
+import sys
+
+import dagster as dg
+import duckdb
+import pytest
+
+from comity.dagster_bridge.adoption import adopt
+from comity.dagster_bridge.projects.program import definitions_in, governed_project
+from comity.dagster_bridge.projects.source import ProjectSource
+from comity.node.client import ReadForm
+from comity.node.client.runner_forms import Opened
+from comity.steps.agent_queries.sources import Wanted, sources_at
+from dagster_runs import failure
+from studies import NORTH
+from warehouse_clinic import PATIENTS, running_clinic
+
+PROJECT = """
+import dagster as dg
+import duckdb
+import comity
+from comity.dagster_bridge import govern
+
+
+class Warehouse(dg.ConfigurableResource):
+    file: str
+
+    def open(self):
+        return duckdb.connect(self.file)
+
+
+@dg.asset(key=["out", "export"], deps=["patients", ["own", "events"]])
+def export() -> comity.Query:
+    return comity.Query("from s.patients")
+
+
+@dg.asset(key=["own", "frame"])
+def frame() -> list:
+    return [1]
+
+
+wards = dg.StaticPartitionsDefinition(["A", "B", "C"])
+named = ("patients", "own/events", "own/pseudonyms", "own/groups", "own/absent", "listed/all", "large/rows")
+assets = [
+    export,
+    frame,
+    *(dg.AssetSpec(each.split("/")) for each in named),
+    dg.AssetSpec(["own", "stays"], partitions_def=wards, metadata={{"partition_expr": "ward"}}),
+]
+defs = govern(
+    dg.Definitions(assets=assets, resources={{"warehouse": Warehouse(file=dg.EnvVar("WAREHOUSE_FILE"))}}),
+    data={{
+        "large/*": comity.Table("s.patients", "warehouse.open", digest=False),
+        "*": comity.Table("s.{{name}}", "warehouse.open"),
+    }},
+    home="{home}",
+    purpose="study",
+)
+"""
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory):
+    """The node, the file of the definitions, and the report of their adoption."""
+    folder = tmp_path_factory.mktemp("warehouse")
+    with running_clinic() as node, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("WAREHOUSE_FILE", str(folder / "w.duckdb"))
+        patch.setattr(sys, "path", list(sys.path))
+        patch.chdir(folder)
+        (file := folder / "in_engine.py").write_text(PROJECT.format(home=node.home))
+        copies = (
+            f'create table s."{each}" as from s.patients' for each in ("pseudonyms", "groups", "all", "stays")
+        )
+        sql("create schema s", PATIENTS.replace("{s}", "s"), *copies)
+        sql("create table s.events as select 'e1' as _dlt_id, 1 as n")
+        sql("create table s.events__tags as select 'e1' as _dlt_parent_id, 'x' as tag")
+        yield node, file, adopted(node, file)
+    sys.modules.pop("in_engine", None)
+
+
+def sql(*statements):
+    with duckdb.connect(os.environ["WAREHOUSE_FILE"]) as connection:
+        return [connection.execute(each).fetchall() for each in statements][-1]
+
+
+def adopted(node, file):
+    select = (
+        "patients,own/events,own/pseudonyms,own/groups,own/absent,listed/all,large/rows,own/stays,own/frame"
+    )
+    return adopt(
+        {"home": str(node.home), "select": select, "file": str(file), "purpose": "study"}, lambda _: None
+    )
+
+
+def materialized(definitions):
+    job = definitions.resolve_implicit_global_asset_job_def()
+    return job.execute_in_process(asset_selection=[dg.AssetKey(["out", "export"])], raise_on_error=False)
+
+
+def test_only_tables_within_their_permits_are_adopted(project):
+    node, file, report = project
+    assert {each["asset"]: (each["partitions"], each["content"]) for each in report["adopted"]} == {
+        "patients": (1, "bound"),
+        "own/events": (1, "bound"),
+        "own/stays": (2, "bound"),
+        "large/rows": (1, "not bound"),
+    }
+    why = {each["asset"]: each["why"] for each in report["left_out"]}
+    for asset, said in {
+        "listed/all": "values in the column 'email'",
+        "own/pseudonyms": "no look at a table confirms",
+        "own/groups": "min_group_rows",
+        "own/absent": "does not exist",
+        "own/stays": "no rows",
+        "own/frame": "there are no data",
+    }.items():
+        assert said in why[asset]
+    assert "permit=checked" in node.version("patients")["media_type"]
+    again = adopted(node, file)
+    assert (again["known"], again["adopted"]) == (5, [])
+
+
+def test_steps_and_agents_read_what_was_recorded(project):
+    node, file, _ = project
+    assert materialized(definitions_in(str(file), "", [])[0]).success
+
+    def read(source, path, partition=""):
+        def check(digest, size):
+            return node.bridge.read(ReadForm("", path, digest, size, partition))
+
+        rows = source.read(
+            Wanted(Opened(f"{NORTH}/{path}", path, True, [partition], []), partition, "staged", check)
+        )
+        return rows and rows.num_rows
+
+    sources = ProjectSource(file, file.parent), *sources_at([os.environ["WAREHOUSE_FILE"]])
+    assert [read(each, name) for each in sources for name in ("out/export", "own/events")] == [3, 1, 3, 1]
+    assert (read(sources[0], "own/stays", "A"), read(sources[0], "large/rows")) == (2, None)
+    sql("update s.export set days = 1", "update s.events__tags set tag = 'y'")
+    assert {read(each, name) for each in sources for name in ("out/export", "own/events")} == {None}
+    sql("update s.events__tags set tag = 'x'")
+
+
+def test_a_trial_leaves_the_table_of_production_alone(project, tmp_path):
+    node, file, _ = project
+    sql("drop table if exists s.export")
+    options = {
+        "home": str(node.home),
+        "base": str(tmp_path),
+        "purpose": "study",
+        "outside": "outside.invalid",
+    }
+    result = materialized(governed_project(file=str(file), module="", search=[], **options))
+    assert failure(result, "out__export")[1]["comity/causes"][0]["code"] == "preview_not_apart"
+    assert ("export",) not in sql("show tables from s")
