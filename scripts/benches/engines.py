@@ -6,6 +6,8 @@ engine. Each row has a pseudonym of its own. The steps have no input: a reader p
 
 Each engine and size has a fresh process, whose peak memory is shown. DuckDB runs in it, with a `memory_limit` of 1 GB.
 The engines are those of the tests, so PostgreSQL runs without `fsync`.
+
+`delta` and `iceberg` append the same rows to a small and to a large table. The floor is the append to the small table.
 """
 
 from __future__ import annotations
@@ -59,6 +61,17 @@ def figures_of(title: str, times: Mapping[str, list[float]], peak_mb: int) -> li
     ]
 
 
+def figures_of_lakes(times: Mapping[str, list[float]]) -> list[dict[str, Any]]:
+    """The floor of an append is the same governed append to the small table."""
+    median = {name: statistics.median(values) for name, values in times.items()}
+    return [
+        figure(name, median[name], "s", median[name.replace("large", "small")])
+        | {"ratio_to_plain": round(median[name] / median[f"{name} plain"], 3)}
+        for name in times
+        if f"{name} plain" in times
+    ]
+
+
 def table(figures: Sequence[Mapping[str, Any]], times: Mapping[str, list[float]]) -> str:
     """The figures for a person: least, median and most seconds, and the ratios of the medians."""
     rows = [("", "seconds: min / median / max", "to floor", "to plain", "peak MB")]
@@ -72,12 +85,13 @@ def table(figures: Sequence[Mapping[str, Any]], times: Mapping[str, list[float]]
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="scripts/bench engines", description=__doc__)
     parser.add_argument("--json", action="store_true", help="only the JSON line")
-    parser.add_argument("--engines", nargs="+", choices=ENGINES, default=ENGINES, help="what to measure")
+    parser.add_argument("--engines", nargs="*", choices=ENGINES, default=ENGINES, help="what to measure")
     parser.add_argument(
         "--rows", nargs="+", type=int, default=[1_000_000, LARGE], help="the sizes of the table"
     )
     parser.add_argument("--rounds", type=int, default=3, help="how often each write is measured, by turns")
     parser.add_argument("--large-rounds", type=int, default=1, help=f"the same, from {LARGE:,} rows on")
+    parser.add_argument("--no-lakes", action="store_true", help="leave out the appends to Delta and Iceberg")
     options = parser.parse_args(arguments)
     load, figures, times = os.getloadavg()[0], list[dict[str, Any]](), dict[str, list[float]]()
     with running_clinic(POLICY, RULES + PSEUDONYMS) as node:
@@ -86,6 +100,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
             found = in_process(node.home, "engines_job", engine, rows, rounds)
             figures += figures_of(f"{engine} {rows}", found["times"], found["peak_mb"])
             times |= {f"{engine} {rows} {name}": values for name, values in found["times"].items()}
+        if not options.no_lakes:
+            appends = in_process(node.home, "engines_lakes", options.rounds)["times"]
+            figures += figures_of_lakes(appends)
+            times |= appends
     measured_on = machine(load, options.rounds, times) | {"large_rounds": options.large_rounds}
     if not options.json:
         print(table(figures, times))

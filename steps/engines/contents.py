@@ -55,6 +55,9 @@ class EngineRows(Result):
         for name in self.filled(sorted(names)):
             said = f"{self.what} has values in the column {name!r}, which the permit withholds"
             raise unwritable("staged_column_not_permitted", said, column=name)
+        for name in sorted(self.engine.without_labels(self.source).keys() & names) if names else ():
+            said = f"the permit withholds the column {name!r}, and its type in the table lists values"
+            raise unwritable("staged_column_not_permitted", f"{said}: change the type to text", column=name)
 
     def meets(self, change: Change, values: PermitValues) -> bool:
         engine, kind = self.engine, self.types[change.column]

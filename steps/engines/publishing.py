@@ -90,7 +90,9 @@ def publish(
             part = narrowed(engine, rows, permit)
             if not engine.can_restrict and part.withheld:
                 raise _unsupported(engine, f"the permit does not list the column {min(part.withheld)!r}")
-            staged = _staged(target, name, part)
+            staged = _staged(
+                target, name, part, is_checked=bool(permit.obligations or subject or any(parts.values()))
+            )
             checked = EngineRows(engine, staged, "restricted", "the result of the query")
             columns = require_within(checked, permit)
             where = _within_partitions(target, staged, permit, parts)
@@ -155,7 +157,11 @@ def _require_fit(target: Target, name: Name, part: Narrowed) -> None:
             f"{what} {_listed(some)}" for what, some in (("lacks", lacks), ("adds", adds)) if some
         )
         raise unwritable("columns_changed", f"the query {said}, compared with {target}. {cure}")
+    labelled = engine.without_labels(target.sql)
     for column, source in sources.items():
+        if column in labelled and new.get(source) != old[column]:
+            said = f"the type of the column {column!r} in {target} lists values, and the new rows have another type"
+            raise unwritable("columns_changed", f"{said}. {cure}")
         if source in new and not _fits(engine, new[source], old[column]):
             said = f"the column {column!r} is of type {old[column]} in {target}, and {new[source]} in the new rows"
             raise unwritable("columns_changed", f"{said}. {cure}, or cast the column in the query")
@@ -173,18 +179,19 @@ def _fits(engine: Engine, new: str, old: str) -> bool:
     return new == old or (engine.kind(new) == engine.kind(old) and engine.kind(new) in ("text", "whole"))
 
 
-def _staged(target: Target, name: Name | None, part: Narrowed) -> str:
-    """The permitted rows in a temporary table, with the columns of the table that exists. The query may read that."""
-    engine = target.engine
-    if name is None:
-        return engine.temporary(part.select())
-    old = engine.columns(target.sql)
-    sources = as_permitted(list(old), part.names, engine.folded)
-    listed = (
-        f"{f'cast(null as {kind})' if source in part.withheld else engine.quote(source)} as {engine.quote(column)}"
-        for (column, kind), source in zip(old.items(), sources, strict=True)
-    )
-    return engine.temporary(f"select {', '.join(listed)} from ({part.select()}) comity_rows")
+def _staged(target: Target, name: Name | None, part: Narrowed, *, is_checked: bool) -> str:
+    """The permitted rows, with the columns of the table that exists. A check needs them in a temporary table."""
+    engine, query = target.engine, part.select()
+    if name is not None:
+        old = engine.columns(target.sql)
+        sources = as_permitted(list(old), part.names, engine.folded)
+        listed = (
+            f"{f'cast(null as {kind})' if source in part.withheld else engine.quote(source)} as {engine.quote(column)}"
+            for (column, kind), source in zip(old.items(), sources, strict=True)
+        )
+        query = f"select {', '.join(listed)} from ({query}) comity_rows"
+        is_checked |= any(source in part.withheld for source in sources)
+    return engine.temporary(query) if is_checked or engine.stages else f"({query})"
 
 
 def _within_partitions(

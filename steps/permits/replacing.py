@@ -45,6 +45,8 @@ PSEUDONYM_BYTES: Final = 16
 _PSEUDONYM: Final = re.compile(r"p_[0-9a-f]{32}")
 _DATE: Final = re.compile(r"([0-9]{4})(?:-(0[1-9]|1[0-2])(?:-[0-3][0-9](?:[T ].*)?)?)?")
 _ZONED: Final = re.compile(r"[0-9-]{10}[T ][0-9:.]+[+-][0-9:]+")
+_CANONICAL: Final = "^([!-*,/-~-]*|[!-~]*[!-*,/:-df-~][!-~]*)$"
+"""ASCII without spaces that cannot be a float: it has neither `.` nor `+`, or a character that no float has."""
 _UNMARKED: Final = frozenset({"", "0", "f", "false", "n", "no"})
 _YEARS: Final = range(1, 10_000)
 _TOGETHER: Final = 8_192
@@ -279,7 +281,7 @@ def _canonical(distinct: Any, change: Change) -> list[bytes | None]:
     """The text of each value, as an index of subjects has it. A missing value has none, or the empty text."""
     if pa.types.is_integer(distinct.type):
         distinct = distinct.cast(pa.string())
-    if _is_text(distinct.type) and pc.all(pc.match_substring_regex(distinct, "^[!-*,/-~-]*$")).as_py():
+    if _is_text(distinct.type) and pc.all(pc.match_substring_regex(distinct, _CANONICAL)).as_py():
         # Most identifiers are canonical already.
         texts: list[bytes | None] = distinct.cast(pa.large_binary()).to_numpy(zero_copy_only=False).tolist()
         return texts

@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Generator, Iterator, Mapping
-from contextlib import contextmanager, suppress
+import threading
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Final
 
 from comity.node.client.forms import DatasetForm
-from comity.steps.engines.port import PSEUDONYM_FORM, Computed, Engine, Function, Kind, new_name
+from comity.steps.engines.port import PSEUDONYM_FORM, Computed, Engine, EngineError, Function, Kind, new_name
 from comity.steps.engines.table import Name
 from comity.steps.storage.dataset_names import table_dataset
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.formats import UnwritableError, unwritable
 
 _BATCH_ROWS: Final = 65_536
 """Distinct values that are in Python at a time."""
+_GROUP_ROWS: Final = 2_048
+"""Row hashes in a group. This number is a part of the digest's definition."""
+_PASS_ROWS: Final = 480 * _GROUP_ROWS
+"""Row hashes that one statement joins, in about 130 MB. DuckDB cannot spill joined texts to the disk."""
+_SHORT: Final = re.compile(r"U?[A-Z]*INT(EGER)?|FLOAT|DOUBLE|DECIMAL\([0-9,]+\)|BOOLEAN|UUID|DATE|TIMESTAMP")
+"""The types whose text is never empty, and has no comma."""
+_PRINTING: Final = {"TimeZone": "UTC", "Calendar": "gregorian"}
+"""The settings that change the text of a time with a zone."""
 _ENUM: Final = re.compile(r"""("(?:[^"]|"")*")|ENUM\((?:'(?:[^']|'')*'(?:, )?)*\)""")
 """An enum within a type, or the quoted name of a field."""
 _KINDS: Final[dict[Kind, str]] = {
@@ -25,17 +34,21 @@ _KINDS: Final[dict[Kind, str]] = {
     "zoned": r"TIMESTAMP WITH TIME ZONE",
     "time": r"DATE|TIMESTAMP(_S|_MS|_NS)?",
 }
+_WRITING: Final[dict[str, threading.Lock]] = {}
+"""A lock for each name of a table. DuckDB finds no conflict between two writers that have no rows to delete."""
 
 
 class DuckDB(Engine):
     dialect = "duckdb"
     drivers = ("duckdb", "_duckdb")
     parser = "duckdb"
+    stages = False
 
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)
-        self._functions: list[str] = []
+        self._functions: dict[str, Function] = {}
         self._raised: list[UnwritableError] = []
+        self._locks, self._is_writing = ExitStack(), False
 
     def run(self, sql: str) -> list[tuple[Any, ...]]:
         try:
@@ -49,8 +62,12 @@ class DuckDB(Engine):
 
     @contextmanager
     def transaction(self, *, writes: bool) -> Generator[None]:
+        # A second `begin` would abort the project's transaction.
+        if self.run("select txid_current()") == self.run("select txid_current()"):
+            raise EngineError("the connection has an open transaction: commit it first")
+        self._is_writing = writes
         try:
-            with super().transaction(writes=writes):
+            with self._locks, super().transaction(writes=writes):
                 yield
         finally:
             self.drop_functions()
@@ -59,10 +76,16 @@ class DuckDB(Engine):
         """Other connections of this process could call a function, and get pseudonyms."""
         while self._functions:
             with suppress(Exception):
-                self.connection.remove_function(self._functions.pop())
+                self.connection.remove_function(self._functions.popitem()[0])
 
     def columns(self, rows: str) -> dict[str, str]:
-        return {name: kind for name, kind, *_ in self.run(f"describe select * from {rows} comity_rows")}
+        # In a subquery, DuckDB renames a second `id` to `id_1`. Models of dbt rely on that, and a `Query` is refused.
+        is_query = self._is_writing and rows[0] == "("
+        listed = self.run(f"describe {rows}" if is_query else f"describe select * from {rows} comity_rows")
+        if len({self.folded(name) for name, *_ in listed}) < len(listed):
+            said = "each column needs a name of its own: name the columns of the query"
+            raise unwritable("columns_not_named", said)
+        return {name: kind for name, kind, *_ in listed}
 
     def kind(self, name: str) -> Kind:
         return next((kind for kind, form in _KINDS.items() if re.fullmatch(form, name, re.DOTALL)), "other")
@@ -89,43 +112,72 @@ class DuckDB(Engine):
         return (batch.column(0) for batch in reader_of(found, _BATCH_ROWS))
 
     def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
-        raised = self._raised
+        name, functions, raised = new_name(), self._functions, self._raised
 
         def call(values: Any) -> Any:
             encoded = values.combine_chunks().dictionary_encode(null_encoding="encode")
             try:
-                return function(encoded.dictionary).take(encoded.indices)
+                return functions[name](encoded.dictionary).take(encoded.indices)
             except UnwritableError as exc:
                 raised.append(exc)
                 raise
 
-        name, (value, kind) = new_name(), self._value(rows, column)
+        value, kind = self._value(rows, column)
         self.connection.create_function(name, call, [kind], result, type="arrow", null_handling="special")
-        self._functions.append(name)
+        functions[name] = function
         return Computed(f"{name}({value})")
 
     def _value(self, rows: str, column: str) -> tuple[str, str]:
-        """A column as functions get it, and its type. Enums and UUIDs come as texts."""
+        """A column as functions get it, and its type. Enums, UUIDs and numbers that Arrow cannot hold come as texts."""
         kind, value = self.columns(rows)[column], f"comity_rows.{self.quote(column)}"
-        is_text = kind == "UUID" or self.kind(kind) == "text"
-        return (f"""(cast({value} as varchar) collate "C")""", "VARCHAR") if is_text else (value, kind)
+        is_text = kind in ("UUID", "UHUGEINT") or self.kind(kind) == "text"
+        # The way through bytes drops a collation, which the result would inherit.
+        return (f"decode(encode(cast({value} as varchar)))", "VARCHAR") if is_text else (value, kind)
 
     def is_pseudonym(self, text: str) -> str:
         return f"regexp_matches(cast({text} as varchar), '{PSEUDONYM_FORM}')"
 
     def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
-        texts = (f"cast({self.quote(name)} as varchar)" for name in types)
-        cells = ", ".join(f"coalesce(strlen({text}) || ':' || {text}, '-')" for text in texts)
-        hashes = f"select sha256(concat({cells})) as h, count(*) as n from {rows} comity_rows group by 1"
-        joined = "string_agg(h || n || ',', '' order by h)"
-        ((zone,),) = self.run("select current_setting('TimeZone')")
-        self.run("set session TimeZone = 'UTC'")
+        """A group is a run of the sorted row hashes, so equal rows make no group larger. The sort can spill."""
+        cells = ", ".join(_cell(self.quote(name), kind) for name, kind in types.items())
+        hashes = f"""select sha256(concat({cells})) collate "C" as h from {rows} comity_rows order by 1 asc"""
+        with self._printing(types):
+            table = self.temporary(hashes)
+        first, last = self.numbers(table, ["min(rowid)", "max(rowid)"])
+
+        def groups(start: int, size: int, order: str = "") -> list[tuple[Any, ...]]:
+            return self.run(
+                f"select sha256(string_agg(h, '' {order})), count(*), min(rowid),"
+                f" list(rowid) = range(min(rowid), max(rowid) + 1) from {table}"
+                f" where rowid >= {start} and rowid < {start + size} group by (rowid - {first}) // {_GROUP_ROWS}"
+            )
+
+        # An ordered aggregate costs as much as the sort. Only a group that two threads have shared needs one.
+        found = [
+            (digest if is_sorted else groups(start, count, "order by rowid asc")[0][0], count)
+            for each in range(first, last + 1, _PASS_ROWS)
+            for digest, count, start, is_sorted in groups(each, _PASS_ROWS)
+        ]
+        self.run(f"drop table {self.temporaries.pop()}")
+        return found
+
+    @contextmanager
+    def _printing(self, types: Mapping[str, str]) -> Generator[None]:
+        """Print times in UTC, if `_cell` prints any with a zone. A project may have locked its settings."""
+        is_needed = any(
+            re.search("TIME ZONE|TZ", kind) and self.kind(kind) != "zoned" for kind in types.values()
+        )
+        before = {
+            name: self.run(f"select current_setting('{name}')")[0][0] for name in _PRINTING if is_needed
+        }
         try:
-            found = self.run(f"select sha256({joined}), sum(n) from ({hashes}) group by left(h, 3)")
+            for name in before:
+                self.run(f"set session {name} = '{_PRINTING[name]}'")
+            yield
         finally:
-            with suppress(Exception):
-                self.run(f"set session TimeZone = {self.literal(zone)}")
-        return [(digest, int(count)) for digest, count in found]
+            for name, value in before.items():
+                with suppress(Exception):
+                    self.run(f"set session {name} = {self.literal(value)}")
 
     def loaded(self, rows: str) -> object:
         from comity.steps.tables.arrow import pa
@@ -133,22 +185,25 @@ class DuckDB(Engine):
         return pa.table(self.connection.sql(f"select * from {rows} comity_rows"))
 
     def found(self, name: Name) -> Name | None:
-        ((database, schema),) = self.run("select current_database(), current_schema()")
-        # Two parts are a schema and a table, or else a database and a table.
-        meant = (
-            [(database, schema, name[0])]
-            if len(name) == 1
-            else [(database, *name)[-3:], (name[0], "main", name[-1])]
-        )
         listed = self.run(
-            "select table_catalog, table_schema, table_name from information_schema.tables"
+            "select table_catalog, table_schema, table_name, in_search_path(table_catalog, table_schema),"
+            " current_database(), current_schema() from information_schema.tables"
             f" where lower(table_name) = lower({self.literal(name[-1])})"
         )
-        spelled = {tuple(map(self.folded, each)): each for each in listed}
-        return next(
-            filter(None, (spelled.get(tuple(map(self.folded, each))) for each in meant[: 4 - len(name)])),
-            None,
-        )
+        given, meant = tuple(map(self.folded, name)), dict[Name, bool]()
+        for database, schema, table, is_searched, *current in listed:
+            # Two parts are a schema and a table, or else a database and a table.
+            spellings = [(database, schema, table)]
+            spellings += [(table,)] if is_searched else []
+            spellings += [(schema, table)] if is_searched or database == current[0] else []
+            spellings += [(database, table)] if is_searched or schema == "main" else []
+            if given in (tuple(map(self.folded, each)) for each in spellings):
+                meant[database, schema, table] = [database, schema] == current
+        first = [each for each in meant if meant[each]] or list(meant)
+        if len(first) > 1 or any(each[0] == "temp" for each in meant):
+            said = f"{self.named(name)} may mean a temporary table, or one of several tables"
+            raise EngineError(f"{said}: name the database and the schema of a table that lasts")
+        return first[0] if first else None
 
     def beside(self, name: Name) -> list[str]:
         return [
@@ -158,6 +213,20 @@ class DuckDB(Engine):
     def obstacle(self, name: Name) -> str:
         if not self.run(f"select 1 from duckdb_tables() where {self._in(name)}"):
             return "it is a view"
+        ((is_read_only, kind),) = self.run(
+            f"select readonly, type from duckdb_databases() where {self._in(name[:1])}"
+        )
+        if is_read_only or kind in ("postgres", "mysql", "sqlite"):
+            return (
+                "its database is read-only"
+                if is_read_only
+                else f"DuckDB does not show the triggers of {kind}"
+            )
+        # Older versions have no triggers.
+        if not self.run("select version()")[0][0].startswith("v1."):
+            writing = f"{self._in(name)} and event_manipulation <> 'UPDATE'"
+            for (trigger,) in self.run(f"select trigger_name from duckdb_triggers() where {writing}"):
+                return f"it has the trigger {trigger}"
         pointing = self.run(
             f"select table_name from duckdb_constraints() where {self._in(name[:2])}"
             f" and constraint_type = 'FOREIGN KEY' and lower(referenced_table) = lower({self.literal(name[2])})"
@@ -175,9 +244,50 @@ class DuckDB(Engine):
         # The options of a path may hold a token.
         return table_dataset(f"duckdb://{(path or ':memory:').partition('?')[0]}", *name)
 
+    def lock(self, name: Name) -> None:
+        self._locks.enter_context(_WRITING.setdefault(self.folded(name[-1]), threading.Lock()))
+
+    def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
+        """The old rows of a table without an index go last, so that a query can read them without a copy."""
+        table, names = self.named(name), map(self.folded, columns)
+        plain = (
+            "from duckdb_tables() join duckdb_databases() using (database_name)"
+            f" where {self._in(name)} and index_count = 0 and type = 'duckdb'"
+        )
+        if staged[0] == "(" and "rowid" not in names and self.run(plain):
+            (end,) = self.numbers(table, ["max(rowid) + 1"])
+            self.run(f"insert into {table} by name select * from {staged} comity_rows")
+            self.run(f"delete from {table} where rowid < {end}")
+            return
+        staged = self.temporary(f"select * from {staged} comity_rows") if staged[0] == "(" else staged
+        super().replace(name, columns, staged, where)
+
+    def create(self, name: Name, query: str) -> None:
+        databases = [
+            (self.folded(each),) for (each,) in self.run("select database_name from duckdb_databases()")
+        ]
+        if tuple(map(self.folded, name[:-1])) in databases:
+            # A new schema with the name of a database would make the name ambiguous.
+            self.run(f"create table {self.named(name)} as {query}")
+        else:
+            super().create(name, query)
+
     def _in(self, name: Name) -> str:
         parts = zip(("database_name", "schema_name", "table_name"), name, strict=False)
         return " and ".join(f"{column} = {self.literal(part)}" for column, part in parts)
+
+
+def _cell(column: str, kind: str) -> str:
+    """The arguments of `concat` for one cell, which tell it from all other values. `concat` leaves out a null."""
+    text = f"""(cast({column} as varchar) collate "C")"""
+    if kind == "TIMESTAMP WITH TIME ZONE":
+        return f"coalesce(cast(epoch_us({column}) as varchar), {text}), ','"
+    if _SHORT.fullmatch(kind):
+        return f"{text}, ','"
+    if re.search(r"UNION\(|VARIANT", kind):
+        # Their text does not show the type of the value.
+        text = f"({text} || cast(to_json({column}) as varchar))"
+    return f"strlen({text}), ':', {text}, ','"
 
 
 ENGINE: Final = DuckDB

@@ -1,0 +1,335 @@
+"""The cases that only DuckDB has: its files, names, types and functions, and its digest."""
+
+import hashlib
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import dagster as dg
+import duckdb
+import pyarrow as pa
+import pytest
+from dagster_duckdb import DuckDBResource
+
+import comity
+from comity.node.client import TermForm
+from comity.node.client.value_forms import PermitValues
+from comity.steps.engines.adapters.duckdb import DuckDB
+from comity.steps.engines.connections import opened
+from comity.steps.engines.contents import EngineRows, measured, recorded_content
+from comity.steps.engines.port import EngineError
+from comity.steps.engines.publishing import publish
+from comity.steps.permits.checking import require_within
+from comity.steps.permits.restriction import restricted
+from comity.steps.tables.formats import UnwritableError
+from permits import permit_of
+from warehouse_clinic import PATIENTS, materialize, running_clinic
+
+ALL = permit_of("t", [], [])
+ONLY_ID = permit_of("t", ["id"], [])
+PSEUDONYMS = permit_of(
+    "t", [], [TermForm("pseudonym", {"columns": "v"})], PermitValues({"own": bytes(range(32))})
+)
+
+
+@pytest.fixture
+def db():
+    with duckdb.connect() as connection:
+        yield connection
+
+
+def write(connection, sql, permit=ALL, name="t"):
+    with opened(comity.Table(name, connection), "t") as target:
+        return publish(target, comity.Query(sql), permit, {"": {}}).contents[""]
+
+
+def rows(db, name="t"):
+    return db.execute(f"from {name} order by all").fetchall()
+
+
+def digest(db, sql):
+    engine = DuckDB(db)
+    with engine.transaction(writes=False):
+        return measured(engine, f"({sql})", is_applied=True).digest
+
+
+def opens_elsewhere(file):
+    program = "import duckdb, sys; duckdb.connect(sys.argv[1])"
+    return (
+        subprocess.run([sys.executable, "-c", program, file], capture_output=True, check=False).returncode
+        == 0
+    )
+
+
+def test_the_resource_of_dagster_gives_the_connection_and_gets_its_file_back(tmp_path):
+    file = str(tmp_path / "clinic.duckdb")
+
+    @dg.asset
+    def patients(warehouse: DuckDBResource) -> None:
+        with warehouse.get_connection() as connection:
+            connection.execute(PATIENTS.format(s="main"))
+
+    @dg.asset(key=["out", "export"], deps=[patients])
+    def export() -> comity.Query:
+        return comity.Query("select * from patients")
+
+    with running_clinic() as node:
+        resources, data = (
+            {"warehouse": DuckDBResource(database=file)},
+            {"**": comity.Table("{name}", "warehouse")},
+        )
+        assert materialize(node, [patients, export], resources=resources, data=data).success
+    assert opens_elsewhere(file)
+    with duckdb.connect(file) as connection:
+        assert rows(connection, "export") == [(1, "A", 3), (2, "A", 0), (3, "B", 8)]
+
+
+@pytest.mark.parametrize(
+    "given", [lambda file: DuckDBResource(database=file), lambda file: lambda: duckdb.connect(file)]
+)
+def test_an_error_that_is_kept_does_not_keep_the_file(tmp_path, given):
+    file = str(tmp_path / "clinic.duckdb")
+    with pytest.raises(UnwritableError) as kept:
+        write(given(file), "select 1.5 as v", PSEUDONYMS)
+    assert opens_elsewhere(file), kept
+
+
+def test_an_open_transaction_is_refused_and_stays_usable(db):
+    db.execute("begin; create table own as select 1")
+    with pytest.raises(EngineError, match="open transaction: commit it first"):
+        write(db, "select 1 as id")
+    db.execute("commit")
+    assert db.execute("show tables").fetchall() == [("own",)]
+
+
+@pytest.mark.parametrize(
+    ("setting", "name", "meant"),
+    [
+        ("", "other.t", "other.main.t"),
+        ("", "OTHER.s.T", "other.s.t"),
+        ("", "s.t", "memory.s.t"),
+        ("use other", "s.t", "other.s.t"),
+        ("use other.s", "t", "other.s.t"),
+        ("set search_path = 'memory.main,other.s'", "t", "memory.main.t"),
+    ],
+)
+def test_a_name_means_the_table_that_it_means_in_sql(db, setting, name, meant):
+    db.execute(f"attach ':memory:' as other; create schema other.s; {setting}")
+    for number in (1, 2):
+        content = write(db, f"select {number} as id", name=name)
+        assert rows(db, meant) == rows(db, name) == [(number,)]
+    assert content.dataset.name.lower() == meant
+    assert db.execute("select count(*) from duckdb_tables()").fetchall() == [(1,)]
+
+
+def test_a_table_later_in_the_search_path_is_found(db):
+    db.execute("create schema a; create schema b; create table b.t (id int); set search_path = 'a,b'")
+    write(db, "select 1 as id")
+    assert rows(db, "b.t") == [(1,)]
+    db.execute("create table a.t (id int)")
+    write(db, "select 2 as id")
+    assert (rows(db, "a.t"), rows(db, "b.t")) == ([(2,)], [(1,)])
+
+
+def test_a_temporary_table_cannot_stand_for_the_table(db):
+    write(db, "select 1 as id")
+    db.execute("create temporary table t as select 2 as id")
+    with pytest.raises(EngineError, match="may mean a temporary table"):
+        write(db, "select 3 as id")
+
+
+def test_keys_and_indexes_stay_and_hold(db):
+    db.execute("create table t (id int primary key, v text); create unique index one on t (v)")
+    for sql in ("values (1, 'a'), (2, 'b')", "values (1, 'b'), (2, 'a')"):
+        write(db, f"select * from ({sql}) given (id, v)")
+    with pytest.raises(EngineError, match="stays as it was"):
+        write(db, "select * from (values (1, 'c'), (2, 'c')) given (id, v)")
+    assert rows(db) == [(1, "b"), (2, "a")]
+
+
+@pytest.mark.parametrize("columns", ["id int, v int", "id int primary key, v int", "id int, rowid int"])
+def test_a_query_reads_the_rows_that_it_replaces(db, columns):
+    db.execute(f"create table t ({columns}); insert into t values (1, 7), (2, 5)")
+    for _ in range(2):
+        write(db, "select * replace (id + (select count(*) from t)::int as id) from t")
+    assert rows(db) == [(5, 7), (6, 5)]
+    with pytest.raises(EngineError, match="stays as it was"):
+        write(db, "select * replace (if(id = 6, error('no'), id) as id) from t")
+    assert rows(db) == [(5, 7), (6, 5)]
+
+
+def test_writers_of_an_empty_table_take_turns(db):
+    db.execute("create table t (id bigint)")
+    with ThreadPoolExecutor(4) as threads:
+        list(
+            threads.map(lambda each: write(each, "from range(20000) r (id)"), [db.cursor() for _ in range(4)])
+        )
+    assert len(rows(db)) == 20000
+
+
+@pytest.mark.skipif(duckdb.__version__.startswith("1."), reason="this version has no triggers")
+def test_a_table_with_a_trigger_is_refused(db):
+    db.execute("create table t (id int); create table log (id int)")
+    db.execute("create trigger noting after delete on t for each statement insert into log values (1)")
+    with pytest.raises(UnwritableError, match="it has the trigger noting"):
+        write(db, "select 1 as id")
+
+
+def test_a_read_only_file_is_verified_and_not_written(tmp_path):
+    file = str(tmp_path / "clinic.duckdb")
+    written = write(lambda: duckdb.connect(file), "select 1 as id")
+    with duckdb.connect(file, read_only=True) as db, opened(comity.Table("t", db), "t") as target:
+        assert recorded_content(target, {}, written.media_type).digest == written.digest
+        with pytest.raises(UnwritableError, match="read-only"):
+            write(db, "select 2 as id")
+
+
+@pytest.mark.parametrize("second", ["email", "EMAIL"])
+def test_two_columns_with_one_name_are_refused(db, second):
+    with pytest.raises(UnwritableError, match="a name of its own"):
+        write(db, f"select 'a' as email, 'b' as {second}")
+
+
+def test_a_copy_that_a_subquery_has_renamed_keeps_no_real_value(db):
+    write(db, "select * from (select 1 as id, 'a' as v, 'a' as v)", ONLY_ID, name="listed")
+    assert rows(db, "listed") == [(1,)]
+    with pytest.raises(UnwritableError, match="may be a copy"):
+        write(db, "select * from (select 'a' as v, 'a' as v)", PSEUDONYMS)
+
+
+def test_the_labels_of_an_enum_do_not_show_rows_that_are_left_out(db):
+    groups = permit_of("t", [], [TermForm("min_group_rows", {"column": "v", "rows": 2})])
+    sql = "select v, [v] as listed from (select unnest(['a', 'a', 'rare'])::enum('a', 'rare') as v)"
+    write(db, sql, groups)
+    assert "rare" not in str(db.execute("describe t").fetchall())
+    write(db, sql, name="earlier")
+    with pytest.raises(UnwritableError, match=r"'v' in the table .* lists values") as refused:
+        write(db, sql, groups, name="earlier")
+    assert "rare" not in str(refused.value)
+
+
+def test_the_labels_of_a_withheld_column_count_as_its_values(db):
+    db.execute("create table t (id int, v enum('ada@mail.example'))")
+    with pytest.raises(UnwritableError, match="lists values"):
+        write(db, "select 1 as id, 'a' as v", ONLY_ID)
+    with pytest.raises(UnwritableError, match="lists values"):
+        require_within(EngineRows(DuckDB(db), "t", "written"), ONLY_ID)
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        ("'ada'::enum('ada', 'bo')", "ada"),
+        ("'ada' collate nocase", "ada"),
+        ("' 12.0 '", "12"),
+        ("'-12.0'", "-12"),
+        ("'1.2e+3'", "1200"),
+        ("'00000000-0000-0000-0000-0000000000ab'::uuid", "00000000-0000-0000-0000-0000000000ab"),
+        ("-12::hugeint", "-12"),
+        (f"{2**127 - 1}::hugeint", str(2**127 - 1)),
+        (f"{2**128 - 1}::uhugeint", str(2**128 - 1)),
+        ("12::decimal(12, 2)", "12"),
+        ("12::double", "12"),
+        ("date '2020-01-02'", "2020-01-02"),
+        ("timestamp '2020-01-02'", "2020-01-02"),
+        ("null", None),
+    ],
+)
+def test_a_value_of_any_type_has_the_pseudonym_of_its_text(db, value, text):
+    write(db, f"select {value} as v union all select null", PSEUDONYMS)
+    expected = restricted(pa.table({"v": pa.array([text, None], pa.string())}), PSEUDONYMS).table
+    assert [each for (each,) in rows(db)] == expected.column("v").to_pylist()
+    assert "COLLATE" not in str(db.execute("select sql from duckdb_tables()").fetchall())
+
+
+def test_a_time_with_a_zone_counts_in_utc(db):
+    db.execute("set TimeZone = 'Asia/Tokyo'")
+    coarse = permit_of("t", [], [TermForm("coarser", {"columns": "v", "to": "year"})])
+    write(db, "select timestamptz '2020-12-31 23:00:00+00' as v", coarse)
+    assert rows(db) == [(2020,)]
+
+
+@pytest.mark.parametrize("value", ["2.25", "timestamptz '2020-12-31 23:00:00+00'"])
+def test_no_function_outlives_its_write_and_its_error_arrives_as_itself(db, value):
+    write(db, "select 'a' as v", PSEUDONYMS)
+    before = rows(db)
+    with pytest.raises(UnwritableError, match="a value that is not a string"):
+        write(db, f"select {value} as v", PSEUDONYMS)
+    assert rows(db) == before
+    assert db.cursor().execute("from duckdb_functions() where function_name like 'comity%'").fetchall() == []
+
+
+def test_each_difference_changes_the_digest(db):
+    pairs = [
+        "'a', 'b'",
+        "'b', 'a'",
+        "'ab', ''",
+        "'', 'ab'",
+        "'ab', null::text",
+        "null::text, 'ab'",
+        "'a,1:b', ''",
+    ]
+    pairs += [
+        "1, 23",
+        "12, 3",
+        "1, null::int",
+        "null::int, 1",
+        "1::bigint, 23",
+        "0.1::double, 0",
+        "0.1::double + 2e-17, 0",
+    ]
+    pairs += [f"{each}, 0" for each in ("['a, b']", "['a', 'b']", "['NULL']", "[null::text]")]
+    pairs += [f"union_value({each} := 1)::union(x int, y int), 0" for each in "xy"]
+    pairs += [f"{each}::timestamptz, 0" for each in ("'infinity'", "'-infinity'", "null", "'2020-01-01'")]
+    tables = [f"({each})" for each in pairs]
+    tables += [
+        "(1, 2), (3, 4)",
+        "(1, 4), (3, 2)",
+        *(f"(1, 2), {each}, (3, 4)" for each in ("(1, 2)", "(3, 4)")),
+    ]
+    queries = [f"from (values {each}) given (a, b)" for each in tables]
+    queries += ["select 1 as a, 23 as c", "select 1 as a, 23 as b limit 0", "select 1 as a limit 0"]
+    assert len({digest(db, each) for each in queries}) == len(queries)
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "TimeZone = 'Asia/Tokyo'",
+        "Calendar = 'japanese'",
+        "default_collation = 'da'",
+        "default_order = 'desc'",
+        "preserve_insertion_order = false",
+    ],
+)
+def test_neither_the_order_of_rows_nor_a_setting_changes_the_digest(db, setting):
+    db.execute(
+        "create table t as select id, to_timestamp(id) a, [a] b, id::text collate de c from range(3000) r (id)"
+    )
+    before = digest(db, "from t")
+    db.execute(f"set {setting}")
+    settings = rows(db, "(select name, value from duckdb_settings())")
+    assert digest(db, "from t order by hash(id)") == before
+    assert rows(db, "(select name, value from duckdb_settings())") == settings
+
+
+def test_the_groups_are_runs_of_the_sorted_hashes_of_all_rows(db):
+    """There are several passes, threads and equal rows."""
+    count, kinds = 600_000, 50_000
+    db.execute("set threads = 4; set preserve_insertion_order = false")
+    db.execute(f"create table t as select id % {kinds} as id, 'ä' as v from range({count}) r (id)")
+    hashes = sorted(
+        [hashlib.sha256(f"{each},2:ä,".encode()).hexdigest() for each in range(kinds)] * (count // kinds)
+    )
+    runs = [hashes[first : first + 2048] for first in range(0, count, 2048)]
+    engine = DuckDB(db)
+    with engine.transaction(writes=False):
+        found = engine.group_hashes("t", engine.columns("t"))
+    assert sorted(found) == sorted(
+        (hashlib.sha256("".join(run).encode()).hexdigest(), len(run)) for run in runs
+    )
+
+
+def test_a_project_may_lock_its_settings(db):
+    db.execute("set lock_configuration = true")
+    assert write(db, "select now() as v").rows == 1
