@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import gc
+import importlib
 import re
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import replace
@@ -31,7 +32,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
 )
 from comity.protocol.identifiers import sha256
 from comity.steps.project_stores.kept_content import KeptTable
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.formats import UnwritableError, is_spark_frame, unwritable
 from comity.steps.tables.open_file import AnyPath
 
 _ASKED_BY: Final = ("execute", "cursor", "query")
@@ -88,7 +89,7 @@ def to_load(context: dg.OutputContext, value: object, partition: str) -> dg.Inpu
         job_name=given.job_name,
         op_def=given.op_def,
         upstream_output=context,
-        dagster_type=dg.PythonObjectDagsterType(type(value)),
+        dagster_type=dg.PythonObjectDagsterType(_public_class(type(value))),
         log_manager=given.log,
         resource_config=given.resource_config,
         resources=given.resources,
@@ -99,6 +100,19 @@ def to_load(context: dg.OutputContext, value: object, partition: str) -> dg.Inpu
         asset_partitions_def=partitioned,
         instance=given.step_context.instance,
     )
+
+
+def _public_class(kind: type) -> type:
+    """The class by which an annotation names a value. Spark's frames are of a subclass."""
+    return importlib.import_module("pyspark.sql").DataFrame if is_spark_frame(kind) else kind
+
+
+def as_spark_frame(context: dg.InputContext) -> dg.InputContext:
+    """The context of an input that asks for a data frame of Spark."""
+    one: Any = copy.copy(context)
+    one._dagster_type = dg.PythonObjectDagsterType(importlib.import_module("pyspark.sql").DataFrame)
+    one._resources_cm = None
+    return cast("dg.InputContext", one)
 
 
 def _only(context: dg.InputContext | dg.OutputContext, partition: str) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -13,7 +14,7 @@ import dagster as dg
 from comity.dagster_bridge.dagster_facts.asset_facts import belongs_in
 from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, keeps_by_run
-from comity.dagster_bridge.dagster_facts.project_managers import partitions_in
+from comity.dagster_bridge.dagster_facts.project_managers import as_spark_frame, of_partition, partitions_in
 from comity.dagster_bridge.dagster_facts.resources import table_behind
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
 from comity.dagster_bridge.gate.engine_tables import EngineTables
@@ -27,9 +28,9 @@ from comity.steps.course.errors import ReadRefused, missing, refusing
 from comity.steps.engines.connections import Belongs, Target, opened
 from comity.steps.engines.contents import recorded_content
 from comity.steps.engines.reading import is_of_rows
-from comity.steps.project_stores.kept_content import UNREAD, KeptInput
+from comity.steps.project_stores.kept_content import UNREAD, KeptInput, loaded_content
 from comity.steps.storage.port import UNBOUND, FileMissingError, Measured
-from comity.steps.tables.formats import is_table
+from comity.steps.tables.formats import is_batch_frame, is_table
 
 
 @dataclass(slots=True)
@@ -77,7 +78,21 @@ class EngineInput:
                 self._compare(lambda: contextlib.nullcontext(own))
             elif self.is_declared:
                 self._compare(partial(self.tables.opened, self.context, self.key))
+            elif any("dialect=spark" in each for each in types) and importlib.util.find_spec("pyspark"):
+                self._compare_frames(manager, loading)
         return True
+
+    def _compare_frames(self, manager: Any, loading: dg.InputContext) -> None:
+        """Verify a frame of Spark that the step wants in another class, if its IO manager also loads it as a frame."""
+        for partition in self.recorded:
+            frame = None
+            with contextlib.suppress(Exception):
+                frame = manager.load_input(as_spark_frame(of_partition(loading, partition)))
+            if is_batch_frame(frame):
+                found = loaded_content(frame)
+                self.course.read(
+                    KeptInput(self.name, {partition: found}.__getitem__, is_whole(self.name)), partition
+                )
 
     def load(self, manager: Any, loading: dg.InputContext) -> object:
         """Load the input. Raises: ReadRefused: its IO manager keeps files, and not the table that was verified."""

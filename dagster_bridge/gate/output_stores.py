@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -91,10 +91,12 @@ def writer_of(context: StepExecutionContext, output_name: str) -> str:
     return f"its IO manager ({type(manager).__name__})"
 
 
-def kept_by(manager: Any, context: dg.InputContext) -> tuple[Measured, object]:
+def kept_by(
+    manager: Any, context: dg.InputContext, hashes: Callable[[], object] = lambda: True
+) -> tuple[Measured, object]:
     """The content of one partition as an IO manager keeps it, and its value, or `UNREAD`.
 
-    Values in files are hashed as bytes, so nothing is parsed before it is verified.
+    Values in files are hashed as bytes, so nothing is parsed before it is verified. `hashes` is as in `loaded_content`.
 
     Raises:
         Exception: whatever the IO manager raises if it cannot load the value.
@@ -109,7 +111,7 @@ def kept_by(manager: Any, context: dg.InputContext) -> tuple[Measured, object]:
         except OSError:
             # Some managers of object stores have credentials that their paths do not have.
             pass
-    return loaded_content(manager.load_input(context))
+    return loaded_content(manager.load_input(context), hashes)
 
 
 def place_of(name: str, metadata: Mapping[str, Any], by_pattern: Mapping[str, DataPlace]) -> DataPlace | None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import NoneType
 from typing import TYPE_CHECKING, Any, cast
@@ -48,7 +49,8 @@ from comity.dagster_bridge.gate.watched_results import RESERVED
 from comity.dagster_bridge.gate.withheld_metadata import bare_output
 from comity.dagster_bridge.gate.written import say_left_out, written_metadata
 from comity.node.client.engine_types import is_in_engine
-from comity.steps.course.errors import ReadRefused, WriteRefused
+from comity.steps.course.errors import ReadRefused, WriteRefused, refusing, unusable
+from comity.steps.engines.port import EngineError
 from comity.steps.engines.restricting import taken_out
 from comity.steps.engines.table import Query
 from comity.steps.permits.obligations import NOT_ENFORCEABLE
@@ -114,8 +116,10 @@ class ProjectStores:
         empty, hashed, lake = set[str](), set[str](), LakeInput(step, name, manager, context)
 
         def content(partition: str) -> tuple[Measured, object]:
-            files = lake.content(partition)
-            found, value = (files, UNREAD) if files else kept_by(manager, of_partition(context, partition))
+            files, one = lake.content(partition), of_partition(context, partition)
+            with refusing(ReadRefused, f"{name} is not verified", step.answer):
+                has_digest = partial(step.recorded_as, name, partition)
+                found, value = (files, UNREAD) if files else kept_by(manager, one, has_digest)
             hashed.add(found.media_type)
             if partition and found.bound_by == "table" and not found.rows:
                 empty.add(partition)
@@ -199,6 +203,8 @@ class ProjectStores:
             self._opened[at] = keep_open(manager, context, output)
             lakes = list(step.lakes.get(key, {}).values())
             value, given = value_to_store(context, manager, output, permitted, held, lakes)
+            table = step.tables.table(context, key)
+            given = replace(given, hashes=table is None or table.digest or not held.permitted.unbound)
             value, self._subjects[at] = subjects_of(
                 context, key, value, keeps_class=given.restricted is not None
             )
@@ -207,6 +213,10 @@ class ProjectStores:
                 raise refused_late(held, f"{name} is not written: {exc}", output.value, exc.cause) from exc
             text = f"{name} is not written: {exc}; the previous version stays"
             raise WriteRefused(text, [exc.cause], step.answer) from exc
+        except EngineError as exc:
+            raise unusable(
+                WriteRefused, f"{name} is not written, and the previous version stays", exc
+            ) from exc
         replace_at_once(manager)
         self._given[at] = held, given
         if value is output.value:

@@ -5,8 +5,10 @@ A value of Python's own types, under a permit without limits, needs neither pand
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import dagster as dg
@@ -28,7 +30,7 @@ from comity.steps.permits.obligations import NOT_ENFORCEABLE, limits
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import UNREAD, KeptTable, shaped
 from comity.steps.storage.port import UNBOUND, Measured
-from comity.steps.tables.formats import UnwritableError, is_table, unwritable
+from comity.steps.tables.formats import UnwritableError, is_batch_frame, is_table, unwritable
 
 if TYPE_CHECKING:
     from comity.steps.project_stores.lakes.writing import LakeOutput
@@ -72,14 +74,32 @@ def stored_content(
         UnwritableError: the store has more than the permit allows, or it may have, and cannot be looked at.
         Exception: whatever the IO manager raises if it cannot load the value.
     """
+    if not is_batch_frame(value):
+        return _stored(manager, context, value, held, given)
+    from comity.steps.project_stores.spark_frames import as_applied, columns_alone
+
+    try:
+        found = _stored(manager, context, value, held, given)
+    except NotImplementedError:
+        _say_unseen(manager, context)
+        found = UNBOUND
+    return columns_alone(value, held.permitted) if found.bound_by == "nothing" else as_applied(found)
+
+
+def _stored(manager: Any, context: dg.OutputContext, value: object, held: Held, given: Given) -> Measured:
     partition = held.permitted.partition
     loading, paths = to_load(context, value, partition), files_of(manager, context)
     try:
-        found, loaded = kept_by(manager, loading)
+        found, loaded = kept_by(manager, loading, lambda: given.hashes)
+        found = UNBOUND if loaded is None and is_batch_frame(value) else found
     except Exception as exc:
         if held.is_strict and given.had_data and not isinstance(exc, NotImplementedError):
             raise _unseen(manager, f"fails to load it ({type(exc).__name__})") from exc
         raise
+    if is_batch_frame(value) and given.is_counted:
+        from comity.steps.project_stores.spark_frames import release
+
+        release(value, loaded)
     found = shaped(found, value if loaded is UNREAD else loaded, given.restricted)
     is_new = paths is not None and (replaces_whole(manager) or not given.had_data)
     if held.needs_place(type(value)) or (
@@ -89,7 +109,11 @@ def stored_content(
     from comity.steps.project_stores.stored_table import within_permit
     from comity.steps.tables.seen_tables import seen_in
 
-    if loaded is not UNREAD or paths is None or replaces_whole(manager):
+    if is_batch_frame(value) and (
+        seen := _in_spark(value, manager, loading, paths[partition] if paths else loaded)
+    ):
+        why = ""
+    elif loaded is not UNREAD or paths is None or replaces_whole(manager):
         seen, why = seen_in(value if loaded is UNREAD else loaded), _loads(loaded)
     else:
         seen, why = _in_files(manager, loading, paths[partition])
@@ -100,9 +124,29 @@ def stored_content(
     if held.is_strict and why:
         raise _unseen(manager, why)
     if held.is_strict:
-        said = "Comity: %s cannot load %s, so nobody has seen whether the store keeps older rows."
-        context.log.warning(said, type(manager).__name__, context.asset_key.to_user_string())
+        _say_unseen(manager, context)
     return found if found is UNBOUND else replace(found, rows=0, columns=())
+
+
+def _say_unseen(manager: object, context: dg.OutputContext) -> None:
+    said = "Comity: %s cannot load %s, so nobody has seen whether the store keeps older rows."
+    context.log.warning(said, type(manager).__name__, context.asset_key.to_user_string())
+
+
+def _in_spark(frame: Any, manager: Any, loading: dg.InputContext, kept: Any) -> Seen | None:
+    """The stored table of a frame, if Spark can read it. `kept` is the path or the value that the IO manager has."""
+    from comity.steps.project_stores.spark_frames import with_all_columns
+    from comity.steps.tables.seen_tables import seen_at, seen_in
+
+    if is_batch_frame(kept):
+        return seen_in(with_all_columns(frame, lambda: manager.load_input(loading)))
+    path: Any = Path(kept) if isinstance(kept, str) else kept
+    if not hasattr(path, "is_dir") or (seen := seen_at(path, csv=False)) is None:
+        return None
+    # Spark may lack the way to these files.
+    with contextlib.suppress(Exception):
+        seen = seen_in(with_all_columns(frame, lambda: frame.sparkSession.read.parquet(str(path))))
+    return seen
 
 
 def _in_files(manager: Any, loading: dg.InputContext, path: Any) -> tuple[Seen | None, str]:

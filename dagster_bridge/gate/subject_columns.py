@@ -18,7 +18,7 @@ from comity.dagster_bridge.gate.output_stores import manager_of
 from comity.node.client import StepAnswer, TermForm
 from comity.node.client.subject_index import Subjects
 from comity.steps.course.errors import WriteRefused
-from comity.steps.tables.formats import is_spark, unwritable
+from comity.steps.tables.formats import is_spark, is_spark_frame, unwritable
 
 
 def require_tables(
@@ -79,25 +79,35 @@ def subjects_of(
     from comity.steps.tables.duckdb_types import is_relation
     from comity.steps.tables.subjects import NOT_INDEXED
 
+    if is_spark_frame(type(value)):
+        from comity.steps.project_stores.spark_frames import frame_subjects
+
+        return frame_subjects(
+            value, column, _belongs(context, key) if len(partitions) > 1 else {partitions[0]: {}}
+        )
     if not gives_table(value):
         raise unwritable(
             NOT_INDEXED, f"{SUBJECT} names a column, and a {type(value).__name__} is not a table"
         )
     if is_spark(type(value)) or (keeps_class and is_relation(value)):
-        said = f"{SUBJECT} names a column, and Comity reads no rows of Spark or of a restricted relation of DuckDB"
+        said = f"{SUBJECT} names a column, and Comity reads neither pandas on Spark nor a restricted DuckDB relation"
         raise unwritable(NOT_INDEXED, f"{said}: return a table of pandas, polars or Arrow")
     stays_reader = keeps_class and is_reader(value)
     if is_query(value) or is_reader(value) or is_relation(value):
         value = in_kind(arrow_table(value), kind_of(value))
     tables: Mapping[str, object] = {partitions[0]: value}
     if len(partitions) > 1:
-        belongs = {each: declared_of(context, key, each).belongs for each in partitions}
-        if not all(belongs.values()):
-            message = "each partition has its own index of subjects: name its column in `partition_expr`"
-            raise unwritable("partitions_not_mapped", message)
-        tables = split(value, belongs)
+        tables = split(value, _belongs(context, key))
     subjects = {partition: _subjects(table, column) for partition, table in tables.items()}
     return (in_kind(value, READER) if stays_reader else value), subjects
+
+
+def _belongs(context: StepExecutionContext, key: dg.AssetKey) -> dict[str, Any]:
+    belongs = {each: declared_of(context, key, each).belongs for each in partitions_of(context, key)}
+    if not all(belongs.values()):
+        message = "each partition has its own index of subjects: name its column in `partition_expr`"
+        raise unwritable("partitions_not_mapped", message)
+    return belongs
 
 
 def _subjects(value: object, column: str) -> Subjects:

@@ -3,6 +3,7 @@
 `plain` is the statement alone. `withheld` and `pseudonyms` are whole steps of `comity.step`, which ask a real node.
 Their floor is the same statement, restricted by hand and with the HMAC in SQL, plus one SHA-256 of each row in the
 engine. Each row has a pseudonym of its own. The steps have no input: a reader pays for one more digest.
+In Spark, a `frame` is the same step with a data frame, which `save` writes as Parquet files.
 
 Each engine and size has a fresh process, whose peak memory is shown. DuckDB runs in it, with a `memory_limit` of 1 GB.
 The engines are those of the tests, so PostgreSQL runs without `fsync`.
@@ -27,7 +28,7 @@ from benches.figures import figure, machine, spread
 from studies import on, policy
 from warehouse_clinic import RULES, running_clinic
 
-ENGINES: Final = ("duckdb", "postgresql")
+ENGINES: Final = ("duckdb", "postgresql", "spark")
 LARGE: Final = 10_000_000
 """From so many rows on, a round takes minutes."""
 CLASSES: Final = ", ".join(f'{name} = "{"identifier" if name == "email" else "plain"}"' for name in COLUMNS)
@@ -53,11 +54,12 @@ def in_process(home: Path, module: str, *arguments: object) -> Any:
 def figures_of(title: str, times: Mapping[str, list[float]], peak_mb: int) -> list[dict[str, Any]]:
     """One figure for each write that has a floor."""
     median = {name: statistics.median(values) for name, values in times.items()}
+    floors = {name: f"{name.removesuffix(' frame')} floor" for name in times}
     return [
-        figure(f"{title} {name}", median[name], "s", median[f"{name} floor"])
+        figure(f"{title} {name}", median[name], "s", median[floors[name]])
         | {"ratio_to_plain": round(median[name] / median["plain"], 3), "peak_mb": peak_mb}
         for name in times
-        if f"{name} floor" in times
+        if floors[name] in times
     ]
 
 

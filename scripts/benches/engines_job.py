@@ -110,6 +110,15 @@ def governed(warehouse: Warehouse, asset: str, table: str, rest: str = "") -> No
         step.write(asset, warehouse.query(f"select * from {{s}}.visits {rest}"))
 
 
+def governed_frame(warehouse: Warehouse, name: str, folder: str) -> None:
+    """A whole step that saves a data frame of Spark."""
+    spark, asset = warehouse.connection(), f"{name}/frame"
+    load = partial(spark.read.parquet, folder)
+    output = comity.Asset(asset, load=load, save=lambda frame: frame.write.mode("overwrite").parquet(folder))
+    with comity.step(outputs=[output], purpose="study") as step:
+        step.write(asset, spark.table(f"{warehouse.schema}.visits"))
+
+
 def works_in(warehouse: Warehouse, rows: int) -> dict[str, Callable[[], object]]:
     """Fill the tables, and return the writes to measure. The name of a write begins with that of its table."""
     hand, works = BY_HAND[warehouse.dialect], dict[str, Callable[[], object]]()
@@ -128,6 +137,9 @@ def works_in(warehouse: Warehouse, rows: int) -> dict[str, Callable[[], object]]
         hashed = f"select {hand.hashed.format(columns=', '.join(columns))} from {table}"
         works[f"{name} floor"] = partial(warehouse.run, *replace, hashed)
         works[name] = partial(governed, warehouse, f"{name}/all", name)
+        if warehouse.dialect == "spark":
+            folder = f"{warehouse.connection().conf.get('spark.sql.warehouse.dir')}/{name}"
+            works[f"{name} frame"] = partial(governed_frame, warehouse, name, folder)
         # The first step imports packages. Its result shows that the rule is in force.
         governed(warehouse, f"{name}/first", f"{name}_first", "limit 3")
         assert warehouse.columns(f"{name}_first") == list(columns)
@@ -160,6 +172,7 @@ def peak_bytes() -> int:
 
 
 def main() -> None:
+    os.environ["COMITY_TEST_JAVA"] = "-XX:+UseSerialGC"
     try:
         times = measure(sys.argv[1], *map(int, sys.argv[2:]))
     finally:

@@ -18,7 +18,7 @@ from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE, withhol
 from comity.steps.tables.arrow import Table, check_names, is_query, is_reader, pa, pd, shows_no_value
 from comity.steps.tables.data_frames import POLARS, RELATION, in_kind, kind_of_class
 from comity.steps.tables.duckdb_types import is_relation, quoted
-from comity.steps.tables.formats import is_spark, unwritable
+from comity.steps.tables.formats import unwritable
 from comity.steps.tables.pandas_types import check_index, pandas_frame
 from comity.steps.tables.seen_tables import is_columnar
 
@@ -39,8 +39,10 @@ def no_restriction_of(kind: type, permitted: PermittedOutput) -> str:
             "Comity cannot replace values or leave out rows in a relation of DuckDB, which belongs to its connection:"
             " return its rows as a table of pandas, polars or Arrow"
         )
-    if known is None and (is_spark(kind) or hasattr(kind, "columns")):
-        name = "data frame of Spark" if is_spark(kind) else f"{kind.__module__}.{kind.__name__}"
+    if known is None and hasattr(kind, "to_spark"):
+        return "Comity cannot take anything out of a data frame of pandas on Spark: return its `to_spark()`"
+    if known is None and hasattr(kind, "columns"):
+        name = f"{kind.__module__}.{kind.__name__}"
         return (
             f"Comity cannot take anything out of a {name}: return a table of pandas, polars or Arrow to an IO manager"
             " that takes it"

@@ -17,6 +17,7 @@ from comity.node.client import PermittedOutput, StepAnswer
 from comity.steps.permits.names import any_case, named
 from comity.steps.permits.obligations import NAMED_MAX, withholds
 from comity.steps.project_stores.kept_content import DATA, DataPlace
+from comity.steps.tables.formats import is_spark_frame
 
 if TYPE_CHECKING:
     from comity.steps.permits.restriction import Restricted
@@ -36,6 +37,7 @@ class Given:
         had_data: whether the store is known to have held data of the output before.
         distinct: by column of an obligation, the number of its values. A store may merge rows that have one key.
         is_counted: whether the value is a table, and `rows` is the number of its rows.
+        hashes: False if a frame of Spark is to go without a digest.
     """
 
     restricted: Restricted | None = None
@@ -44,6 +46,7 @@ class Given:
     had_data: bool = False
     distinct: Mapping[str, int] = field(default_factory=dict[str, int])
     is_counted: bool = False
+    hashes: bool = True
 
     def older_columns(self, stored: Sequence[str], rows: int) -> Sequence[str]:
         """The columns of a stored table with so many rows that show values which this value has not brought."""
@@ -101,7 +104,7 @@ class Held:
             return self.unseen(what)
         if self._undeclared() and self.place is None and issubclass(kind, NO_ROWS) and self._has_declared():
             return self.unseen(what)
-        if not self.restricts or kind is object or is_held:
+        if not self.restricts or kind is object or is_held or is_spark_frame(kind):
             return ""
         said = f"{what}, so nothing can be taken out of it: return a table"
         if kind is not NoneType:

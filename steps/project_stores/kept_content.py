@@ -18,7 +18,7 @@ from comity.protocol.encoding import pack
 from comity.steps.engines.table import Table
 from comity.steps.storage.dataset_names import file_dataset
 from comity.steps.storage.port import UNBOUND, Found, Measured
-from comity.steps.tables.formats import FORMATS, is_spark, is_table, unwritable
+from comity.steps.tables.formats import FORMATS, is_batch_frame, is_spark, is_table, unwritable
 from comity.steps.tables.open_file import AnyPath, files_below
 
 if TYPE_CHECKING:
@@ -65,17 +65,20 @@ class KeptInput:
         )
 
 
-def loaded_content(value: object) -> tuple[Measured, object]:
+def loaded_content(value: object, hashes: Callable[[], object] = lambda: True) -> tuple[Measured, object]:
     """The content of a value that a store returned, and the value to use. The content is `UNBOUND` if nothing binds it.
 
-    A query is executed here, once: the step gets the rows that were hashed.
+    A query is executed here, once: the step gets the rows that were hashed. A frame of Spark is hashed in Spark, if
+    `hashes` says that its digest is wanted.
     """
     from comity.steps.storage.content_digest import content_digest
     from comity.steps.tables.arrow import is_query, is_reader
 
     given: Any = value
     if is_spark(type(value)):
-        return UNBOUND, value
+        from comity.steps.project_stores.spark_frames import frame_content
+
+        return frame_content(value) if is_batch_frame(value) and hashes() else UNBOUND, value
     if is_query(value):
         frame = given.collect()
         return content_digest(frame), frame.lazy()
@@ -139,6 +142,8 @@ def shaped(found: Measured, value: object, restricted: Restricted | None) -> Mea
     Raises:
         UnwritableError: a column has no name.
     """
+    if is_batch_frame(value):
+        return replace(found, columns=cast("Any", value).columns)
     if not is_table(value) or is_spark(type(value)):
         # A store that pickles keeps a value as it is. Others write the data to which it leads.
         is_kept = restricted is None and (found.media_type == PICKLE or found.bound_by == "value")

@@ -11,26 +11,36 @@ import contextlib
 import re
 from collections.abc import Callable, Iterator, Sequence, Sized
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from comity.node.client import PermittedOutput
+from comity.node.client.engine_types import is_in_engine
 from comity.node.client.subject_index import subject_text
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.value_obligations import CONDITIONS, REPLACEMENTS, Change, columns_of
 from comity.steps.permits.checking import Result, require_within
 from comity.steps.permits.names import allowed_names, any_case, as_permitted, named
-from comity.steps.permits.obligations import NAMED_MAX, NOT_ENFORCEABLE, limits, require_alike
+from comity.steps.permits.obligations import (
+    NAMED_MAX,
+    NOT_ENFORCEABLE,
+    Obliged,
+    limits,
+    require_alike,
+    withholds,
+)
 from comity.steps.permits.replacing import meets
 from comity.steps.permits.restriction import restricted
 from comity.steps.permits.same_kind import arranged
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import DataPlace, KeptTable, data_at, declared_content
+from comity.steps.project_stores.spark_frames import FrameRows, in_spark, permitted_part, with_columns
 from comity.steps.storage.port import UNBOUND, Measured
 from comity.steps.tables.arrow import Table, pa, pc, pd
 from comity.steps.tables.data_frames import kind_of_class
 from comity.steps.tables.duckdb_types import is_relation
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.formats import UnwritableError, is_spark_frame, unwritable
 from comity.steps.tables.pandas_types import TEXTS
 from comity.steps.tables.seen_tables import Seen, columns_in, seen_in
 
@@ -57,6 +67,8 @@ def narrowed(
             exists has other columns.
     """
     first, kind = held.permitted, value.__class__
+    if is_spark_frame(kind):
+        return _narrowed_frame(value, permitted, first, table_kept, had_data=had_data)
     is_known = kind_of_class(kind) is not None
     names = columns_in(value) if is_known or first.columns else None
     if names is None and held.must_see and not held.needs_place(kind):
@@ -77,7 +89,40 @@ def narrowed(
     return fitted, replace(given, had_data=True)
 
 
-def _fitted(value: Any, kept: KeptTable, withheld: Sequence[str], *, has_rows: bool) -> Any:
+def _narrowed_frame(
+    frame: Any,
+    permitted: Sequence[PermittedOutput],
+    first: PermittedOutput,
+    table_kept: Callable[[Sequence[str]], KeptTable | None],
+    *,
+    had_data: bool,
+) -> tuple[Any, Given]:
+    """As `narrowed`, for a data frame of Spark. Its rows are counted only if the permit has obligations."""
+    given = Given(None, frame.columns, had_data=had_data)
+    if not limits(first):
+        return frame, given
+    part = permitted_part(frame, first)
+    withheld = part.restricted.columns_withheld
+    if withheld or withholds(first):
+        require_alike(permitted)
+        given = Given(
+            part.restricted, frame.columns, part.rows or 0, had_data, part.distinct, part.rows is not None
+        )
+    if (kept := table_kept(withheld)) is None:
+        return part.frame, given
+    # Spark's own writers refuse other columns, unless they replace the table or change its schema.
+    kept, arrange = replace(kept, may_differ=not kept.name), partial(with_columns, whole=frame)
+    return _fitted(part.frame, kept, withheld, arrange, has_rows=True), replace(given, had_data=True)
+
+
+def _fitted(
+    value: Any,
+    kept: KeptTable,
+    withheld: Sequence[str],
+    arrange: Callable[..., Any] = arranged,
+    *,
+    has_rows: bool,
+) -> Any:
     """The table with the columns of the one that exists, in their order. Withheld ones have no values."""
     names = list(map(str, value.columns)) if isinstance(value, pd.DataFrame) else columns_in(value) or []
     levels = set(columns_in(value) or ()).difference(names)
@@ -107,7 +152,9 @@ def _fitted(value: Any, kept: KeptTable, withheld: Sequence[str], *, has_rows: b
             f" that NOT NULL. Allow missing values first (ALTER TABLE {kept.name} ALTER COLUMN {required[0]} DROP NOT"
             " NULL), or use GovernedDuckDBIOManager",
         )
-    return arranged(value, {name: None if source in withheld else source for name, source in sources.items()})
+    return arrange(
+        value, sources={name: None if source in withheld else source for name, source in sources.items()}
+    )
 
 
 def distinct_values(table: Table, permitted: PermittedOutput) -> dict[str, int]:
@@ -167,7 +214,16 @@ def within_permit(found: Measured, seen: Seen, held: Held, given: Given) -> Meas
     Raises:
         UnwritableError: the table has more than the permit allows.
     """
-    stored = _Stored(seen, held, given)
+    if seen.frame is None:
+        return _within_permit(found, seen, _Stored(seen, held, given), held, given)
+    if is_in_engine(found.media_type) and found.bound_by == "table":
+        seen = replace(seen, rows=partial(int, found.rows))
+    with in_spark(seen.frame, hides=True) as (engine, rows):
+        stored = _StoredFrame(seen, held, given, FrameRows(engine, rows, "older"))
+        return _within_permit(found, seen, stored, held, given)
+
+
+def _within_permit(found: Measured, seen: Seen, stored: _Stored, held: Held, given: Given) -> Measured:
     # Comity has applied the obligations to the new rows. A store may merge these into older ones.
     asked = list(held.permitted.obligations) if given.had_data else []
     try:
@@ -242,6 +298,33 @@ class _Stored(Result):
 
     def _texts(self, name: str) -> Iterator[Any]:
         return (_texts(part, name).cast(pa.string()) for part in self.parts_of([name]))
+
+
+class _StoredFrame(_Stored):
+    """A stored table that Spark reads. Only numbers reach this process."""
+
+    def __init__(self, seen: Seen, held: Held, given: Given, rows: FrameRows) -> None:
+        super().__init__(seen, held, given)
+        self._rows = rows
+
+    def meets(self, change: Change, values: PermitValues) -> bool:
+        if change.code in CONDITIONS:
+            return self._rows.meets(change, values)
+        return self._rows.meets(change, values, lambda some: _texts(pa.table({"": some}), ""))
+
+    def too_few(self, obliged: Obliged) -> int:
+        return self._rows.too_few(obliged)
+
+    def has_more(self) -> bool:
+        before = {name: n for column, n in self._given.distinct.items() for name in named(self.names, column)}
+        now = self._rows.counts(list(before))
+        return any(one > other for one, other in zip(now, [self._given.rows, *before.values()], strict=True))
+
+    def _has_values(self, name: str, *, are_numbers_none: bool) -> bool:
+        del are_numbers_none
+        engine = self._rows.engine
+        filled = f"count(nullif(cast({engine.quote(name)} as string), ''))"
+        return engine.numbers(self._rows.source, [filled])[0] > 0
 
 
 def _texts(part: Table, name: str) -> Any:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 from comity.steps.course.course import Course
 from comity.steps.course.versions import NewVersion
+from comity.steps.engines.adapters.spark import Spark
 from comity.steps.engines.connections import Belongs, opened
 from comity.steps.engines.contents import recorded_content
 from comity.steps.engines.looking import look_after, look_before, require_checkable
@@ -13,12 +16,13 @@ from comity.steps.engines.publishing import publish, require_publishable
 from comity.steps.engines.reading import loaded_as
 from comity.steps.engines.table import Query, Table
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput
+from comity.steps.project_stores.spark_frames import as_query
 from comity.steps.python_api.assets import Asset
 from comity.steps.python_api.place import Place
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.port import UNBOUND, Found, Measured
 from comity.steps.tables.arrow import arrow_table
-from comity.steps.tables.formats import unwritable
+from comity.steps.tables.formats import is_batch_frame, unwritable
 
 
 class InEngine(Place):
@@ -27,7 +31,7 @@ class InEngine(Place):
     def __init__(self, asset: Asset, table: Table) -> None:
         super().__init__(asset)
         self._table = table
-        self._query: Query | None = None
+        self._query: Any = None
         self._had_rows = True
         column = table.partition_column
         self._belongs: Belongs = {column: asset.partition} if column and asset.partition else {}
@@ -52,6 +56,14 @@ class InEngine(Place):
     def parsed(self, found: Found[Any]) -> object:
         return arrow_table(found.content)
 
+    def frame(self, found: Callable[[], Found[Any]]) -> Any:
+        with opened(self._table, self.asset.name) as target:
+            if not isinstance(target.engine, Spark):
+                return super().frame(found)
+            # The table was verified before the block.
+            with target.engine.shielded(f"{target} cannot be read"):
+                return target.engine.frame(target.rows(self._belongs))
+
     def require_room(self, course: Course) -> None:
         self.require_in_place(course, f"a write to {self._table}")
         permitted = course.permitted(self.name, self.asset.partition) if course.has_permit else None
@@ -68,14 +80,14 @@ class InEngine(Place):
             raise unwritable(
                 "not_a_table", "it has writes_itself=True, so the block writes its table, and not Comity"
             )
-        if not isinstance(value, Query):
+        if not isinstance(value, Query) and not is_batch_frame(value):
             said = f"{self._table} takes a comity.Query, and not a {type(value).__name__}"
             raise unwritable("not_a_table", f"{said}. To store a data frame, give the asset load and save")
         return value
 
     def write(self, course: Course, table: object) -> None:
         del course
-        self._query = table if isinstance(table, Query) else None
+        self._query = table
 
     def commit(self, course: Course) -> NewVersion | None:
         asset, restricted = self.asset, None
@@ -85,8 +97,11 @@ class InEngine(Place):
             else None
         )
         if self._query is not None:
-            with opened(self._table, asset.name) as target:
-                published = publish(target, self._query, permitted, self._parts, asset.subject)
+            with opened(self._table, asset.name) as target, ExitStack() as stack:
+                query = self._query
+                if not isinstance(query, Query):
+                    query = stack.enter_context(as_query(query, target))
+                published = publish(target, query, permitted, self._parts, asset.subject)
             contents, restricted = published.contents, published.restricted
         elif permitted is not None:
             with opened(self._table, asset.name) as target:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from comity.node.client import TermForm
+from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import asset_spelled, is_whole
 from comity.steps.course.course import Course
 from comity.steps.course.errors import WriteRefused
@@ -45,6 +47,13 @@ class Place(ABC):
     @abstractmethod
     def parsed(self, found: Found[Any]) -> object:
         """The table that was found, of Arrow or of pandas."""
+
+    def frame(self, found: Callable[[], Found[Any]]) -> Any:
+        """The table as a data frame of Spark. `found` verifies it. Raises: ConfigError: Spark does not have it."""
+        del found
+        raise ConfigError(
+            f"{self.asset.name} is not in Spark: give it a table= in Spark, or a load= that returns a Spark frame"
+        )
 
     def require_room(self, course: Course) -> None:  # noqa: B027  # most places have room
         """Check before the work that the output could be kept."""
@@ -97,5 +106,7 @@ def require_table(value: object, what: str) -> object:
     """Raises: UnwritableError: the value is no table that this process can hold."""
     if not gives_table(value) or is_spark(type(value)):
         message = f"{what} is a {type(value).__name__}, and not a table of pandas, polars, Arrow or DuckDB"
+        if is_spark(type(value)):
+            message += ". A batch frame of Spark needs table=, or load= and save=. Pandas on Spark needs `to_spark()`"
         raise unwritable("not_a_table", message)
     return value

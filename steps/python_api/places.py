@@ -24,11 +24,13 @@ from comity.steps.permits.restriction import Restricted, restricted
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import PICKLE, KeptInput, loaded_content
 from comity.steps.project_stores.lakes.writing import LakeOutput
+from comity.steps.project_stores.spark_frames import as_applied
 from comity.steps.project_stores.stored_table import distinct_values, placed_content
 from comity.steps.python_api.assets import Asset, StoreOrPath, store_at
 from comity.steps.python_api.in_engine import InEngine
 from comity.steps.python_api.in_lake import begun_output, lake_content, snapshot
 from comity.steps.python_api.place import Place, require_table
+from comity.steps.python_api.saved_frames import SavedFrame
 from comity.steps.storage.declared_columns import Declared
 from comity.steps.storage.disk.asset_folder import AssetFolder, read_file
 from comity.steps.storage.input_asset import InputAsset
@@ -37,7 +39,7 @@ from comity.steps.storage.store import Store
 from comity.steps.tables.arrow import Table, arrow_table
 from comity.steps.tables.batches import whole
 from comity.steps.tables.data_frames import in_kind, is_lazy, kind_of
-from comity.steps.tables.formats import FORMATS, unwritable
+from comity.steps.tables.formats import FORMATS, is_batch_frame, unwritable
 from comity.steps.tables.subjects import subjects_in
 
 log = logging.getLogger("comity")
@@ -158,8 +160,30 @@ class WithCaller(Unstaged):
         super().__init__(asset)
         self._load = load
         self._lake: LakeOutput | None = None
+        self._frame: SavedFrame | None = None
+
+    def table_of(self, value: object) -> object:
+        return value if is_batch_frame(value) else super().table_of(value)
+
+    def write(self, course: Course, table: object) -> None:
+        if is_batch_frame(table):
+            self._frame = SavedFrame(course, self.asset, table)
+        else:
+            super().write(course, table)
+
+    def commit(self, course: Course) -> NewVersion | None:
+        return super().commit(course) if self._frame is None else self._frame.commit(self._load)
+
+    def drop(self, course: Course) -> None:
+        super().drop(course)
+        self._frame = None
+
+    def frame(self, found: Callable[[], Found[Any]]) -> Any:
+        return loaded if is_batch_frame(loaded := found().content) else super().frame(found)
 
     def parsed(self, found: Found[Any]) -> object:
+        if is_batch_frame(found.content):
+            raise ConfigError("its rows stay in Spark: ask for them with read(name, pyspark.sql.DataFrame)")
         return arrow_table(found.content() if callable(found.content) else found.content)
 
     def require_room(self, course: Course) -> None:
@@ -184,6 +208,8 @@ class WithCaller(Unstaged):
         return self._content_of(self._load())
 
     def _content_of(self, loaded: object) -> tuple[Measured, object]:
+        if is_batch_frame(loaded):
+            return loaded_content(loaded)
         table = require_table(loaded, "what `load` returns")
         # A query is executed once, so that the block gets the rows that were hashed.
         return loaded_content(arrow_table(table) if is_lazy(table) else table)
@@ -210,7 +236,7 @@ class WithCaller(Unstaged):
             raise unwritable(
                 "output_not_bound", "what `load` returns has no lasting digest", asset=permitted.asset
             )
-        return with_older_rows(content, kept=content.rows > table.num_rows)
+        return with_older_rows(as_applied(content), kept=content.rows > table.num_rows)
 
 
 class WithLocalNode(Unstaged):

@@ -9,6 +9,7 @@ import time
 import uuid
 from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial, reduce
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
@@ -46,6 +47,7 @@ from comity.steps.storage.exchange.partner_copies import CopyFailedError, tell_n
 from comity.steps.storage.files.named_file import NamedFile
 from comity.steps.storage.port import FileError, FileMissingError, Found
 from comity.steps.tables.data_frames import PANDAS, Wanted
+from comity.steps.tables.formats import is_spark_frame
 from comity.steps.tables.seen_tables import columns_in
 
 if TYPE_CHECKING:
@@ -217,7 +219,8 @@ class Step:
         Args:
             asset: the name of one of the step's inputs.
             kind: the class of the table: `pandas.DataFrame` by default, `polars.DataFrame`, `polars.LazyFrame`,
-                `pyarrow.Table`, `pyarrow.RecordBatchReader` or `duckdb.DuckDBPyRelation`.
+                `pyarrow.Table`, `pyarrow.RecordBatchReader` or `duckdb.DuckDBPyRelation`. A table in Spark also comes
+                as a `pyspark.sql.DataFrame`, which reads its rows when you use it.
             partition: one of the partitions that the step names. By default they all come as one table.
             columns: the columns to return; by default all.
 
@@ -226,6 +229,8 @@ class Step:
             InputMissing: the store has no such table.
             ConfigError: the step has no such input, or `kind` is no class of tables.
         """
+        if isinstance(kind, type) and is_spark_frame(kind):
+            return self._frame(asset, partition, columns)
         wanted = Wanted(
             PANDAS if kind is None else Wanted.of(kind, None).kind, by_partition=False, columns=columns
         )
@@ -242,13 +247,26 @@ class Step:
             self._columns_read.setdefault(asset, set()).update(names)
             return wanted.table(tables[0]) if len(tables) == 1 else wanted.joined(tables)
 
+    def _frame(self, asset: str, partition: str | None, columns: Sequence[str] | None) -> object:
+        places = self._named(self._inputs, "inputs", asset, partition)
+        with _refusing(ReadRefused, f"{asset} is not read", self._course):
+            frames = [place.frame(partial(self._found, place)) for place in places]
+        frame = reduce(lambda one, other: one.unionByName(other), frames)
+        self._columns_read.setdefault(asset, set()).update(frame.columns)
+        return (
+            frame
+            if columns is None
+            else frame.select([frame[f"`{name.replace('`', '``')}`"] for name in columns])
+        )
+
     def write(self, asset: str, table: object, *, partition: str | None = None) -> None:
         """Apply the permit to a table, and stage the result. No reader sees it before the block ends.
 
         Args:
             asset: the name of one of the step's outputs. If it is written again, the last table counts.
             table: a table of pandas, polars, Arrow or DuckDB, a `comity.WrittenFile`, or a `comity.Query`, which runs
-                when the block ends. Later changes to a table do not reach the output. The index of a data frame may
+                when the block ends. An asset with `save`, or with a `table` in Spark, also takes a frame of Spark.
+                Later changes to a table do not reach the output. The index of a data frame may
                 hold only row numbers. The cells of a CSV file stay strings if the store does not keep CSV.
             partition: the partition, if the step names several of this asset.
 

@@ -80,6 +80,18 @@ def is_spark(kind: type) -> bool:
     return any(each.__module__.partition(".")[0] == "pyspark" for each in kind.__mro__)
 
 
+def is_spark_frame(kind: type) -> bool:
+    """Whether a class is Spark's own data frame. The data frame of pandas on Spark is another class."""
+    return any(
+        each.__name__ == "DataFrame" and each.__module__.startswith("pyspark.sql") for each in kind.__mro__
+    )
+
+
+def is_batch_frame(value: Any) -> bool:
+    """Whether a value is a data frame of Spark whose rows end."""
+    return is_spark_frame(value.__class__) and not value.isStreaming
+
+
 def is_table(value: object) -> bool:
     """Whether a value is a table that can be written: pandas' or Arrow's, or one that streams itself."""
     classes = (

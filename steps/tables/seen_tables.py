@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from comity.steps.tables.arrow import Table, column_names, is_query, is_reader, pa, pd, pq
-from comity.steps.tables.formats import is_spark, is_table
+from comity.steps.tables.formats import is_batch_frame, is_spark, is_table
 from comity.steps.tables.open_file import AnyPath, files_below
 
 _PARQUET: Final = b"PAR1"
@@ -29,11 +29,13 @@ class Seen:
     Attributes:
         rows: counts the rows.
         parts: gives the rows of some columns. A part lacks the columns that its file lacks.
+        frame: the data frame of Spark that has the rows, if there is one. It gives no parts.
     """
 
     names: Sequence[str]
     rows: Callable[[], int]
     parts: Callable[[Sequence[str]], Iterable[Table]]
+    frame: Any = None
 
 
 def columns_in(value: Any) -> list[str] | None:
@@ -116,7 +118,9 @@ def seen_in(value: Any) -> Seen | None:
     def rows() -> int:
         return sum(map(len, parts(names[:1]))) if is_dataset or is_query(value) else len(whole())
 
-    return Seen(names, rows, parts)
+    return (
+        Seen(names, cache(value.count), parts, value) if is_batch_frame(value) else Seen(names, rows, parts)
+    )
 
 
 def _array(column: Any) -> Any:

@@ -18,15 +18,22 @@ from itertools import islice
 from typing import Any, ClassVar, Final
 
 from comity.node.client.forms import DatasetForm
-from comity.steps.engines.port import PSEUDONYM_FORM, Computed, Engine, EngineError, Function, Kind, new_name
+from comity.steps.engines.port import (
+    BATCH_ROWS,
+    PSEUDONYM_FORM,
+    Computed,
+    Engine,
+    EngineError,
+    Function,
+    Kind,
+    new_name,
+)
 from comity.steps.engines.table import Name
 from comity.steps.storage.dataset_names import table_dataset
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 LEASE_SECONDS = 30.0
 """A staging table whose writer gives no sign for so long is a leftover. A writer gives six signs in that time."""
-_BATCH_ROWS: Final = 50_000
-"""Distinct values that are in Python at a time."""
 _FILES: Final = ("parquet", "orc", "avro", "json", "csv", "hive")
 _LAKES: Final = ("delta", "iceberg")
 """These formats replace rows in one commit of their own."""
@@ -61,6 +68,7 @@ class Spark(Engine):
     dialect = "spark"
     drivers = ("pyspark",)
     parser = "spark"
+    stages = False
     types: ClassVar[Mapping[str, str]] = {
         "text": "string",
         "whole": "bigint",
@@ -106,6 +114,9 @@ class Spark(Engine):
         """Release something when the transaction ends."""
         self._releases.callback(_tried, release, *arguments)
 
+    def frame(self, rows: str) -> Any:
+        return self.connection.sql(f"select * from {rows} comity_rows")
+
     def view(self, frame: Any) -> str:
         """A name for a data frame, until the transaction ends."""
         frame.createTempView(name := new_name())
@@ -113,12 +124,15 @@ class Spark(Engine):
         self._later(_forget, self.connection, name)
         return name
 
-    def temporary(self, query: str) -> str:
-        # Unlike a cache, a checkpoint is never computed again. The first job that reads it fills it.
+    def checkpoint(self, query: str, *, eager: bool) -> Any:
+        """The rows of a query, kept by the executors. Unlike a cache, they are never computed again."""
         with _from_executors():
-            frame = self.connection.sql(query).localCheckpoint(eager=False)
-        # Spark Connect frees it with its last reference.
-        self._later(lambda: frame._jdf.queryExecution().analyzed().rdd().unpersist(False))  # noqa: SLF001
+            return self.connection.sql(query).localCheckpoint(eager=eager)
+
+    def temporary(self, query: str) -> str:
+        # The first job that reads it fills it.
+        frame = self.checkpoint(query, eager=False)
+        self._later(free, frame)
         return self.view(frame)
 
     def drop_temporaries(self) -> None:
@@ -139,7 +153,7 @@ class Spark(Engine):
             self.drop_temporaries()
 
     def columns(self, rows: str) -> dict[str, str]:
-        found: list[tuple[str, str]] = self.connection.sql(f"select * from {rows} comity_rows").dtypes
+        found: list[tuple[str, str]] = self.frame(rows).dtypes
         if not found or len({self.folded(name) for name, _ in found}) < len(found):
             raise unwritable("columns_not_named", "each column needs a name of its own: rename the columns")
         return dict(found)
@@ -167,7 +181,7 @@ class Spark(Engine):
         kind, text = self.example(rows, column).type, self._text(column, self.columns(rows)[column])
         with _from_executors():
             found = self.connection.sql(f"select distinct {text} from {rows} comity_rows").toLocalIterator()
-            while texts := [each for (each,) in islice(found, _BATCH_ROWS)]:
+            while texts := [each for (each,) in islice(found, BATCH_ROWS)]:
                 yield _parsed(texts, kind)
 
     def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
@@ -216,7 +230,7 @@ class Spark(Engine):
         return [(digest, int(count)) for digest, count in found]
 
     def loaded(self, rows: str) -> object:
-        return self.connection.sql(f"select * from {rows} comity_rows").toPandas()
+        return self.frame(rows).toPandas()
 
     def found(self, name: Name) -> Name | None:
         catalog, table = self.connection.catalog, super().named(name)
@@ -268,9 +282,10 @@ class Spark(Engine):
             self.run(f"create schema if not exists {self.named(name[:-1])}")
         provider = self.connection.conf.get("spark.sql.sources.default")
         if provider.lower() in _LAKES or self.folded(name[0]) != "spark_catalog":
+            rows = self.temporary(query)
             self._pending[self._lower(name)] = (
-                f"({query})",
-                lambda: self.run(f"create table {table} as {query}"),
+                rows,
+                lambda: self.run(f"create table {table} as select * from {rows}"),
             )
             return
         listed = ", ".join(f"{self.quote(each)} {kind}" for each, kind in self.columns(f"({query})").items())
@@ -295,9 +310,12 @@ class Spark(Engine):
             cast = ", ".join(
                 f"cast({self.quote(n)} as {kind}) as {self.quote(n)}" for n, kind in types.items()
             )
-            new = self.connection.sql(f"select {cast} from {staged} comity_rows")
+            rows = self.temporary(f"select {cast} from {staged} comity_rows")
             replaced = importlib.import_module("pyspark.sql.functions").expr(where or "true")
-            self._pending[self._lower(name)] = self.view(new), lambda: new.writeTo(table).overwrite(replaced)
+            self._pending[self._lower(name)] = (
+                rows,
+                lambda: self.frame(rows).writeTo(table).overwrite(replaced),
+            )
             return
         staging, confirm = self._staging(name, f"like {table}", moves=True)
         self.run(f"refresh table {table}")
@@ -315,7 +333,8 @@ class Spark(Engine):
     def _staging(self, name: Name, form: str, *, moves: bool = False) -> tuple[str, Callable[[], None]]:
         """Wait for other writers, and make an empty staging table. The function checks that it is still this one's."""
         hashed, writer = hashlib.sha256(self.folded(name[-1]).encode()).hexdigest()[:16], new_name()
-        staging, seen, since = self.named((*name[:-1], f"comity_staging_{hashed}")), {}, time.monotonic()
+        staging = self.named((*name[:-1], f"comity_staging_{hashed}"))
+        seen, since = dict[str, str](), time.monotonic()
         while True:
             if now := self._properties(staging):
                 if now != seen:
@@ -383,6 +402,12 @@ def _parsed(texts: Any, kind: Any) -> Any:
 def _tried(function: Callable[..., object], *arguments: object) -> None:
     with suppress(Exception):
         function(*arguments)
+
+
+def free(frame: Any) -> None:
+    """Free the checkpoint that a frame reads. Spark Connect frees it with its last reference."""
+    with suppress(Exception):
+        frame._jdf.queryExecution().analyzed().collectLeaves().head().rdd().unpersist(False)  # noqa: SLF001
 
 
 def _forget(session: Any, view: str) -> None:

@@ -1,6 +1,7 @@
 """Spark with two executor processes on the loopback, in a time zone other than UTC."""
 
 import importlib
+import os
 import sys
 import tempfile
 from contextlib import contextmanager
@@ -11,17 +12,18 @@ import pytest
 from warehouses import Warehouse
 
 _QUICK = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:-UsePerfData -Xss4m"
-"""Java starts sooner with these options, and computes more slowly."""
+"""Java starts sooner with these options, and computes more slowly. A benchmark sets `COMITY_TEST_JAVA` instead."""
 
 
 @contextmanager
-def session(folder: str, settings=(), java: str = _QUICK):
+def session(folder: str, settings=()):
     """A session that keeps all its files in a folder. Its processes end with the block."""
     pyspark = importlib.import_module("pyspark")
+    java = os.environ.get("COMITY_TEST_JAVA", _QUICK)
     home = Path(folder, "home")
     home.mkdir(exist_ok=True)
-    # Workers write below Spark's home, and look for a folder that only a build from source has.
-    for part in {"bin", "jars", "python"} - {each.name for each in home.iterdir()}:
+    # Workers write below Spark's home. Without its archive of PySpark, they import the compiled package.
+    for part in {"bin", "jars"} - {each.name for each in home.iterdir()}:
         (home / part).symlink_to(Path(pyspark.__file__).parent / part)
     (home / "RELEASE").touch()
     variables = {

@@ -1,0 +1,190 @@
+"""Data frames of Spark, on their way to and from a store of the project. Their rows stay in Spark's executors."""
+
+# ruff: noqa: S608  # statements consist of quoted names
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+from comity.node.client import PermittedOutput
+from comity.node.client.engine_types import engine_type
+from comity.node.client.value_forms import PermitValues
+from comity.protocol.value_obligations import FIXED, PSEUDONYM, REPLACEMENTS, Change, columns_of
+from comity.steps.engines.adapters.spark import Spark, free
+from comity.steps.engines.connections import Belongs, Target
+from comity.steps.engines.contents import EngineRows, measured
+from comity.steps.engines.port import Function
+from comity.steps.engines.restricting import narrowed, require_flat, taken_out
+from comity.steps.engines.table import Query, Table
+from comity.steps.permits.checking import require_within
+from comity.steps.permits.names import allowed_names, any_case, named
+from comity.steps.permits.obligations import NOT_ENFORCEABLE, require_known, withholds
+from comity.steps.storage.port import UNBOUND, Measured
+from comity.steps.tables.formats import is_batch_frame, unwritable
+
+if TYPE_CHECKING:
+    from comity.node.client.subject_index import Subjects
+    from comity.steps.permits.restriction import Restricted
+
+
+@dataclass(frozen=True, slots=True)
+class Permitted:
+    """The permitted part of a frame.
+
+    Attributes:
+        rows: the number of its rows; None unless they are materialized.
+        distinct: as in `Given`.
+    """
+
+    frame: Any
+    restricted: Restricted
+    rows: int | None = None
+    distinct: Mapping[str, int] = field(default_factory=dict[str, int])
+
+
+class FrameRows(EngineRows):
+    """The rows of a frame. Their values are tested by the executors, so only numbers reach this process."""
+
+    def meets(self, change: Change, values: PermitValues, tested: Function = lambda some: some) -> bool:
+        """As `Result.meets`. `tested` may give the values in another type."""
+        from comity.steps.permits.replacing import meets
+        from comity.steps.tables.arrow import pa
+
+        if change.code == PSEUDONYM or (change.code == FIXED and not change.how):
+            return super().meets(change, values)
+
+        def all_meet(some: Any) -> Any:
+            return pa.repeat(meets(pa.chunked_array([tested(some)]), change, values), len(some))
+
+        met = self.engine.computed(self.source, change.column, all_meet, "boolean").expression
+        return not self.engine.count(f"(select 1 from {self.source} comity_rows where not {met})")
+
+    def counts(self, names: Sequence[str]) -> list[int]:
+        """The number of rows, and then the number of distinct values in each of some columns."""
+        distinct = (f"count(distinct {self.engine.quote(name)})" for name in names)
+        return self.engine.numbers(self.source, ["count(*)", *distinct])
+
+
+@contextlib.contextmanager
+def in_spark(frame: Any, *, hides: bool) -> Generator[tuple[Spark, str]]:
+    """The engine of a frame, and the name of its rows there. `hides` is as in `Engine.said`.
+
+    Raises:
+        UnwritableError: the frame is a stream.
+        EngineError: Spark fails.
+    """
+    if frame.isStreaming:
+        said = "a streaming frame of Spark never ends, so Comity cannot check it: use a batch frame"
+        raise unwritable(NOT_ENFORCEABLE, said)
+    engine = Spark(frame.sparkSession)
+    with engine.shielded("Spark cannot compute the frame", hides=hides), engine.transaction(writes=False):
+        yield engine, engine.view(frame)
+
+
+@contextlib.contextmanager
+def as_query(frame: Any, target: Target) -> Generator[Query]:
+    """The query for the rows of a frame. Raises: UnwritableError: the table is not in the frame's session."""
+    with in_spark(frame, hides=True) as (_, rows):
+        if target.engine.dialect != Spark.dialect or target.engine.found((rows,)) is None:
+            said = f"{target} is not in the Spark session of the frame: give it that session, or use load and save"
+            raise unwritable("not_a_table", said)
+        yield Query(f"select * from {rows}")
+
+
+def permitted_part(frame: Any, permitted: PermittedOutput) -> Permitted:
+    """Apply a permit to a frame. Obligations are applied now, because Spark loses the old rows if a write fails.
+
+    Raises:
+        UnwritableError: the frame cannot be brought within the permit.
+        EngineError: Spark fails.
+    """
+    require_known(permitted.obligations)
+    with in_spark(frame, hides=withholds(permitted)) as (engine, rows):
+        require_flat(engine, engine.columns(rows), permitted)
+        part = narrowed(engine, rows, permitted)
+        if not permitted.obligations:
+            return Permitted(frame.drop(*part.withheld), taken_out(part.withheld, 0, permitted))
+        # The checkpoint has neither the withheld values nor the function with the key.
+        kept = engine.checkpoint(part.select(), eager=True)
+        try:
+            checked = FrameRows(engine, engine.view(kept), "restricted", "the frame")
+            require_within(checked, permitted)
+            terms = (each for each in permitted.obligations if each.code not in REPLACEMENTS)
+            asked = (column for each in terms for column in columns_of(each.parameters))
+            names = [name for column in asked for name in named(checked.names, column)]
+            count, *distinct = checked.counts(names)
+        except BaseException:
+            free(kept)
+            raise
+    restricted = taken_out(part.withheld, 0 if part.before is None else part.before - count, permitted)
+    return Permitted(kept, restricted, count, dict(zip(names, distinct, strict=True)))
+
+
+def with_columns(frame: Any, sources: Mapping[str, str | None], whole: Any) -> Any:
+    """As `same_kind.arranged`. A column without values gets the type that it has in the whole frame."""
+    quote, types = Spark(None).quote, {name.lower(): kind for name, kind in whole.dtypes}
+    return frame.selectExpr(
+        *(
+            f"{f'cast(null as {types[new.lower()]})' if old is None else quote(old)} as {quote(new)}"
+            for new, old in sources.items()
+        )
+    )
+
+
+def release(frame: Any, loaded: Any) -> None:
+    """Free the checkpoint of a frame that is stored, unless the store loads its frame from a checkpoint.
+
+    Spark frees all other checkpoints some time after their last reference.
+    """
+    with contextlib.suppress(Exception):
+        plan = loaded._jdf.queryExecution().analyzed().toString() if is_batch_frame(loaded) else ""  # noqa: SLF001
+        if "LogicalRDD" not in plan:
+            free(frame)
+
+
+def frame_content(frame: Any) -> Measured:
+    """The digest, the number of rows and the columns of a frame. Raises: EngineError: Spark fails."""
+    # Nobody knows yet which values it has.
+    with in_spark(frame, hides=True) as (engine, rows):
+        return measured(engine, rows, is_applied=False)
+
+
+def as_applied(found: Measured) -> Measured:
+    """The content of a stored frame that Comity has brought within its permit."""
+    is_own = found.media_type == engine_type(Spark.dialect, is_applied=False)
+    return replace(found, media_type=engine_type(Spark.dialect, is_applied=True)) if is_own else found
+
+
+def columns_alone(frame: Any, permitted: PermittedOutput) -> Measured:
+    """The content of a stored frame whose rows nobody reads back."""
+    columns = tuple(allowed_names(frame.columns, permitted, any_case).values())
+    return replace(UNBOUND, media_type=engine_type(Spark.dialect, is_applied=True), columns=columns)
+
+
+def frame_subjects(frame: Any, column: str, parts: Mapping[str, Belongs]) -> tuple[Any, dict[str, Subjects]]:
+    """A frame whose rows no longer change, and their subjects in each partition. Raises as `permitted_part`."""
+    with in_spark(frame, hides=True) as (engine, rows):
+        kept = engine.checkpoint(f"select * from {rows}", eager=True)
+        target = Target(engine, (engine.view(kept),), Table("frame", engine))
+        return kept, {
+            partition: EngineRows(engine, target.rows(belongs), "restricted").subjects(column)
+            for partition, belongs in parts.items()
+        }
+
+
+def with_all_columns(frame: Any, load: Callable[[], object]) -> object:
+    """Load a table with the columns of all its files. By itself, the session of a frame takes those of one file."""
+    settings = frame.sparkSession.conf
+    before = {
+        name: settings.get(name) for name in ("spark.sql.parquet.mergeSchema", "spark.sql.orc.mergeSchema")
+    }
+    try:
+        for name in before:
+            settings.set(name, "true")
+        return load()
+    finally:
+        for name, value in before.items():
+            settings.set(name, value)

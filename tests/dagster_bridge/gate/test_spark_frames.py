@@ -1,0 +1,205 @@
+"""Data frames of Spark through the IO managers of a project, with two executors and a real node."""
+
+from pathlib import Path
+
+import dagster as dg
+import pyarrow.parquet as pq
+import pytest
+from pyspark.sql import DataFrame, SparkSession
+
+from dagster_runs import failure, materialized
+from studies import on
+from warehouse_clinic import RULES, materialize, running_clinic
+from warehouses import warehouse_of
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("spark")]
+
+ROWS = (
+    "select * from values (1, 'ada@mail.example', 'A', 13, null), (2, 'bo@mail.example', 'A', 27, 'no'),"
+    " (3, 'cy@mail.example', 'B', 8, null), (4, 'di@mail.example', 'A', 5, 'yes') as t (id, email, ward, days, gone)"
+)
+ALL = (
+    "pseudonym(columns=email); coarser(columns=days, step=10); without_flagged(columns=gone);"
+    " min_group_rows(column=ward, rows=2)"
+)
+
+
+@pytest.fixture(scope="module")
+def node():
+    obliges = '@mode("restrict") @reason("personal") @obliges("{}")'
+    rules = on("own/all", obliges.format(ALL)) + on(
+        "own/years", obliges.format("coarser(columns=email, to=year)")
+    )
+    rules += on("own/tens", obliges.format("coarser(columns=days, step=10)"))
+    with running_clinic(rules=RULES + rules) as member:
+        yield member
+
+
+@pytest.fixture
+def spark(monkeypatch):
+    """The session. A frame that gives this process an address fails the test."""
+    session = warehouse_of("spark").connection()
+    kind = type(session.range(1))
+    collect = kind.collect
+
+    def watched(frame):
+        rows = collect(frame)
+        assert "@mail" not in str(rows)
+        return rows
+
+    monkeypatch.setattr(kind, "collect", watched)
+    for name in ("_collect_as_arrow", "toPandas", "toLocalIterator", "__arrow_c_stream__"):
+        monkeypatch.setattr(kind, name, lambda *_, **__: pytest.fail("rows were collected"), raising=False)
+    return session
+
+
+class Folders(dg.IOManager):
+    """Keeps each asset in a folder of Parquet files. It loads the class that an input names."""
+
+    def __init__(self, root: Path, mode: str = "overwrite"):
+        self.root, self.mode, self.got = root, mode, []
+
+    def handle_output(self, context, obj):
+        self.got.append(obj)
+        obj.write.mode(self.mode).parquet(str(self.root / context.asset_key.path[-1]))
+
+    def load_input(self, context):
+        folder = self.root / context.asset_key.path[-1]
+        if context.dagster_type.typing_type is DataFrame:
+            return SparkSession.active().read.parquet(str(folder))
+        return pq.read_table(folder)
+
+
+def made(spark, key, sql=ROWS, **options):
+    @dg.asset(key=key.split("/"), **options)
+    def asset() -> DataFrame:
+        return spark.sql(sql)
+
+    return asset
+
+
+def run(node, manager, *assets, **options):
+    return materialize(node, assets, resources={"io_manager": manager}, **options)
+
+
+def stored(folder):
+    return sorted((tuple(row.values()) for row in pq.read_table(folder).to_pylist()), key=repr)
+
+
+def checkpoints(spark):
+    return set(spark.sparkContext._jsc.getPersistentRDDs())
+
+
+def test_a_frame_goes_without_its_withheld_column_and_is_verified_in_spark(node, spark, tmp_path):
+    @dg.asset(key=["out", "long_stays"])
+    def long_stays(patients: DataFrame) -> DataFrame:
+        return patients.filter(patients["days"] > 10)
+
+    @dg.asset(key=["own", "counted"], ins={"stays": dg.AssetIn(long_stays.key)}, io_manager_key="memory")
+    def counted(stays) -> int:
+        return stays.num_rows
+
+    manager, assets = Folders(tmp_path), [made(spark, "patients"), long_stays, counted]
+    resources = {"io_manager": manager, "memory": dg.InMemoryIOManager()}
+    result = materialize(node, assets, resources=resources)
+    assert result.output_for_node("own__counted") == 2
+    assert isinstance(manager.got[1], DataFrame)
+    assert stored(tmp_path / "long_stays") == [(1, "A", 13), (2, "A", 27)]
+    assert materialized(result)["out/long_stays"]["comity/columns_withheld"] == ["email"]
+    version = node.version("out/long_stays")
+    assert (version["columns"], version["rows"]) == (["id", "ward", "days"], 2)
+    assert "dialect=spark; permit=applied" in version["media_type"]
+
+    pq.write_table(pq.read_table(tmp_path / "patients").slice(0, 1), tmp_path / "patients" / "more.parquet")
+    result = materialize(node, assets, resources=resources, select=["out/long_stays"])
+    assert failure(result, "out__long_stays")[1]["comity/causes"][0]["code"] == "content_changed"
+    assert len(manager.got) == 2
+
+
+def test_obligations_are_met_before_the_write_and_their_checkpoints_are_freed(node, spark, tmp_path):
+    manager, before = Folders(tmp_path), checkpoints(spark)
+    result = run(node, manager, made(spark, "own/all"))
+    assert materialized(result)["own/all"]["comity/rows_withheld"] == 2
+    rows = stored(tmp_path / "all")
+    assert [(id_, email[:2], days) for id_, email, _, days, _ in rows] == [(1, "p_", 10), (2, "p_", 20)]
+    assert manager.got[0]._jdf.queryExecution().analyzed().nodeName() == "LogicalRDD"
+    assert checkpoints(spark) <= before
+
+
+def test_a_value_that_meets_no_obligation_stops_the_step_before_the_write(node, spark, tmp_path):
+    manager = Folders(tmp_path)
+    text, said = failure(run(node, manager, made(spark, "own/years")), "own__years")
+    assert said["comity/causes"][0]["code"] == "obligation_column_invalid"
+    assert "@mail" not in text
+    assert manager.got == []
+
+
+def test_a_store_in_memory_keeps_its_checkpoint(node, spark):
+    manager = dg.InMemoryIOManager()
+    assert run(node, manager, made(spark, "own/groups")).success
+    (frame,) = manager.values.values()
+    assert frame.count() == 3
+
+
+@pytest.mark.parametrize(
+    ("key", "old", "said"),
+    [
+        ("listed/added", "id, email, ward, days", "still has values in the column 'email'"),
+        (
+            "own/tens",
+            "*",
+            "'days' that the permit replaces",
+        ),
+    ],
+)
+def test_old_rows_beyond_the_permit_get_no_record(node, spark, tmp_path, key, old, said):
+    folder = tmp_path / key.partition("/")[2]
+    spark.sql(f"select {old} from ({ROWS})").coalesce(1).write.parquet(str(folder))
+    # Spark takes the columns of a folder from its first file.
+    (file,) = folder.glob("*.parquet")
+    file.rename(folder / "z.parquet")
+    if key.startswith("listed"):
+        pq.write_table(pq.read_table(folder).drop(["email"]), folder / "a.parquet")
+    result = run(node, Folders(tmp_path, "append"), made(spark, key))
+    assert said in failure(result, key.replace("/", "__"))[0]
+
+
+def test_an_io_manager_that_only_writes_gets_a_record_with_the_columns(node, spark, tmp_path):
+    class OnlyWrites(Folders):
+        def load_input(self, context):
+            raise NotImplementedError
+
+    result = run(node, OnlyWrites(tmp_path), made(spark, "listed/written"))
+    assert materialized(result)["listed/written"]["comity/content"] == "not bound"
+    assert node.version("listed/written")["columns"] == ["id", "ward", "days"]
+
+
+def test_files_of_a_partition_are_hashed_as_bytes(node, spark, tmp_path):
+    class Files(dg.UPathIOManager):
+        def dump_to_path(self, context, obj, path):
+            obj.write.mode("overwrite").parquet(str(path))
+
+        def load_from_path(self, context, path):
+            return spark.read.parquet(str(path))
+
+    asset = made(spark, "listed/files", partitions_def=dg.StaticPartitionsDefinition(["A"]))
+    result = run(node, Files(tmp_path), asset, partition="A")
+    assert materialized(result)["listed/files[A]"]["comity/content"] == "bound"
+    assert pq.read_table(tmp_path / "listed/files/A").column_names == ["id", "ward", "days"]
+
+
+@pytest.mark.filterwarnings("ignore:::pyspark")
+def test_streams_and_pandas_on_spark_are_refused_by_name(node, spark, tmp_path):
+    @dg.asset(key=["listed", "stream"])
+    def stream():
+        return spark.readStream.format("rate").load()
+
+    @dg.asset(key=["listed", "like_pandas"])
+    def like_pandas():
+        return spark.sql(ROWS).pandas_api("id")
+
+    manager = Folders(tmp_path)
+    result = run(node, manager, stream, like_pandas)
+    assert "a streaming frame of Spark" in failure(result, "listed__stream")[0]
+    assert "pandas on Spark" in failure(result, "listed__like_pandas")[0]
+    assert manager.got == []

@@ -1,0 +1,170 @@
+"""Frames and queries of Spark in `comity.step`, with two executors and a real node."""
+
+import threading
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from pyspark.sql import DataFrame
+
+import comity
+from comity.steps.engines.adapters import spark as adapter
+from comity.steps.engines.port import EngineError
+from warehouse_clinic import PATIENTS, running_clinic, step
+from warehouses import warehouse_of
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("spark")]
+
+
+@pytest.fixture(scope="module")
+def node():
+    with running_clinic() as member:
+        yield member
+
+
+@pytest.fixture(scope="module")
+def source():
+    warehouse = warehouse_of("spark")
+    warehouse.run(PATIENTS)
+    return warehouse.connection().table(f"{warehouse.schema}.patients")
+
+
+@pytest.fixture
+def warehouse():
+    return warehouse_of("spark")
+
+
+def files_in(warehouse):
+    """The folders of the schema that have rows."""
+    root = Path(urlsplit(warehouse.connection().conf.get("spark.sql.warehouse.dir")).path)
+    return {each.parent.name.partition(".")[0] for each in root.glob(f"{warehouse.schema}.db/*/*.parquet")}
+
+
+def test_a_frame_is_saved_and_loaded_as_a_frame(node, source, tmp_path):
+    spark, folder = source.sparkSession, str(tmp_path / "export")
+    asset = comity.Asset(
+        "own/pseudonyms",
+        load=lambda: spark.read.parquet(folder),
+        save=lambda frame: frame.write.parquet(folder),
+        subject="ward",
+    )
+    with step(node, outputs=[asset]) as block:
+        block.write(asset.name, source)
+    assert block.versions[0].rows == 3
+    assert "dialect=spark; permit=applied" in node.version(asset.name)["media_type"]
+    with step(node, inputs=[asset], outputs=["own/other"], store=tmp_path) as block:
+        assert {each[:2] for (each,) in block.read(asset.name, DataFrame, columns=["email"]).collect()} == {
+            "p_"
+        }
+        with pytest.raises(comity.WriteRefused, match="needs table=, or load= and save="):
+            block.write("own/other", source)
+        with pytest.raises(comity.ReadRefused, match="its rows stay in Spark"):
+            block.read(asset.name)
+
+
+def test_frames_replace_their_partitions_of_a_table_under_its_view(node, source, warehouse):
+    table = warehouse.table("export", partition_column="ward")
+    for ward, rows in (("A", "ward = 'A'"), ("B", "ward = 'B'"), ("A", "id = 2")):
+        asset = comity.Asset("listed/wards", partition=ward, table=table)
+        with step(node, outputs=[asset]) as block:
+            block.write(asset.name, source.filter(rows))
+        warehouse.run("create view if not exists {s}.shown as select * from {s}.export")
+    assert warehouse.rows("shown") == [(2, "A", 0), (3, "B", 8)]
+    assert files_in(warehouse) == {"export"}
+    with step(node, inputs=[asset]) as block:
+        assert list(map(tuple, block.read(asset.name, DataFrame).collect())) == [(2, "A", 0)]
+
+
+def test_a_query_that_fails_in_the_write_leaves_the_old_table(node, warehouse):
+    warehouse.run("create table {s}.export as select 1 as id")
+    asset = comity.Asset("own/failing", table=warehouse.table("export"))
+    with pytest.raises(comity.WriteRefused, match="stays as it was"), step(node, outputs=[asset]) as block:
+        block.write(asset.name, comity.Query("select cast(1 / (id - 1) as int) as id from range(3)"))
+    assert warehouse.rows("export") == [(1,)]
+    assert [name for _, name, _ in warehouse.run("show tables in {s}")] == ["export"]
+
+
+class Killed(adapter.Spark):
+    """A writer that ends without another statement."""
+
+    def run(self, sql):
+        return [] if self.is_dead else super().run(sql)
+
+    is_dead = False
+
+
+@pytest.mark.parametrize("has_switched", [False, True])
+def test_the_next_writer_removes_the_staging_table_of_a_killed_one(warehouse, monkeypatch, has_switched):
+    monkeypatch.setattr(adapter, "LEASE_SECONDS", 0.6)
+    warehouse.run("create table {s}.export as select 1 as id")
+    killed, engine = Killed(warehouse.connection()), adapter.Spark(warehouse.connection())
+    name = engine.found((warehouse.schema, "export"))
+    killed.replace(name, ["id"], "(select 2 as id)", "")
+    ((_, commit),) = killed._pending.values()
+    if has_switched:
+        commit()
+    killed.is_dead = True
+    with engine.transaction(writes=True):
+        engine.replace(name, ["id"], "(select 3 as id)", "id = 3")
+    killed.drop_temporaries()
+    assert warehouse.rows("export") == [(2 if has_switched else 1,), (3,)]
+    assert [name for _, name, _ in warehouse.run("show tables in {s}")] == ["export"]
+    assert (
+        len(list(Path(urlsplit(engine._about(engine.named(name))["Location"]).path).parent.glob("export*")))
+        == 1
+    )
+
+
+def test_writers_of_one_table_take_turns(warehouse, monkeypatch):
+    monkeypatch.setattr(adapter, "LEASE_SECONDS", 6.0)
+    warehouse.run("create table {s}.export as select 0 as id")
+
+    def write(number):
+        engine = adapter.Spark(warehouse.connection())
+        with engine.transaction(writes=True):
+            name = engine.found((warehouse.schema, "export"))
+            engine.replace(name, ["id"], f"(select {number} as id)", f"id = {number}")
+
+    writers = [threading.Thread(target=write, args=[number]) for number in (1, 2)]
+    for each in writers:
+        each.start()
+    for each in writers:
+        each.join()
+    assert warehouse.rows("export") == [(0,), (1,), (2,)]
+
+
+@pytest.mark.parametrize(
+    ("how", "said"), [("partitioned by (ward)", "partitioned in Spark"), ("location '{}'", "external")]
+)
+def test_a_table_that_cannot_be_replaced_in_one_step_is_refused(node, warehouse, tmp_path, how, said):
+    warehouse.run("create table {s}.export (id int, ward string) using parquet " + how.format(tmp_path))
+    outputs = [comity.Asset("own/refused", table=warehouse.table("export"))]
+    with pytest.raises(comity.WriteRefused, match=said), step(node, outputs=outputs):
+        pytest.fail("the block has begun")
+
+
+def test_a_digest_tells_values_apart_whatever_the_session_has_set(warehouse):
+    session = warehouse.connection().newSession()
+    engine, time = adapter.Spark(session), "timestamp_micros(1700000000000001)"
+
+    def hashes(texts, copies=2):
+        rows = f"(select {time} t, array({time}) ts, 0.00000001 d, array({texts}) texts from range({copies}))"
+        return engine.group_hashes(rows, engine.columns(rows))
+
+    first = hashes("'a, b'")
+    session.conf.set("spark.sql.session.timeZone", "Asia/Tokyo")
+    session.conf.set("spark.sql.ansi.enabled", "false")
+    assert first == hashes("'a, b'") != hashes("'a', 'b'")
+    assert first[0][0] != hashes("'a, b'", 4)[0][0]
+
+
+def test_executors_that_lack_a_package_are_told_what_to_install(warehouse):
+    class Lacking:
+        def __reduce__(self):
+            return __import__, ("comity.absent",)
+
+    engine, lacking = adapter.Spark(warehouse.connection()), Lacking()
+    with engine.transaction(writes=False):
+        computed = engine.computed("range(1)", "id", lambda _: lacking, "string")
+        with pytest.raises(EngineError, match="executors lacks the package comity"):
+            engine.run(f"select {computed.expression} from range(1) comity_rows")
