@@ -1,13 +1,23 @@
-"""The engine behind an adapter of dbt, on the connection of the calling thread."""
+"""The engine behind an adapter of dbt, on the connection of the calling thread.
+
+In DuckDB and PostgreSQL, statements go past dbt's log, into dbt's transaction. Other adapters have many ways to
+connect, so dbt runs their statements. These engines only read.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 from comity.steps.engines.adapters.duckdb import DuckDB
+from comity.steps.engines.adapters.other import Other
 from comity.steps.engines.adapters.postgresql import PostgreSQL
+from comity.steps.engines.adapters.spark import Spark
 from comity.steps.engines.port import Engine
 
+WITH_DRIVER: Final = ("duckdb", "postgres")
+"""The adapters whose driver Comity uses. Only there can it replace values, reduce a table, and load its rows."""
 _ENUMS: Final = """
 select format_type(oid, null), 'text' from pg_type where typtype = 'e'
 union all select format_type(typarray, null), 'text[]' from pg_type where typtype = 'e'
@@ -15,7 +25,8 @@ union all select format_type(typarray, null), 'text[]' from pg_type where typtyp
 
 
 def engine_of(adapter: Any) -> Engine:
-    """In DuckDB and PostgreSQL, its statements go past dbt's log, into dbt's transaction."""
+    if adapter.type() not in WITH_DRIVER:
+        return _Spark(adapter) if adapter.type() == "spark" else _Other(adapter)
     handle = adapter.connections.get_thread_connection().handle
     return _PostgreSQL(handle) if adapter.type() == "postgres" else DuckDB(handle.cursor())
 
@@ -25,3 +36,39 @@ class _PostgreSQL(PostgreSQL):
         """A masked model is a new table, so its enums can become texts."""
         enums = dict(self.run(_ENUMS))
         return {name: enums[kind] for name, kind in self.columns(rows).items() if kind in enums}
+
+
+class _Spark(Spark):
+    def run(self, sql: str) -> list[tuple[Any, ...]]:
+        return list(map(tuple, self.connection.execute(sql, fetch=True)[1].rows))
+
+    def columns(self, rows: str) -> dict[str, str]:
+        return {name: kind for name, kind, _ in self.run(f"describe query select * from {rows} comity_rows")}
+
+    def distinct(self, rows: str, column: str) -> Iterator[Any]:
+        """Only counts that are texts are looked at."""
+        from comity.steps.tables.arrow import pa
+
+        found = self.run(f"select distinct {self.quote(column)} from {rows} comity_rows")
+        yield pa.array([each for (each,) in found], pa.string())
+
+
+class _Other(Other):
+    def __init__(self, adapter: Any) -> None:
+        super().__init__(adapter)
+        self.dialect = self.parser = adapter.type()
+
+    def quote(self, name: str) -> str:
+        return str(self.connection.quote(name))
+
+    def run(self, sql: str) -> list[tuple[Any, ...]]:
+        return list(map(tuple, self.connection.execute(sql, fetch=True)[1].rows))
+
+    def columns(self, rows: str) -> dict[str, str]:
+        _, table = self.connection.execute(f"select * from {rows} comity_rows where 1 = 0", fetch=True)
+        return dict.fromkeys(table.column_names, "")
+
+    @contextmanager
+    def transaction(self, *, writes: bool) -> Generator[None]:
+        del writes
+        yield

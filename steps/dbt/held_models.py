@@ -15,9 +15,9 @@ import msgspec
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.earlier_values import without_lists
 from comity.node.client.value_forms import PermitValues
-from comity.steps.dbt.internals import ADAPTERS, Model
+from comity.steps.dbt.internals import Model
 from comity.steps.dbt.lost_classes import require_classed_history, without_lost_classes
-from comity.steps.dbt.narrowing import Withheld, narrow
+from comity.steps.dbt.narrowing import Withheld, narrow, require_supported
 from comity.steps.dbt.plan import Built, Plan, Results, private
 from comity.steps.dbt.relation_content import relation_content
 from comity.steps.engines.contents import EngineRows
@@ -55,14 +55,17 @@ class HeldModels:
                 f"{model.id} is not an output of this step, so nobody has decided on it. Let Dagster select the"
                 " models: dbt.cli([...], context=context). After a change of the project, run `dbt parse`"
             )
-        if model.dialect not in ADAPTERS:
-            raise model.refusal(
-                f"{permitted.asset} is not built: Comity cannot check the tables of dbt's adapter {model.dialect}."
-                f" Use {' or '.join(ADAPTERS)}, or leave these models out of the policy and out of governed steps"
-            )
+        # Other adapters have materializations of their own, which may keep rows.
+        is_unknown = not model.has_driver and model.materialized not in (
+            "table",
+            "view",
+            "seed",
+            "incremental",
+        )
         # Later batches of a model add to the first one.
-        self._grown.setdefault(model.id, model.adds_to_table() or model.reads_itself)
+        self._grown.setdefault(model.id, is_unknown or model.adds_to_table() or model.reads_itself)
         try:
+            require_supported(model, permitted)
             if model.id in self._plan.without_digest and not permitted.unbound:
                 said = "its table has digest=False, and the policy has to allow that: set `unbound = true` in its entry"
                 raise unwritable("output_not_bound", said)
@@ -73,7 +76,10 @@ class HeldModels:
             found = narrow(model, replace(permitted, values=self._values_of(model)))
         except UnwritableError as exc:
             raise self._refuse(model, exc.cause) from exc
-        if model.adds_to_table() and _excess(model, permitted):
+        if model.adds_to_table() and (excess := _excess(model, permitted)):
+            if not model.has_driver:
+                why = f"Comity changes no older rows with dbt's adapter {model.dialect}"
+                raise self._refuse(model, excess, why, "Drop the table, or run dbt with --full-refresh")
             self._set_aside[model.id] = _withhold(model, permitted)
         if model.refreshes_view() and (excess := _excess(model, permitted)):
             cure = "dbt only refreshes this materialized view. Run it with --full-refresh, to build the view anew"
@@ -100,17 +106,13 @@ class HeldModels:
         hashes = not permitted.partition and model.id not in self._plan.without_digest
         with model.committed():
             excess = _excess(model, replace(permitted, values=self._plan.values))
-            content = UNBOUND if excess else relation_content(model.engine, model.name, hashes=hashes)
+            content = (
+                UNBOUND
+                if excess
+                else relation_content(model.engine, model.name, hashes=hashes, loads=model.has_driver)
+            )
         if excess:
-            # Nobody can tell which rows of a changed table are those of a hook.
-            is_changed = changes_values(permitted)
-            place = (
-                model.withhold((), f"delete from {model.name}") if is_changed else _withhold(model, permitted)
-            )
-            rest = "The table is emptied" if is_changed else "Its permitted part stays"
-            raise self._refuse(
-                model, excess, f"All of it is in {place}. {rest}" if place else "The view is dropped"
-            )
+            raise self._refuse(model, excess, _taken_back(model, permitted))
         withheld = self._withheld[model.id]
         self._write(
             Built(
@@ -183,6 +185,18 @@ class HeldModels:
         """Append a whole line at once."""
         with self._lock, open(self._plan.results, "ab", buffering=0, opener=private) as file:
             file.write(msgspec.json.encode(built) + b"\n")
+
+
+def _taken_back(model: Model, permitted: PermittedOutput) -> str:
+    """Take a built relation that exceeds its permit out of use. Returns what has become of it."""
+    if not model.has_driver:
+        place, rest = model.withhold((), ""), "No table has the model's name now"
+    elif changes_values(permitted):
+        # Nobody can tell which rows of a changed table are those of a hook.
+        place, rest = model.withhold((), f"delete from {model.name}"), "The table is emptied"
+    else:
+        place, rest = _withhold(model, permitted), "Its permitted part stays"
+    return f"All of it is in {place}. {rest}" if place else "The view is dropped"
 
 
 def _withhold(model: Model, permitted: PermittedOutput) -> str:

@@ -18,15 +18,12 @@ from typing import Any, Final, Protocol
 
 from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ConfigError
-from comity.steps.dbt.adapters import engine_of
+from comity.steps.dbt.adapters import WITH_DRIVER, engine_of
 from comity.steps.engines.port import LOWER, Engine
 from comity.steps.storage.dataset_names import table_dataset
 
 VERSIONS: Final = ("1.9", "1.12")
 """The first and the last version of dbt-core that fit."""
-
-ADAPTERS: Final = ("duckdb", "postgres")
-"""The databases in which a model can be held to its permit, and measured."""
 
 NEEDED: Final = {
     "dbt.cli.main": ("cli.commands",),
@@ -50,6 +47,8 @@ NEEDED: Final = {
     "dbt.adapters.sql": (
         "SQLAdapter.get_relation(self, database, schema, identifier)",
         "SQLAdapter.drop_relation(self, relation)",
+        "SQLAdapter.rename_relation(self, from_relation, to_relation)",
+        "SQLAdapter.execute(self, sql, fetch)",
         "SQLAdapter.cache_added(self, relation)",
         "SQLAdapter.connection_named(self, name, query_header_context)",
         "SQLConnectionManager.add_select_query(self, sql)",
@@ -89,9 +88,11 @@ _FINDING: Final = (
 """The settings of a model that name the columns by which dbt finds its rows again."""
 _SHAPING: Final = (
     "check_cols",
+    "clustered_by",
     "indexes",
     "merge_exclude_columns",
     "merge_update_columns",
+    "partition_by",
     "partitioned_by",
     "sorted_by",
 )
@@ -124,6 +125,10 @@ class Model:
     def dialect(self) -> str:
         """The type of dbt's adapter, such as `duckdb`."""
         return str(self._adapter.type())
+
+    @property
+    def has_driver(self) -> bool:
+        return self.dialect in WITH_DRIVER
 
     @functools.cached_property
     def engine(self) -> Engine:
@@ -167,7 +172,12 @@ class Model:
     @property
     def reads_itself(self) -> bool:
         """Whether the query names the model's own table."""
-        return self.name in str(getattr(self._node, "compiled_code", ""))
+        return bool(self._own_name.search(str(getattr(self._node, "compiled_code", ""))))
+
+    @property
+    def _own_name(self) -> re.Pattern[str]:
+        # A name without quotes may be a part of a longer one.
+        return re.compile(rf"(?<!\w){re.escape(self.name)}(?!\w)")
 
     @property
     def parents(self) -> list[str]:
@@ -187,7 +197,9 @@ class Model:
     @property
     def keys(self) -> set[str]:
         """The columns by which dbt finds rows again in a table that it keeps, as `folded` gives them."""
-        return self._set_by(_FINDING) if self.keeps_table else set()
+        # Spark's `insert_overwrite` replaces the partitions for which it gets rows.
+        settings = (*_FINDING, "partition_by") if self.dialect == "spark" else _FINDING
+        return self._set_by(settings) if self.keeps_table else set()
 
     def _set_by(self, settings: Iterable[str]) -> set[str]:
         return {name for setting in settings for name in self._named(self._node.config.get(setting))}
@@ -252,15 +264,16 @@ class Model:
         """The first of these columns of its own table that the query computes with; an empty text if there is none."""
         if not self.reads_itself or not self.adds_to_table():
             return ""
-        sql = self.sql.replace(self.name, "comity_own")
+        sql = self._own_name.sub("comity_own", self.sql)
         names = {self.engine.folded(name): self.engine.quote(name) for name in self.engine.columns(self.name)}
+        row = "struct(1)" if self.dialect == "spark" else "row(1)"
         for name in withheld:
             others = [quoted for folded, quoted in names.items() if folded != self.engine.folded(name)]
             # In place of a missing column, a subquery takes one of the same name from around it. But nothing can be
             # compared with a row.
             for columns in (
                 others or ["1 as comity_none"],
-                [*others, f"row(1) as {self.engine.quote(name)}"],
+                [*others, f"{row} as {self.engine.quote(name)}"],
             ):
                 own = f"select {', '.join(columns)} from {self.name}"
                 try:
@@ -310,7 +323,7 @@ class Model:
         """Copy the table to a new one that only its owner can read. Then take values and rows out of it.
 
         Indexes, grants and views of the table stay. A view has no rows of its own, so it is dropped. dbt also drops a
-        view when it builds it anew.
+        view when it builds it anew. Without the driver, a table only gets the new name.
 
         Args:
             emptied: the columns that lose their values.
@@ -322,7 +335,7 @@ class Model:
         relation, connections = self.relation(), self._adapter.connections
         if not connections.get_thread_connection().transaction_open:
             connections.begin()
-        if relation.type != "table":
+        if relation.type == "view" or (self.has_driver and relation.type != "table"):
             self._adapter.drop_relation(relation)
             connections.commit()
             return ""
@@ -333,6 +346,10 @@ class Model:
             number += 1
             ending = f"{_WITHHELD}{number}"
         copy = relation.incorporate(path={"identifier": _ended(relation.identifier, ending)})
+        if not self.has_driver:
+            self._adapter.rename_relation(relation, copy)
+            connections.commit()
+            return str(copy)
         postgres = self._adapter.type() == "postgres"
         if postgres:
             # dbt leaves this to the driver, which takes the first transaction of a connection for the only one.

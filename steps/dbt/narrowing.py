@@ -16,7 +16,7 @@ from comity.steps.engines.adapters.duckdb import DuckDB
 from comity.steps.engines.port import Engine, EngineError
 from comity.steps.engines.restricting import narrowed
 from comity.steps.permits.names import allowed_names
-from comity.steps.permits.obligations import NOT_ENFORCEABLE, all_obliged, changes_values
+from comity.steps.permits.obligations import NOT_ENFORCEABLE, all_obliged, changes_values, withholds
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 if TYPE_CHECKING:
@@ -52,6 +52,8 @@ def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
     withheld = set(names) - set(allowed)
     if not withheld and not permitted.obligations:
         return Withheld()
+    if not engine.can_restrict:
+        raise _unsupported(model, f"does not list the column {min(withheld)!r}")
     if not allowed:
         raise unwritable("columns_none_permitted", "its permit allows none of its columns")
     if keys := sorted(name for name in withheld if engine.folded(name) in model.keys):
@@ -104,6 +106,26 @@ def _from_table(
     return f"select * from {table}", 0 if part.before is None else part.before - engine.count(table)
 
 
+def require_supported(model: Model, permitted: PermittedOutput) -> None:
+    """Check that a permit can be applied with the adapter of a model. Raises: UnwritableError: it cannot."""
+    if model.has_driver:
+        return
+    if changes_values(permitted):
+        raise _unsupported(model, f"asks for {_value_codes(permitted)}")
+    if not model.engine.can_restrict and withholds(permitted):
+        raise _unsupported(model, "withholds a part of it")
+
+
+def _unsupported(model: Model, what: str) -> UnwritableError:
+    cure = "Use dbt-duckdb or dbt-postgres. In Spark and Snowflake, a Python asset can return a comity.Query"
+    said = f"its permit {what}, and Comity cannot apply that with dbt's adapter {model.dialect}"
+    return unwritable(NOT_ENFORCEABLE, f"{said}. {cure}")
+
+
+def _value_codes(permitted: PermittedOutput) -> str:
+    return ", ".join(sorted({term.code for term in permitted.obligations}.intersection(VALUE_OBLIGATIONS)))
+
+
 def require_anew(model: Model, permitted: PermittedOutput) -> None:
     """Check that dbt builds a whole table from the query alone, if the permit has obligations about values.
 
@@ -124,9 +146,8 @@ def require_anew(model: Model, permitted: PermittedOutput) -> None:
         cure = "Its query would run before its sql_header. Move the header into a pre_hook"
     else:
         return
-    codes = ", ".join(sorted({term.code for term in permitted.obligations}.intersection(VALUE_OBLIGATIONS)))
     older = ". Until then, the older table or view stays as it is" if model.relation() is not None else ""
-    said = f"its permit asks for {codes}, which needs a table that is built anew. {cure}{older}"
+    said = f"its permit asks for {_value_codes(permitted)}, which needs a table that is built anew. {cure}{older}"
     raise unwritable(NOT_ENFORCEABLE, said)
 
 

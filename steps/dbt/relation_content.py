@@ -17,9 +17,9 @@ CELL_BYTES: Final = 8
 """The size of a fraction or a time. Other cells count by the length of their text."""
 
 
-def relation_content(engine: Engine, name: str, *, hashes: bool) -> Measured:
+def relation_content(engine: Engine, name: str, *, hashes: bool, loads: bool = True) -> Measured:
     """The digest, the number of rows and the columns of a relation. Call it in a transaction."""
-    if hashes and _is_small(engine, name):
+    if hashes and loads and _is_small(engine, name):
         from comity.steps.storage.content_digest import content_digest
 
         with suppress(UnhashableError):

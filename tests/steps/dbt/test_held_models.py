@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,7 +14,7 @@ from dbt_common.exceptions import DbtRuntimeError
 
 from comity.steps.dbt.held_models import HeldModels
 from comity.steps.dbt.internals import Model
-from comity.steps.dbt.plan import Plan
+from comity.steps.dbt.plan import Built, Plan, Results
 from permits import permit_of
 
 
@@ -51,6 +52,12 @@ class Warehouse:
         except duckdb.Error as exc:
             raise DbtRuntimeError(str(exc)) from exc
 
+    def execute(self, sql: str, *, fetch: bool) -> tuple[None, Any]:
+        _, cursor = self.query(sql)
+        return None, SimpleNamespace(
+            column_names=[each[0] for each in cursor.description], rows=cursor.fetchall()
+        )
+
     def build(
         self,
         sql: str,
@@ -60,18 +67,24 @@ class Warehouse:
         kind: str = "duckdb",
         anew: bool = False,
         withheld_above: str = "",
+        mode: str = "restrict",
     ) -> None:
         """Let a new query be held to a permit for one column, or for all, as before dbt builds the model."""
-        relation = Relation("table" if config.materialized == "incremental" else config.materialized)
+        relation = Relation(
+            "table" if config.materialized in ("incremental", "snapshot") else config.materialized
+        )
         connections = SimpleNamespace(
             add_select_query=self.query,
             get_thread_connection=lambda: SimpleNamespace(transaction_open=True, handle=self.database),
             commit=lambda: None,
+            rollback_if_open=lambda: None,
         )
         adapter = SimpleNamespace(
             type=lambda: kind,
-            config=None,
+            config=SimpleNamespace(credentials=SimpleNamespace(type=None)),
             connections=connections,
+            execute=self.execute,
+            quote=str,
             get_relation=lambda *place: relation if place[-1] == "b" else None,
             cache_added=lambda _: None,
             Relation=SimpleNamespace(create_from=lambda *_: relation),
@@ -90,12 +103,25 @@ class Warehouse:
         )
         context = {"pre_hooks": [], "should_full_refresh": lambda: anew, "model": {}, "graph": {"nodes": {}}}
         plan = Plan(
-            {"model.a.b": permit_of("north/b", permitted.split(), [])}, [], str(self.folder / "results")
+            {
+                "model.a.b": replace(
+                    permit_of("north/b", permitted.split(), []),
+                    mode=mode,
+                    all_columns=mode == "execute" or not permitted,
+                )
+            },
+            [],
+            str(self.folder / "results"),
         )
         held = HeldModels(plan)
         held._withheld["model.a.a"].columns.update(withheld_above.split())
-        held.before(Model(adapter, node, context))
+        self.held, self.model = held, Model(adapter, node, context)
+        held.before(self.model)
         self.narrowed = node.compiled_code
+
+    def built(self) -> Built:
+        self.held.after(self.model)
+        return Results(self.folder / "results").so_far()["model.a.b"]
 
 
 @pytest.fixture
@@ -137,9 +163,41 @@ def test_an_older_table_stays_in_its_place_without_withheld_values(warehouse: Wa
     assert warehouse.database.execute("select table_name from duckdb_indexes()").fetchall() == [("b",)]
 
 
-def test_a_model_of_another_database_is_refused_before_it_is_built(warehouse: Warehouse) -> None:
-    with pytest.raises(DbtRuntimeError, match="cannot check the tables of dbt's adapter snowflake"):
-        warehouse.build("select 1 as id", Settings("table"), kind="snowflake")
+@pytest.mark.parametrize(
+    ("sql", "mode", "said"),
+    [
+        ("select 1 as id", "restrict", "withholds a part of it"),
+        ("select 1 as id, 2 as more", "execute", "does not list the column 'more'"),
+    ],
+)
+def test_with_another_adapter_a_model_is_refused_before_it_is_built(
+    warehouse: Warehouse, sql: str, mode: str, said: str
+) -> None:
+    with pytest.raises(
+        DbtRuntimeError, match=f"{said}, and Comity cannot apply that with dbt's adapter snowflake"
+    ):
+        warehouse.build(sql, Settings("table"), kind="snowflake", mode=mode)
+
+
+@pytest.mark.parametrize(("materialized", "keeps_rows"), [("table", False), ("dynamic_table", True)])
+def test_with_another_adapter_a_whole_model_is_recorded_without_a_digest(
+    warehouse: Warehouse, materialized: str, *, keeps_rows: bool
+) -> None:
+    sql = "select 1 as id, 'p' as name"
+    warehouse.build(sql, Settings(materialized), kind="snowflake", mode="execute", permitted="id name")
+    built = warehouse.built()
+    assert warehouse.narrowed == sql
+    assert (built.bound_by, built.columns, built.rows, built.keeps_rows) == (
+        "nothing",
+        ["id", "name"],
+        1,
+        keeps_rows,
+    )
+
+
+def test_a_full_refresh_does_not_rebuild_a_snapshot(warehouse: Warehouse) -> None:
+    warehouse.build("select 2 as id", Settings("snapshot"), anew=True)
+    assert warehouse.database.execute("from b").fetchall() == [(1, None)]
 
 
 def test_the_type_of_an_emptied_column_lists_no_values(warehouse: Warehouse) -> None:

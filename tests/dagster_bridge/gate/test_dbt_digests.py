@@ -1,0 +1,65 @@
+"""A model of dbt has a digest at any size, and a Python asset reads it through its IO manager."""
+
+from pathlib import Path
+
+import dagster as dg
+import duckdb
+import pandas as pd
+import pytest
+from dagster_duckdb_pandas import DuckDBPandasIOManager
+
+import comity
+from dagster_runs import failure, materialized
+from dbt_locations import definitions, fork_dbt, write_project
+from warehouse_clinic import materialize, running_clinic
+
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+    pytest.mark.slow,
+    pytest.mark.xdist_group("dbt"),
+]
+
+FILES = {
+    "models/many.sql": "{{ config(schema='own', materialized='table') }} select n % 2 as n from range(1000001) t(n)",
+    "models/allowed.sql": "{{ config(schema='large') }} select 1 as n",
+    "models/denied.sql": "{{ config(schema='own') }} select 1 as n",
+    "macros/schemas.sql": "{% macro generate_schema_name(name, node) %}{{ name }}{% endmacro %}",
+}
+
+
+@dg.asset(
+    key=["own", "total"],
+    ins={"many": dg.AssetIn(["own", "many"]), "allowed": dg.AssetIn(["large", "allowed"])},
+)
+def total(many: pd.DataFrame, allowed: pd.DataFrame) -> pd.DataFrame:
+    return pd.DataFrame({"n": [len(many) + len(allowed)]})
+
+
+def test_a_large_model_is_verified_in_its_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fork_dbt(monkeypatch)
+    defs, database = definitions(write_project(tmp_path, FILES)), str(tmp_path / "study.duckdb")
+    unhashed = {
+        name: comity.Table(name.replace("/", "."), lambda: duckdb.connect(database), digest=False)
+        for name in ("large/allowed", "own/denied")
+    }
+    assets = [*defs.assets, total]
+    given = {
+        "resources": {**defs.resources, "io_manager": DuckDBPandasIOManager(database=database)},
+        "data": unhashed,
+    }
+    with running_clinic() as node:
+        result = materialize(node, assets, select=["own/many", "large/allowed", "own/denied"], **given)
+        assert "set `unbound = true`" in failure(result, "study")[0]
+        made = materialized(result)
+        assert made.keys() == {"own/many", "large/allowed"}
+        assert made["large/allowed"]["comity/content"] == "not bound"
+
+        read = materialized(materialize(node, assets, select=["own/total"], **given))["own/total"][
+            "comity/inputs"
+        ]
+        assert made["own/many"]["comity/record"] in [each["actuation"] for each in read]
+        with duckdb.connect(database) as connection:
+            assert connection.execute("from own.total").fetchall() == [(1_000_002,)]
+            connection.execute("update own.many set n = 7 where rowid = 5")
+        result = materialize(node, assets, select=["own/total"], **given)
+        assert failure(result, "own__total")[1]["comity/causes"][0]["code"] == "content_changed"

@@ -1,0 +1,78 @@
+"""A real run of dbt-spark under permits."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import dbt_projects
+from comity.node.client import TermForm
+from comity.steps.dbt.plan import Plan, Results, write_plan
+from permits import permit_of
+
+pytestmark = pytest.mark.slow
+
+ROWS = "select * from shop.grown_from"
+TABLE, ADDS = "{{ config(materialized='table') }} ", "{{ config(materialized='incremental') }} "
+MODELS = {
+    "visits": TABLE + ROWS,
+    "grouped": ROWS,
+    "masked": TABLE + ROWS,
+    "grown": ADDS + ROWS + " where id > (select max(id) from {{ this }})",
+    "older": ADDS + ROWS,
+    "parted": "{{ config(materialized='incremental', incremental_strategy='insert_overwrite', partition_by='name') }}"
+    + ROWS,
+    "hooked": "{{ config(materialized='table', post_hook=\"insert into {{ this }} values (9, 'C')\") }}"
+    + ROWS,
+}
+GROUPS = [TermForm("min_group_rows", {"column": "ward", "rows": 2})]
+OBLIGATIONS = {"grouped": GROUPS, "hooked": GROUPS, "masked": [TermForm("pseudonym", {"column": "id"})]}
+BEFORE = (
+    "create schema shop",
+    "create view shop.grown_from as from values (1, 'A', 'Ada'), (2, 'A', 'Bo'), (3, 'B', 'Cy') t(id, ward, name)",
+    "create table shop.grown using parquet as select 2 id, 'A' ward, cast(null as string) name",
+    "create table shop.older using parquet as select 2 id, 'A' ward, 'Bo' name",
+)
+
+
+def test_dbt_on_spark_withholds_columns_and_small_groups(tmp_path: Path) -> None:
+    target = {"type": "spark", "method": "session", "schema": "shop", "host": "none"}
+    dbt_projects.write_project(tmp_path, target, {f"models/{name}.sql": sql for name, sql in MODELS.items()})
+    permits = {
+        f"model.shop.{name}": permit_of(name, ["id", "ward"], OBLIGATIONS.get(name, ())) for name in MODELS
+    }
+    write_plan(tmp_path / "plan", Plan(permits, [], str(tmp_path / "results")))
+    done = subprocess.run(
+        [sys.executable, str(Path(dbt_projects.__file__).with_name("dbt_on_spark.py")), "plan", *BEFORE],
+        cwd=tmp_path,
+        env=os.environ | {"DBT_SEND_ANONYMOUS_USAGE_STATS": "false"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    tables, digest = json.loads((tmp_path / "found.json").read_text())
+    built = {name.rpartition(".")[2]: each for name, each in Results(tmp_path / "results").so_far().items()}
+    assert built.keys() == MODELS.keys(), done.stdout
+
+    assert tables["visits"] == [{"id": 1, "ward": "A"}, {"id": 2, "ward": "A"}, {"id": 3, "ward": "B"}]
+    assert (built["visits"].digest, built["visits"].columns_withheld) == (digest, ["name"])
+    assert (tables["grouped"], built["grouped"].rows_withheld) == (tables["visits"][:2], 1)
+    assert tables["grown"] == [{"id": 2, "ward": "A", "name": None}, {"id": 3, "ward": "B", "name": None}]
+    assert (built["grown"].columns, built["grown"].keeps_rows, built["visits"].keeps_rows) == (
+        ["id", "ward"],
+        True,
+        False,
+    )
+
+    assert (
+        "pseudonym, and Comity cannot apply that with dbt's adapter spark" in built["masked"].problem.message
+    )
+    assert "the column 'name', by which dbt finds its rows again" in built["parted"].problem.message
+    assert "values in the column 'name'" in built["older"].problem.message
+    assert tables["older"] == [{"id": 2, "ward": "A", "name": "Bo"}]
+    assert "hooked__comity_withheld" in built["hooked"].problem.message
+    assert tables.keys() == {"grown_from", "visits", "grouped", "grown", "older", "hooked__comity_withheld"}

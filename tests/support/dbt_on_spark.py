@@ -1,0 +1,30 @@
+"""A governed run of dbt-spark in a session that has some tables already. It prints all tables afterwards.
+
+python dbt_on_spark.py PLAN STATEMENT...
+"""
+
+import json
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from comity.steps.dbt.__main__ import main
+from comity.steps.engines.connections import connected
+from comity.steps.engines.contents import measured
+from warehouses.spark import session
+
+if __name__ == "__main__":
+    plan, *statements = sys.argv[1:]
+    with session(str(Path.cwd()), {"spark.master": "local[1]"}) as spark:
+        for statement in statements:
+            spark.sql(statement)
+        with suppress(SystemExit):
+            main([plan, "run", "--profiles-dir", "."])
+        tables = {
+            name: [row.asDict() for row in sorted(spark.table(f"shop.{name}").collect())]
+            for _, name, is_temporary in spark.sql("show tables in shop").collect()
+            if not is_temporary
+        }
+        with connected(spark, "the test") as engine:
+            digest = measured(engine, "shop.visits", is_applied=True).digest
+    Path("found.json").write_text(json.dumps([tables, digest]))
