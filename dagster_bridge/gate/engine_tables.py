@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -22,7 +22,7 @@ from comity.protocol.identifiers import sha256
 from comity.steps.course.errors import WriteRefused, refusing
 from comity.steps.engines.connections import Belongs, Target, opened
 from comity.steps.engines.contents import EngineRows
-from comity.steps.engines.looking import look_after, look_before, require_checkable
+from comity.steps.engines.looking import Before, look_after, look_before, require_checkable
 from comity.steps.engines.publishing import Published, publish, require_publishable
 from comity.steps.engines.table import Query, Table
 from comity.steps.permits.checking import require_within
@@ -41,11 +41,13 @@ class EngineTables:
 
     Attributes:
         data: the places by a pattern of asset names.
-        had_rows: by asset, whether the table that the step writes by itself had rows before.
+        before: by asset, the permit and the result of `look_before`, until the table has had its second look.
     """
 
     data: Mapping[str, DataPlace]
-    had_rows: dict[dg.AssetKey, bool] = field(default_factory=dict[dg.AssetKey, bool])
+    before: dict[dg.AssetKey, tuple[Held, Before]] = field(
+        default_factory=dict[dg.AssetKey, tuple[Held, Before]]
+    )
 
     def table(self, context: StepExecutionContext, key: dg.AssetKey) -> Table | None:
         """The table of an asset; None if it has another place, or a wrong one."""
@@ -95,7 +97,7 @@ class EngineTables:
                 if has_query:
                     require_publishable(target, held.permitted, parts)
                 else:
-                    self.had_rows[key] = look_before(target, held.permitted, parts)
+                    self.before[key] = held, look_before(target, held.permitted, parts, self._names(context))
 
     def publish(
         self,
@@ -126,11 +128,34 @@ class EngineTables:
         Raises:
             WriteRefused: it has more than the permit allows, or cannot be read.
         """
+        try:
+            return self._look_after(context, key, held)
+        except WriteRefused:
+            # The step ends here, and a loader has written its other tables too.
+            for other, (its, _) in list(self.before.items()):
+                try:
+                    self._look_after(context, other, its)
+                except WriteRefused as exc:
+                    context.log.warning("Comity: %s", exc)
+            raise
+
+    def _names(self, context: StepExecutionContext) -> Iterator[str]:
+        """Yield the name of each asset's table, without its schema. An IO manager names a table after its asset."""
+        graph = context.job_def.asset_layer.asset_graph
+        # The graph of a job has only the selected assets, and their inputs.
+        while (whole := getattr(graph, "source_asset_graph", graph)) is not graph:
+            graph = whole
+        for key in graph.get_all_asset_keys():
+            table = table_of("/".join(key.path), graph.get(key).metadata, self.data)
+            yield (table.parts(str, key.path[-1]) if table is not None else key.path)[-1]
+
+    def _look_after(self, context: StepExecutionContext, key: dg.AssetKey, held: Held) -> dict[str, Measured]:
         what = f"the function has run, and {name_in(context, key)} is not recorded"
         with refusing(WriteRefused, what, held.answer), self.opened(context, key) as target:
             parts = _parts(context, key, target, partitions_of(context, key))
             subject = subject_column(metadata_in(context, key))
-            return look_after(target, held.permitted, parts, subject, had_rows=self.had_rows.get(key, True))
+            _, before = self.before.pop(key, (held, Before()))
+            return look_after(target, held.permitted, parts, subject, before, self._names(context))
 
     def beside_value(self, context: StepExecutionContext, key: dg.AssetKey, held: Held) -> None:
         """Look at the declared table of an output whose function has returned a value. It may have written both.

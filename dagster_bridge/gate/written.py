@@ -12,6 +12,7 @@ from comity.dagster_bridge.dagster_facts.step_facts import name_in, named_inputs
 from comity.dagster_bridge.gate.failures import Metadata, term_values
 from comity.dagster_bridge.gate.governed_step import BOUND, CONTENT, GovernedStep
 from comity.node.client import RefusalForm
+from comity.node.client.engine_types import enforcement_of
 from comity.steps.course.left_out import left_out
 from comity.steps.course.versions import NewVersion
 
@@ -21,6 +22,9 @@ COLUMNS_WITHHELD: Final = "comity/columns_withheld"
 """On a materialization: the columns that were dropped."""
 ROWS_WITHHELD: Final = "comity/rows_withheld"
 """On a materialization: the number of rows that were filtered out. `comity withheld` lists them."""
+ENFORCEMENT: Final = "comity/enforcement"
+"""On a materialization of a `comity.Table`: `applied` if Comity has applied the permit, and `checked` if the function
+has written the table, and Comity has only checked it."""
 WILDCARD: Final = "comity/published_by_wildcard"
 """On a materialization: the wildcard in `publish` by which the asset was copied for partners."""
 DATA_CLASSES: Final = "comity/published_data_classes"
@@ -43,6 +47,8 @@ def written_metadata(step: GovernedStep, written: Sequence[NewVersion]) -> dict[
         CONTENT: dg.MetadataValue.text(BOUND),
         **({RECORD: dg.MetadataValue.text(first.actuation)} if len(written) == 1 else records_of(written)),
     }
+    if first.measured is not None and (how := enforcement_of(first.measured.media_type)):
+        metadata[ENFORCEMENT] = dg.MetadataValue.text(how)
     restricted = [made.restricted for made in written if made.restricted is not None]
     columns = sorted({column for each in restricted for column in each.columns_withheld})
     rows = sum(each.rows_withheld for each in restricted)

@@ -15,7 +15,7 @@ from comity.dagster_bridge.dagster_facts.returned_values import origins_in
 from comity.node.client import PermittedOutput
 from comity.steps.engines.connections import Belongs, Target, opened
 from comity.steps.engines.contents import recorded_content
-from comity.steps.engines.looking import look_after
+from comity.steps.engines.looking import Before, look_after
 from comity.steps.engines.port import EngineError
 from comity.steps.engines.reading import is_of_rows
 from comity.steps.engines.table import Table
@@ -62,4 +62,6 @@ class DeclaredTable:
         """The content of a partition, if it is within its permit. Raises as `look_after`."""
         partition, subject = permitted.partition, subject_column(self.node.metadata)
         with self.opened(partition) as (target, belongs):
-            return look_after(target, permitted, {partition: belongs}, subject, had_rows=False)[partition]
+            return look_after(target, permitted, {partition: belongs}, subject, Before(has_rows=False))[
+                partition
+            ]

@@ -18,6 +18,7 @@ from comity.attestation.machines.releasing import MEMBER
 from comity.node.audit.findings import Findings
 from comity.node.audit.past import Past
 from comity.node.audit.rows import UNSEEN, Row, Texts
+from comity.node.client.engine_types import enforced, not_allowed
 from comity.node.store.history import Stored
 from comity.protocol.execution import Actuation, Ask, ClassJudgement, ItemClass, Vote
 from comity.protocol.governance_state import GovernanceState
@@ -175,6 +176,11 @@ class Request:
         row.rows_made = None if is_elsewhere or is_uncounted else sum(each.rows for each in contents)
         if row.outcome == "restrict" and any(not each.columns for each in contents):
             row.own_word = f"{row.own_word} {UNSEEN}".lstrip()
+        beyond = list(row.columns_withheld)
+        for withheld, how in (enforced(each, beyond) for each in contents):
+            row.columns_withheld = tuple(withheld) if how else row.columns_withheld
+            if how and how["seen"] not in row.text:
+                _add_text(row, how["seen"], not_allowed(how))
         named = map(self.past.find, (decision.body.ask, *(relied or ())))
         rests_on = (decision, *self._votes_of(decision), *named, *made)
         self._add_findings(row, group, rests_on, decision.body.t)

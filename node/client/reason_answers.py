@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any, Literal, NotRequired, TypedDict
 
 from comity.node.client.answers import DecisionDetails, IntentDetails, Term, WaitingSummary
+from comity.node.client.engine_types import Enforced
 from comity.node.client.version_answers import AuthorityMark, WrongVersionDetails
 
 # Why
@@ -49,7 +50,7 @@ class ReasonDecision(DecisionDetails):
     """The number of votes that the decision needed; 0 if this node does not hold the epoch."""
 
 
-class WrittenVersion(TypedDict):
+class WrittenVersion(Enforced):
     """A version that was committed under a permit."""
 
     actuation: str
@@ -63,7 +64,7 @@ class WrittenVersion(TypedDict):
     columns: list[str]
     """The columns of the table; empty if Comity has not seen them."""
     columns_withheld: list[str]
-    """The columns that the permit drops."""
+    """The columns that the permit drops; empty for a checked table."""
     wrong: WrongVersionDetails | None
     """Why the version is invalidated or tainted; null if it is not."""
 

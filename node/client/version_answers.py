@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Literal, TypeAlias, TypedDict, final
 
 from comity.node.client.answers import Restriction, Term
+from comity.node.client.engine_types import Enforced
 from comity.node.client.forms import ParameterForm, StepOutcome
 from comity.protocol.ways import Way
 
@@ -89,14 +90,14 @@ class WithheldPage(TypedDict):
     """How many entries to skip for the next page; 0 at the end."""
 
 
-class PermittedAs(TypedDict, total=False):
+class PermittedAs(Enforced, total=False):
     """How the permit allowed a version. Missing if this node does not hold permit and intent."""
 
     mode: str
     """`execute` or `restrict`. Missing if this node does not hold the permit."""
     columns_withheld: list[str]
     """The declared columns that the permit does not allow. If the asset declares none: the columns of its inputs that
-    the permit withholds by their class. Missing if this node does not hold the permit."""
+    the permit withholds by their class. Empty for a checked table. Missing if this node does not hold the permit."""
     obligations: list[Term]
     """The conditions of the permit. Missing if this node does not hold the permit."""
 

@@ -178,7 +178,7 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         data_class: Their class, which rules write as `DataClass::"NAME"`.
         rows_by: The column by which `min_group_rows` groups the rows, if the rule names none.
         unbound: Whether all members (`true`) or nobody (`false`) may read versions without a content hash. By
-            default only their writer may.
+            default only their writer may. `true` also lets a `comity.Table` have `digest=False`.
         columns: All columns, in their order, each with its class. If the asset's definition declares no columns, no
             other column is written. A column that only the definition declares has the empty class.
         column_classes: Classes for some columns, as in `{ personal = ["email", "*phone"] }`. Other columns are

@@ -17,6 +17,7 @@ from comity.attestation.judgement.claims import (
     outcomes_on,
     read_version,
 )
+from comity.node.client.engine_types import Enforced, enforced
 from comity.node.client.plain_values import plain
 from comity.node.facts.assets import ADOPTION
 from comity.node.messages.terms import cause_form
@@ -80,7 +81,11 @@ def told(cause: Cause, sentences: Mapping[str, str]) -> Json:
 
 
 def governance(
-    records: Records, decision: bytes, output: PermittedItem | int, sentences: Mapping[str, str]
+    records: Records,
+    decision: bytes,
+    output: PermittedItem | int,
+    sentences: Mapping[str, str],
+    made: Actuation | None = None,
 ) -> Json:
     """The decision on one output, as docs/governance-facet.schema.json describes it.
 
@@ -88,6 +93,7 @@ def governance(
         decision: the id of a permit or a refusal.
         output: an output that is permitted, or the index of a class that is not.
         sentences: what the rules say to people, by their ids.
+        made: the version that was made, if there is one.
     """
     header, decided = records.header(decision), records.decision(decision)
     intent = records.body(decided.intent, Intent)
@@ -95,6 +101,13 @@ def governance(
     votes = outcomes_on(index, map(records.find, decided.votes))
     if len(votes) < len(decided.votes):
         raise DecodeError(f"a vote of the decision {decision.hex()[:16]} is not held here")
+    beyond = [] if isinstance(output, int) else output.columns_withheld(records.find)
+    withheld, how = enforced(made.content, beyond) if made is not None else (beyond, Enforced())
+    more = {
+        "enforcement": how.get("enforcement"),
+        "seen": how.get("seen"),
+        "columnsNotAllowed": how.get("columns_not_allowed"),
+    }
     return {
         "asset": intent.classes[index].asset,
         "outcome": str(claim.mode if claim else mode_without_claim(votes.values())),
@@ -111,7 +124,8 @@ def governance(
         "owners": list(claim.state.owners) if claim else [],
         "dataClasses": list(claim.state.data_classes) if claim else [],
         "obligations": plain(claim.obligations) if claim else [],
-        "columnsWithheld": [] if isinstance(output, int) else output.columns_withheld(records.find),
+        "columnsWithheld": withheld,
+        **{name: value for name, value in more.items() if value},
     }
 
 

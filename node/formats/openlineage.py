@@ -144,7 +144,7 @@ class RunEvents:
         made = self._records.body(actuation, Actuation)
         run = self._run(made.start, made.partition)
         if header.outcome == "promoted":
-            event = self._event("COMPLETE", header.at, run, inputs=made.inputs)
+            event = self._event("COMPLETE", header.at, run, made=made)
             return event | {"outputs": [self._output(header.realm, actuation, made)]}
         verdicts = self.store.about(actuation, "verification", member=header.member)
         checks = [each for v in verdicts for each in self._records.body(v.id, Verification).checks]
@@ -154,8 +154,10 @@ class RunEvents:
         why = "; ".join(told(each, self.sentences)["message"] for each in checks)
         return self._event("FAIL", header.at, run, error=f"the result was discarded: {why}")
 
-    def _event(self, kind: str, at: int, run: _Run, *, inputs: Iterable[bytes] = (), error: str = "") -> Json:
-        said = governance(self._records, run.decision, run.output, self.sentences)
+    def _event(
+        self, kind: str, at: int, run: _Run, *, made: Actuation | None = None, error: str = ""
+    ) -> Json:
+        said = governance(self._records, run.decision, run.output, self.sentences, made)
         facets = {FACET: {"_producer": PRODUCER, "_schemaURL": FACET_SCHEMA, **said, **run.about}}
         # DataHub takes the orchestrator from this facet, and fails without one.
         facets["processing_engine"] = _facet(
@@ -175,7 +177,7 @@ class RunEvents:
                 "namespace": _namespace(self.job_namespace),
                 "name": _by_name(said["realm"], said["asset"]).name,
             },
-            "inputs": self._inputs(bytes.fromhex(said["intent"]), run, inputs),
+            "inputs": self._inputs(bytes.fromhex(said["intent"]), run, made.inputs if made else ()),
             "outputs": self._known_outputs(run, said["realm"]),
         }
 

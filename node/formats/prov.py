@@ -29,6 +29,7 @@ _PREFIXES: Final = {"comity": f"{URN}term:"} | {
     name: f"{URN}{name}:" for name in ("record", "work", "crossing", "member", "requester")
 }
 _CONTEXT: Final = "https://openprovenance.org/prov-jsonld/context.jsonld"
+_OF_WORK: Final = ("outcome", "purpose", "columnsWithheld", "columnsNotAllowed", "enforcement", "seen")
 
 
 def document(bundle: Bundle) -> Json:
@@ -59,7 +60,7 @@ def _element(kind: str, name: str, label: str, **terms: str | int | list[str]) -
 
 def _statements(records: Records, version: Version) -> Iterator[Json]:
     made, header, asker = version.made, version.header, version.permitted.intent.requester
-    decided = governance(records, made.permit, version.permitted, {})
+    decided = governance(records, made.permit, version.permitted, {}, made)
     entity, permit = f"record:{version.id.hex()}", f"record:{made.permit.hex()}"
     work, member = f"work:{version.id.hex()}", f"member:{header.member}"
     requester = f"requester:{quote(asker.removeprefix('spiffe://'))}"
@@ -78,7 +79,7 @@ def _statements(records: Records, version: Version) -> Iterator[Json]:
         f"{'adopt' if version.is_adopted else 'make'} {name_of(made)}",
         causes=[cause["message"] for cause in decided["causes"]],
         votes=[f"{voter} {mode}" for voter, mode in decided["votes"].items()],
-        **{term: decided[term] for term in ("outcome", "purpose", "columnsWithheld")},
+        **{term: decided.get(term, "") for term in _OF_WORK},
     ) | {"startTime": date_of(records.header(made.start).at), "endTime": date_of(header.at)}
     yield _element("Entity", permit, "permit", epoch=decided["epoch"]) | {"type": ["prov:Plan"]}
     yield _element("Agent", member, header.member) | {"type": ["prov:Organization"]}

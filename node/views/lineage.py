@@ -14,6 +14,7 @@ from comity.attestation.bundles.exporting import export_bundle
 from comity.attestation.judgement.claims import read_version
 from comity.attestation.machines.aftermath import against, taken_back
 from comity.attestation.machines.holdings import Holdings
+from comity.node.client.engine_types import enforced
 from comity.node.client.plain_values import plain_term
 from comity.node.client.problems import Refused
 from comity.node.client.selections import Listed
@@ -240,9 +241,11 @@ def _permitted(holdings: Holdings, made: Actuation) -> PermittedAs:
     permitted = read_version(made, holdings.get)
     if permitted is None:
         return {}
+    withheld, how = enforced(made.content, permitted.columns_withheld(holdings.get))
     return {
+        **how,
         "mode": str(permitted.claim.mode),
-        "columns_withheld": permitted.columns_withheld(holdings.get),
+        "columns_withheld": withheld,
         "obligations": [plain_term(obligation_form(each)) for each in permitted.claim.obligations],
     }
 

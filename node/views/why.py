@@ -24,6 +24,7 @@ from comity.attestation.judgement.claims import (
     outcomes_on,
     permitted_classes,
 )
+from comity.node.client.engine_types import enforced
 from comity.node.client.forms import RefusalForm
 from comity.node.client.plain_values import plain_term
 from comity.node.client.problems import Refused, first_of
@@ -490,7 +491,8 @@ def _written(
             continue
         made = max(meant, key=lambda each: (each.id.hex() in named, each.header.at, each.body.partition))
         read = item_filled(made.body, intent, permit.body)
-        withheld = read.columns_withheld(core.holdings.get) if read is not None else []
+        beyond = read.columns_withheld(core.holdings.get) if read is not None else []
+        withheld, how = enforced(made.body.content, list(map(column_as_written, beyond)))
         rows.append(
             {
                 "actuation": made.id.hex(),
@@ -498,7 +500,8 @@ def _written(
                 "partition": made.body.partition,
                 "partitions": len({each.body.partition for each in versions}),
                 "columns": list(map(column_as_written, made.body.content.columns)),
-                "columns_withheld": list(map(column_as_written, withheld)),
+                "columns_withheld": withheld,
+                **how,
                 "wrong": wrong_version(core, made),
             }
         )

@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 
 NESTED: Final = "__"
 """Loaders such as dlt join the names of nested fields with it, in the names of columns and of child tables."""
-_NO_CHILDREN: Final = ("dbt_tmp", "dbt_backup", "comity_withheld")
-"""Endings of tables that lie beside a table, and are no part of it."""
+_PARENT: Final = "_dlt_parent_id"
+"""The column by which dlt ties the rows of a child table to their parents."""
 
 
 class EngineRows(Result):
@@ -91,14 +91,17 @@ class EngineRows(Result):
 
 
 def children_of(engine: Engine, name: Name) -> dict[str, str]:
-    """The quoted names of the tables that hold the nested lists of a table, by the path of each list."""
+    """The quoted names of the tables that hold the nested lists of a table, by the path of each list.
+
+    A name alone does not make a child: readers have to find the same tables, whatever else has appeared in the schema.
+    """
     begins = name[-1] + NESTED
-    paths = (each[len(begins) :] for each in engine.beside(name) if each.startswith(begins))
-    return {
-        path: engine.named((*name[:-1], begins + path))
-        for path in sorted(paths)
-        if not path.lower().startswith(_NO_CHILDREN)
-    }
+    paths = sorted(each.removeprefix(begins) for each in engine.beside(name) if each.startswith(begins))
+    tables = {path: engine.named((*name[:-1], begins + path)) for path in paths}
+    roots = tuple(
+        path + NESTED for path in paths if _PARENT not in map(str.lower, engine.columns(tables[path]))
+    )
+    return {path: table for path, table in tables.items() if not (path + NESTED).startswith(roots)}
 
 
 def measured(

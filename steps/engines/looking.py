@@ -1,35 +1,60 @@
 """A table that a step writes by itself. Comity looks at it before and after the work, and never changes it.
 
 Loaders keep nested fields in columns such as `user__email`, and nested lists in child tables such as `issues__labels`.
-Both count as parts of the table.
+Both count as parts of the table. So do the copies that dlt leaves in its staging schema.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from dataclasses import replace
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
 from typing import Final
 
 from comity.node.client import PermittedOutput
 from comity.steps.engines.connections import Belongs, Target
 from comity.steps.engines.contents import NESTED, EngineRows, children_of, measured, require_hashable
-from comity.steps.engines.restricting import require_flat
+from comity.steps.engines.port import Engine
 from comity.steps.engines.table import Name
-from comity.steps.permits.names import allowed_names, any_case, groups_for, require_columns
+from comity.steps.permits.names import allowed_names, any_case, groups_for, named, require_columns
 from comity.steps.permits.obligations import (
     NAMED_MAX,
     NOT_ENFORCEABLE,
     changes_values,
+    limits,
     withheld_groups,
     withholds,
 )
 from comity.steps.storage.port import Measured, with_older_rows
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.formats import unwritable
 
-_OF_LOADERS: Final = frozenset(
-    {"_dlt_id", "_dlt_load_id", "_dlt_parent_id", "_dlt_root_id", "_dlt_list_idx", "_sling_loaded_at"}
+_OF_LOADERS: Final = re.compile(
+    r"_dlt_((load_|parent_|root_)?id|list_idx|valid_(from|to))|_sling_((loaded|deleted|synced)_at|row_num|exec_id)",
+    re.IGNORECASE,
 )
 """The columns in which dlt and Sling keep their own ids and times. No policy has to list them."""
+_SAME_FIELD: Final = re.compile(r"(__value)?(__v_[a-z]+)?$", re.IGNORECASE)
+"""The endings by which dlt names the items of a list, and the values of a field that have another type."""
+_KEPT: Final = "Comity deletes nothing that a step writes. Change the step so that it leaves them out"
+_FIELDS: Final = "A JSON column or a struct could hide a withheld field: make each field a column. "
+_BY_NAME: Final = (
+    f"A table named TABLE{NESTED}NAME counts as a child table, unless it belongs to another asset. "
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Before:
+    """A table before the work. The defaults stand for a table that nobody has looked at.
+
+    Attributes:
+        filled: the columns that had a value; None if any may have had one.
+        load: the id of dlt's last load, if the table has such ids.
+    """
+
+    has_rows: bool = True
+    filled: Collection[str] | None = None
+    load: str = ""
 
 
 def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> None:
@@ -54,32 +79,36 @@ def require_checkable(permitted: PermittedOutput, declared: Collection[str]) -> 
         raise unwritable(NOT_ENFORCEABLE, f"{said}. {cure}, or leave that out", asset=permitted.asset)
 
 
-def look_before(target: Target, permitted: PermittedOutput, parts: Mapping[str, Belongs]) -> bool:
-    """Check the table that exists. Returns whether it has rows of these partitions.
+def look_before(
+    target: Target, permitted: PermittedOutput, parts: Mapping[str, Belongs], others: Iterable[str] = ()
+) -> Before:
+    """Check the table that exists.
+
+    Args:
+        others: the tables of other assets, without their schemas. They are not child tables, whatever their names.
 
     Raises:
         UnwritableError: it has more than the permit allows.
         EngineError: the engine fails.
     """
     engine = target.engine
-    require_hashable(target, permitted)
-    if not engine.can_restrict and permitted.obligations:
-        raise unwritable(NOT_ENFORCEABLE, f"Comity cannot check obligations in {engine.dialect}")
-    with (
-        engine.shielded(f"{target} cannot be read", hides=withholds(permitted)),
-        engine.transaction(writes=False),
-    ):
+    with _reading(target, permitted):
         if (name := engine.found(target.name)) is None:
-            return False
-        _within(target, name, permitted, parts)
-        return any(
-            engine.count(f"(select * from {target.rows(each)} comity_rows limit 1)")
-            for each in parts.values()
-        )
+            return Before(has_rows=False)
+        filled = _within(target, name, permitted, parts, others, only_filled=True)
+        children = () if any(parts.values()) else children_of(engine, name).values()
+        every = (*map(target.rows, parts.values()), *children)
+        has_rows = any(engine.count(f"(select * from {each} comity_rows limit 1)") for each in every)
+        return Before(has_rows, filled, _load(engine, target.sql, "max"))
 
 
 def look_after(
-    target: Target, permitted: PermittedOutput, parts: Mapping[str, Belongs], subject: str, *, had_rows: bool
+    target: Target,
+    permitted: PermittedOutput,
+    parts: Mapping[str, Belongs],
+    subject: str,
+    before: Before,
+    others: Iterable[str] = (),
 ) -> dict[str, Measured]:
     """The content of each partition. If no column tells partitions apart, each has only the columns of the table.
 
@@ -89,81 +118,159 @@ def look_after(
     """
     engine = target.engine
     require_checkable(permitted, ())
-    require_hashable(target, permitted)
-    with (
-        engine.shielded(f"{target} cannot be read", hides=withholds(permitted)),
-        engine.transaction(writes=False),
-    ):
+    with _reading(target, permitted):
         if (name := engine.found(target.name)) is None:
-            raise unwritable(
-                NOT_ENFORCEABLE, f"{target} does not exist, so Comity has not seen what the step wrote"
-            )
-        columns, children, found = _within(target, name, permitted, parts), children_of(engine, name), {}
+            said = f"{target} does not exist, so Comity has not seen what the step wrote, or where"
+            raise unwritable(NOT_ENFORCEABLE, f"{said}. Name the table that the step writes")
+        columns, children = _within(target, name, permitted, parts, others), children_of(engine, name)
+        older = [each for each in columns if before.filled is None or each in before.filled]
+        found: dict[str, Measured] = {}
         for partition, belongs in parts.items():
             rows, is_own = target.rows(belongs), bool(belongs) or not partition
             hashes = target.table.digest and is_own
             content = measured(
                 engine, rows, is_applied=False, hashes=hashes, children=None if belongs else children
             )
+            # Only the ids of dlt's loads show that all old rows are gone.
+            keeps_rows = before.has_rows and (not before.load or _load(engine, rows, "min") <= before.load)
             content = replace(
                 content,
                 rows=content.rows if is_own else 0,
                 columns=columns,
-                older_columns=columns if had_rows else (),
+                older_columns=older if keeps_rows else (),
                 dataset=engine.dataset(name),
                 subjects=EngineRows(engine, rows, "written").subjects(subject) if subject else None,
             )
-            found[partition] = with_older_rows(content, kept=had_rows)
+            found[partition] = with_older_rows(content, kept=keeps_rows)
         return found
 
 
+def _reading(target: Target, permitted: PermittedOutput) -> ExitStack:
+    """Begin a transaction for one look."""
+    engine = target.engine
+    require_hashable(target, permitted)
+    if not engine.can_restrict and permitted.obligations:
+        raise unwritable(NOT_ENFORCEABLE, f"Comity cannot check obligations in {engine.dialect}")
+    with ExitStack() as stack:
+        stack.enter_context(engine.shielded(f"{target} cannot be read", hides=withholds(permitted)))
+        stack.enter_context(engine.transaction(writes=False))
+        return stack.pop_all()
+
+
+def _load(engine: Engine, rows: str, which: str) -> str:
+    """The least or the greatest id of dlt's loads, which are times. It is empty for a row without an id."""
+    for name in named(engine.columns(rows), "_dlt_load_id") if engine.can_restrict else ():
+        text = f"coalesce(cast({engine.quote(name)} as {engine.types['text']}), '')"
+        return str(engine.run(f"select {which}({text}) from {rows} comity_rows")[0][0] or "")
+    return ""
+
+
+def _tables(engine: Engine, name: Name, others: Iterable[str]) -> Iterator[tuple[str, Name]]:
+    """Yield a table and each table whose name makes it a child of it, each with its path."""
+    yield "", name
+    begins, children = name[-1] + NESTED, children_of(engine, name)
+    alike = sorted(each for each in engine.beside(name) if each.startswith(begins))
+    own = (each for each in map(any_case, others if alike else ()) if each.startswith(any_case(begins)))
+    taken = tuple(each + NESTED for each in own)
+    for each in alike:
+        if (path := each.removeprefix(begins)) in children or not any_case(each + NESTED).startswith(taken):
+            yield path, (*name[:-1], each)
+
+
 def _within(
-    target: Target, name: Name, permitted: PermittedOutput, parts: Mapping[str, Belongs]
+    target: Target,
+    name: Name,
+    permitted: PermittedOutput,
+    parts: Mapping[str, Belongs],
+    others: Iterable[str],
+    *,
+    only_filled: bool = False,
 ) -> list[str]:
-    """Check a table and its child tables. Returns the columns for the record."""
-    engine, columns = target.engine, dict[str, None]()
-    for path, table in {"": target.sql, **children_of(engine, name)}.items():
-        rows = EngineRows(engine, table, "written")
-        require_flat(engine, rows.types, permitted)
-        own = [each for each in rows.names if any_case(each) not in _OF_LOADERS]
-        whole = {each: NESTED.join(filter(None, (path, each))) for each in own}
-        recorded = _recorded(target, list(whole.values()), permitted)
-        for column in rows.filled([each for each in own if whole[each] not in recorded]):
-            raise _beyond(
-                table, f"values in the column {column!r}", f"Drop that column of {table}", column=column
-            )
-        columns |= dict.fromkeys(recorded.values())
+    """Check all parts of a table. Returns the columns for the record, or only those that have a value."""
+    engine, columns = target.engine, list[str]()
+    beside, children = engine.beside(name), children_of(engine, name)
+    tables = list(_tables(engine, name, others))
+    if limits(permitted) and len(name) > 1 and named(beside, "_dlt_loads"):
+        staged = engine.found((*name[:-2], name[-2] + engine.unquoted("_staging"), name[-1]))
+        paths = ("", *children_of(engine, staged)) if staged else ()
+        tables += [each for each in _tables(engine, staged, ()) if each[0] in paths] if staged else ()
+    beyond, hints = dict[Name, list[str]](), set[str]()
+    for path, table in tables:
+        rows = EngineRows(engine, engine.named(table), "written")
+        recorded = _recorded(rows, path, permitted)
+        unlisted = [each for each in rows.names if each not in recorded]
+        # A view has the values of other tables, which may get some at any time.
+        is_view = table == name and name[-1] not in beside and engine.can_restrict
+        if found := unlisted if is_view else rows.filled(unlisted):
+            beyond[table] = found
+            hints |= {_FIELDS for each in found if _has_fields(rows, each)}
+            hints |= {_BY_NAME} if path and path not in children else set()
+        if table[:-1] == name[:-1] and path in ("", *children):
+            columns += map(recorded.__getitem__, rows.filled(list(recorded)) if only_filled else recorded)
+    if beyond:
+        where = (f"{engine.named(t)} has {', '.join(map(repr, c[:NAMED_MAX]))}" for t, c in beyond.items())
+        cure = "; ".join(_cure(engine, *each) for each in beyond.items())
+        said = (
+            f"the permit does not allow these columns: {'; '.join(where)}. {''.join(sorted(hints))}{_KEPT}. Before it"
+            f" runs again, remove their values: {cure}"
+        )
+        raise unwritable("column_not_permitted", said, column=next(iter(beyond.values()))[0])
+    _require_groups(target, permitted, parts)
+    return list(dict.fromkeys(filter(None, columns)))
+
+
+def _require_groups(target: Target, permitted: PermittedOutput, parts: Mapping[str, Belongs]) -> None:
+    """Check the obligations about groups and counts, in each partition."""
+    engine = target.engine
     for belongs in parts.values() if permitted.obligations else ():
         rows = EngineRows(engine, target.rows(belongs), "written")
-        groups = groups_for(rows.names, permitted, engine.folded)
+        groups = groups_for(rows.names, permitted, engine.folded) if engine.count(rows.source) else []
         require_columns(rows.names, groups)
         for each in groups:
             if count := rows.too_few(each):
-                raise _beyond(
-                    target.sql, f"{count} rows against {each.code} of {each.column!r}", "Delete these rows"
+                where = f" where {target.where(belongs, target.sql)}" if belongs else ""
+                said = (
+                    f"{count} rows of {target} break {each.code} of {each.column!r}. {_KEPT}. Before it runs again,"
+                    f" delete them, or all rows: delete from {target.sql}"
                 )
-    return list(columns)
+                raise unwritable("column_not_permitted", said + where, column=each.column)
 
 
-def _recorded(target: Target, names: list[str], permitted: PermittedOutput) -> dict[str, str]:
-    """The columns that a permit allows, each with its name in the record. A withheld name counts at any depth."""
-    folded = target.engine.folded
-    allowed = allowed_names(names, permitted, folded)
-    for name in (each for each in names if NESTED in each):
-        fields = list(filter(None, name.split(NESTED)))
-        if not permitted.columns and len(allowed_names(fields, permitted, folded)) < len(set(fields)):
-            allowed.pop(name, None)
-        elif permitted.columns and permitted.all_columns and name not in allowed:
-            # The permit lists the column that the field is nested in, and withholds no column.
-            for known in allowed_names(fields[:1], permitted, folded).values():
-                allowed[name] = known
-    return allowed
+def _recorded(rows: EngineRows, path: str, permitted: PermittedOutput) -> dict[str, str]:
+    """The columns that a permit allows, each with its name in the record. A loader's own column may have none there."""
+    whole = {each: NESTED.join(filter(None, (path, each))) for each in rows.names}
+    allowed = allowed_names(list(whole.values()), permitted, rows.folded)
+    ended, found = set(map(any_case, permitted.ended)), dict[str, str]()
+    for each, name in whole.items():
+        # A name counts at any depth: `user__email` is in `comments__user__email__v_text`.
+        fields = name.split(NESTED)
+        paths = [NESTED.join(fields[i:j]) for i in range(len(fields)) for j in range(len(fields), i, -1)]
+        is_loaders = _OF_LOADERS.fullmatch(each) is not None
+        if not permitted.all_columns and _has_fields(rows, each):
+            continue
+        if not permitted.columns:
+            if name in allowed and permitted.allowed(paths) == paths:
+                found[each] = "" if path and is_loaders else name
+        elif name in allowed:
+            found[each] = allowed[name]
+        elif ended.isdisjoint(map(any_case, paths)):
+            # If the permit withholds no column, a listed column also covers the fields within it.
+            outer = paths[: len(fields)] if permitted.all_columns else [_SAME_FIELD.sub("", name)]
+            listed = allowed_names(outer, permitted, rows.folded) if NESTED in name else {}
+            found |= {each: "" if is_loaders else next(iter(listed.values()))} if listed or is_loaders else {}
+    return found
 
 
-def _beyond(table: str, what: str, cure: str, **parameters: str) -> UnwritableError:
-    said = f"the table {table} has {what}, which the permit does not allow. Comity deletes nothing that a step writes"
-    return unwritable(
-        "column_not_permitted",
-        f"{said}. {cure}, and change the step so that it leaves that out",
-        **parameters,
-    )
+def _has_fields(rows: EngineRows, column: str) -> bool:
+    kind = rows.types[column]
+    return rows.engine.kind(kind) == "nested" or "json" in kind.lower()
+
+
+def _cure(engine: Engine, table: Name, columns: Collection[str]) -> str:
+    """The statement that removes the values of some columns. The columns stay, because dlt expects them."""
+    name = engine.named(table)
+    if engine.can_restrict and table[-1] not in engine.beside(table):
+        return f"drop view {name}"
+    if engine.dialect == "spark" or not engine.required(table).isdisjoint(columns):
+        return f"truncate table {name}"
+    return f"update {name} set {', '.join(f'{engine.quote(each)} = null' for each in columns)}"

@@ -11,7 +11,7 @@ from comity.steps.course.versions import NewVersion
 from comity.steps.engines.adapters.spark import Spark
 from comity.steps.engines.connections import Belongs, opened
 from comity.steps.engines.contents import recorded_content
-from comity.steps.engines.looking import look_after, look_before, require_checkable
+from comity.steps.engines.looking import Before, look_after, look_before, require_checkable
 from comity.steps.engines.publishing import publish, require_publishable
 from comity.steps.engines.reading import loaded_as
 from comity.steps.engines.table import Query, Table
@@ -32,7 +32,7 @@ class InEngine(Place):
         super().__init__(asset)
         self._table = table
         self._query: Any = None
-        self._had_rows = True
+        self._before = Before()
         column = table.partition_column
         self._belongs: Belongs = {column: asset.partition} if column and asset.partition else {}
         self._parts = {asset.partition: self._belongs}
@@ -73,7 +73,7 @@ class InEngine(Place):
         elif permitted is not None:
             require_checkable(permitted, self.asset.columns or ())
             with opened(self._table, self.asset.name) as target:
-                self._had_rows = look_before(target, permitted, self._parts)
+                self._before = look_before(target, permitted, self._parts)
 
     def table_of(self, value: object) -> object:
         if self.asset.writes_itself:
@@ -105,7 +105,7 @@ class InEngine(Place):
             contents, restricted = published.contents, published.restricted
         elif permitted is not None:
             with opened(self._table, asset.name) as target:
-                contents = look_after(target, permitted, self._parts, asset.subject, had_rows=self._had_rows)
+                contents = look_after(target, permitted, self._parts, asset.subject, self._before)
         else:
             contents = {}
         return (

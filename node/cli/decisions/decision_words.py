@@ -9,8 +9,11 @@ from comity.node.cli.terminal.output import Console
 from comity.node.cli.terminal.words import slot_of, when
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from comity.node.client.answers import CastVote, DecisionDetails, Term
     from comity.node.client.forms import TermForm
+    from comity.node.client.reason_answers import WrittenVersion
     from comity.node.messages.catalogue import CausePage, Family
 
 
@@ -31,6 +34,7 @@ def say_decided(
     *,
     has_failed: bool = False,
     full: bool = True,
+    written: Sequence[WrittenVersion] = (),
 ) -> None:
     """Print a decision with its votes, and each cause once, with the members whose votes name it.
 
@@ -47,11 +51,13 @@ def say_decided(
     elsewhere = f"{lost} not held here" if lost else ""
     named_votes = ", ".join(filter(None, (voters, elsewhere)))
     out.print(f"  decided: {decided['outcome']}, {when(decided['t'])}, by {count}{needed}: {named_votes}")
+    checked = {each["asset"] for each in written if each.get("enforcement") == "checked"}
     if decided["outputs"]:
         out.print("  the permit says:")
     for output in decided["outputs"]:
         slot = slot_of(output["asset"], output["partition"])
-        out.print(f"    {output['mode']} {slot}: {columns_of(output, asked)}")
+        beyond = "not allowed" if has_failed or output["asset"] in checked else "withheld"
+        out.print(f"    {output['mode']} {slot}: {columns_of(output, asked, beyond)}")
     said: dict[str, tuple[str, Term, set[str]]] = {}
     judged = [(group, vote["member"]) for vote in decided["votes"] for group in vote["classes"]]
     # The causes of a refusal come before those of a mere restriction.

@@ -154,18 +154,19 @@ def say_ways(out: Console, said: PursuedIntent) -> None:
         out.print(f"    {each['way']}: {FORESEEN[each['outcome']]}" + (f": {why}" if why else ""))
 
 
-def columns_of(output: PermittedPart, asked: Any = None) -> str:
+def columns_of(output: PermittedPart, asked: Any = None, beyond: str = "withheld") -> str:
     """Return the columns of an output that a decision permits. If the policy lists some, no other column is written.
 
     Args:
         asked: the intent. If it is given, the withheld columns are named, too.
+        beyond: the word before them.
     """
     if not output["columns"]:
         return "all columns" if output["all_columns"] else "all columns but those of a withheld class"
     permitted = frozenset(output["columns"])
     withheld = ", ".join(name for name in declared_for(asked or {}, output) if name not in permitted)
     return f"columns {', '.join(output['columns']) or 'none'}" + (
-        f"; withheld: {withheld}" if withheld else ""
+        f"; {beyond}: {withheld}" if withheld else ""
     )
 
 

@@ -392,14 +392,20 @@ def _say_told(out: Console, each: ReasonIntent, found: Reasons, *, full: bool) -
         say_ways(out, asked)
     _say_approvals(out, asked["approvals"])
     has_failed = bool(failures_of(each, found["refused"]))
+    # A node of an earlier release does not list them.
+    written = [
+        row for row in each.get("written", ()) if found["what"] != "asset" or row["asset"] == found["name"]
+    ]
     if decided is not None and standing in STANDINGS_OPEN and not asked["stopped"] and not each["work"]:
         out.print(f"  an earlier decision, of {when(decided['t'])}, no longer counts: it was asked for again")
     elif decided is not None:
-        say_decided(out, decided, asked, decided["quorum"], has_failed=has_failed, full=full)
+        say_decided(out, decided, asked, decided["quorum"], has_failed=has_failed, full=full, written=written)
     if decided is None or standing in STANDINGS_OPEN:
         _say_open(out, asked)
     _say_evidence(out, asked, full=full)
     _say_work(out, each, found, full=full)
+    for row in (row for row in written if "seen" in row):
+        out.print(f"  {row['asset']}: {row.get('seen')}")
     _say_unfinished(out, each, found, has_failed=has_failed)
 
 

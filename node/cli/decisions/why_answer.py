@@ -52,6 +52,7 @@ _UNWRITTEN: Final = {
     State.PERMITTED: "but no write is recorded yet",
 }
 _UNSEEN: Final = "Comity has not seen the columns of this version."
+_CHECKED: Final = "Comity only checked the table, and saw that it keeps to the permit."
 _FATES: Final = {
     DROPPED: "drops",
     "masked": "masks",
@@ -105,6 +106,8 @@ def _of_asset(verdict: Verdict) -> str:
         said = _because(f"{name} was permitted{limits}, {_UNWRITTEN[verdict.state]}", reasons)
     elif not limits:
         said = f"{name} was written, and no rule restricted it."
+    elif verdict.is_checked:
+        said = _because(f"{name} was permitted{limits}", reasons) + f" {_CHECKED}"
     elif verdict.columns:
         said = _because(f"{name} was written{limits}", reasons)
     else:
@@ -160,6 +163,9 @@ def _of_column(verdict: Verdict, column: str) -> str:
                 f"The records of {asset} do not know a column {name}, and the permit has no rule against it."
             )
         said += f" {_UNSEEN}" if is_written else " No write is recorded."
+    elif fate and verdict.is_checked:
+        said = f"The permit for {asset} does not allow the column {name}, and Comity saw the table without it"
+        said = _because(said, reasons)
     elif fate:
         # No record says whether the step returned a column that its permit drops.
         became = "is withheld" if fate == DROPPED else f"was {fate}"

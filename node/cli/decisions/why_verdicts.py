@@ -75,6 +75,7 @@ class Verdict:
         at, run, step: when and by whom it was requested.
         declared: the columns that the request declares.
         columns: the columns that the record of the write names.
+        is_checked: whether the step has written its table by itself, and Comity has only checked it.
         notes: further sentences.
     """
 
@@ -88,6 +89,7 @@ class Verdict:
     effects: tuple[Effect, ...] = ()
     declared: tuple[str, ...] = ()
     columns: tuple[str, ...] = ()
+    is_checked: bool = False
     notes: tuple[str, ...] = ()
 
 
@@ -264,6 +266,7 @@ def _verdict(found: Reasons, each: ReasonIntent, asset: str) -> Verdict:
         effects=effects,
         declared=tuple(declared_for(asked, output)),
         columns=tuple(version["columns"] if version else ()),
+        is_checked=version is not None and version.get("enforcement") == "checked",
     )
     if version is not None:
         return _written(verdict, version)
@@ -312,7 +315,8 @@ def _effects(
     """Yield what a permit does to an output. `column` is the column that was asked about."""
     causes = _causes(each)
     declared, kept = declared_for(each["intent"], output), frozenset(output["columns"])
-    dropped = version["columns_withheld"] if version else [name for name in declared if name not in kept]
+    dropped = [name for name in declared if name not in kept]
+    dropped = version.get("columns_not_allowed", version["columns_withheld"]) if version else dropped
     if each["classes_withheld"]:
         yield Effect(DROPPED, column, _reasons(causes_of_classes(causes, each["classes_withheld"])))
     # If an output declares no columns, the causes name the classes whose columns are dropped.

@@ -156,9 +156,12 @@ def say_lineage(out: Console, said: Lineage) -> None:
 def _say_version(out: Console, each: MadeVersion, indent: str) -> None:
     """Print how a version was made, and what governs it."""
     from comity.node.client.earlier_values import OLDER_ROWS
+    from comity.node.client.engine_types import not_allowed
 
     state = each.get("governance", {})
     sizes = [counted(count, noun) for count, noun in ((each["rows"], "row"), (each["size"], "byte")) if count]
+    # The size of a table in an engine is that of its list of hashes.
+    sizes = [counted(each["rows"], "row")] if "enforcement" in each else sizes
     content = ", ".join([*sizes, f"digest {short(each['digest'])}"]) if sizes else "without content"
     verb = "adopted" if each.get("adopted") else "written"
     out.print(
@@ -169,6 +172,8 @@ def _say_version(out: Console, each: MadeVersion, indent: str) -> None:
         out.print(f"{indent}  the data existed before, and its origin is not known")
     voters = ", ".join(each.get("voters", [])) or "unknown"
     out.print(f"{indent}  {each.get('mode', 'permitted')}: permit {short(each['permit'])} by {voters}")
+    for sentence in filter(None, (each.get("seen"), not_allowed(each))):
+        out.print(f"{indent}    {sentence}")
     if withheld := each.get("columns_withheld"):
         # Only a record that names the columns of a version says what the table has.
         said = "withheld columns" if each["columns"] else "the permit withholds the columns"

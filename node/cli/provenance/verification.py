@@ -21,6 +21,7 @@ from comity.node.cli.terminal.options import (
 )
 from comity.node.cli.terminal.output import Console, show, show_lines, table
 from comity.node.cli.terminal.words import short, slot_of, when
+from comity.node.client.engine_types import ENGINE_TABLE
 from comity.node.messages.escaping import named
 from comity.node.messages.version_states import version_state
 from comity.protocol.errors import ConfigError
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 app = new_app("verification", "Confirm or invalidate a version of an asset, and list such reports.")
 
 CHUNK_BYTES: Final = 1_048_576
-TABLES: Final = ("application/vnd.comity.table.v1", "application/vnd.comity.table.v2")
+TABLES: Final = ("application/vnd.comity.table.v1", "application/vnd.comity.table.v2", ENGINE_TABLE)
 """The media types of outputs that are recorded by the digest of a table (docs/spec/table.md)."""
 
 
@@ -132,7 +133,7 @@ def _compared(reader: NodeClient, name: str, partition: str | None, file: Path) 
             f"{found['asset']} has {len(found['partitions'])} partitions: name one with --partition"
         )
     made = next(each for each in found["actuations"] if each["actuation"] == found["target"])
-    if made["media_type"].partition(";")[0] in TABLES:
+    if made["bound"] and made["media_type"].partition(";")[0] in TABLES:
         raise ConfigError(
             f"{made['asset']} is a table in a database: its record has a digest of the table, which cannot be "
             "compared with a file"

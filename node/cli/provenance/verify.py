@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -87,7 +87,11 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
     from comity.attestation.bundles.engine import ENGINES
     from comity.attestation.bundles.offline import verify_bundle
     from comity.attestation.bundles.roots import fingerprint
+    from comity.node.client.engine_types import ENGINE_TABLE, enforced
     from comity.node.home.owner_files import read_file
+    from comity.protocol.bundle import decode_bundle
+    from comity.protocol.execution import Actuation
+    from comity.protocol.records import decode_body
 
     found = fingerprint(pinned).hex()
     data, _ = read_file(bundle, BUNDLE_BYTES_MAX)
@@ -96,6 +100,19 @@ def _verify_file(bundle: Path, pinned: Roots, *, as_json: bool) -> None:
             report = verify_bundle(data, pinned, ENGINES, shown.told)
     except DecodeError as exc:
         raise DecodeError(f"{bundle}: {_no_bundle(data, str(exc))}") from exc
+    # Only a bundle with a table in an engine is decoded again.
+    records = decode_bundle(data).records if ENGINE_TABLE.encode() in data else ()
+    wanted = {each["id"] for each in report.targets}
+    bodies = {each.id.hex(): decode_body(each) for each in records if each.id.hex() in wanted}
+    seen = {
+        i: enforced(body.content, [])[1].get("seen")
+        for i, body in bodies.items()
+        if isinstance(body, Actuation)
+    }
+    targets = tuple(
+        each | ({"seen": said} if (said := seen.get(each["id"])) else {}) for each in report.targets
+    )
+    report = replace(report, targets=targets)
     value = {
         "verified": True,
         "level": report.level,
@@ -163,6 +180,8 @@ def _say_report(out: Console, report: Report, pinned: Roots, found: str) -> None
         what = what.replace("promoted actuation", "committed version", 1)
         under = f", decided under epoch {target['epoch']}" if "epoch" in target else ""
         out.print(f"Target: {' '.join(what.split())} by {target['member']} ({short(target['id'])}){under}")
+        if "seen" in target:
+            out.print(f"  {target['seen']} A bundle cannot show that the table is unchanged.")
         if "tier" in target:
             signed = ", and the attested context has signed it" * (
                 target["tier"] > "1" and target["outcome"] == "promoted"

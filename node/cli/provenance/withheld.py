@@ -28,8 +28,8 @@ def withheld(
 
     Only the node that wrote a table knows them, and no partner can ask for them. The node keeps the values for 30
     days, or for [bold]withheld_days[/bold] in its settings. Then it keeps only the number of rows. The rows of dbt
-    models are counted without their values. If a command under [bold]comity exec[/bold] leaves rows out by itself,
-    they are not listed.
+    models and of queries are counted without their values. If a step or a command leaves rows out by itself, they are
+    not listed.
     """
     from comity.node.signing.known_names import known_names
 

@@ -393,7 +393,8 @@ def _say_project(out: Console, project: Any) -> None:
         out.print(f"  {each['asset']}: {each['unbound']}")
     if loose:
         out.print(
-            "  Their records have no content hash. docs/stores.md says how an asset names the place of its data."
+            "  Their records have no content hash. docs/stores.md says how an asset names the place of its data, such"
+            " as a file or a comity.Table."
         )
 
 

@@ -184,6 +184,7 @@ function toldCard(each, said, i) {
     because(asked),
     asked.approvals.length ? [el("h3", {}, "Approvals"), list(asked.approvals.map((row) => approvalRow(row)))] : null,
     each.work.length ? [el("h3", {}, "What came of it"), list(each.work.map((row, j) => work(row, said, `k-${i}-${j}`)))] : null,
+    list((each.written ?? []).filter((row) => row.seen).map((row) => [el("bdi", {}, row.asset), ": ", row.seen])),
     el("p", { class: "actions" }, el("a", { class: "button", href: `#/intent/${asked.intent}`, id: `i-${asked.intent.slice(0, 16)}` }, "Read the request")),
     folded(
       `told-${i}`,

@@ -1,0 +1,295 @@
+"""Tables that a function writes by itself, and that only `govern(defs, data=...)` names. Comity checks them."""
+
+import json
+import sys
+from types import SimpleNamespace
+
+import dagster as dg
+import pytest
+
+import comity
+from command_line import comity as command
+from dagster_runs import failure, materialized
+from warehouse_clinic import PATIENTS, materialize, running_clinic
+from warehouses import in_engines, warehouse_of
+
+WITHOUT = "select id, ward, days from {s}.patients"
+ALL = "select * from {s}.patients"
+
+
+@pytest.fixture(scope="module")
+def node():
+    with running_clinic() as member:
+        yield member
+
+
+@pytest.fixture(params=in_engines("duckdb", "postgresql"))
+def warehouse(request):
+    return with_patients(request.param)
+
+
+@pytest.fixture
+def duck():
+    return with_patients("duckdb")
+
+
+def with_patients(dialect):
+    found = warehouse_of(dialect)
+    found.run(PATIENTS)
+    return found
+
+
+def run(node, warehouse, *assets, resources=None, digest=True, **options):
+    data = {"*": comity.Table(f"{warehouse.schema}.{{name}}", "warehouse", digest=digest)}
+    given = {"warehouse": dg.ResourceDefinition.hardcoded_resource(warehouse.connection), **(resources or {})}
+    return materialize(node, list(assets), resources=given, data=data, **options)
+
+
+def writing(warehouse, key, *statements, **options):
+    """An asset that runs statements, and a list that counts its runs."""
+    runs = []
+
+    @dg.asset(key=key.split("/"), **options)
+    def asset() -> None:
+        runs.append(1)
+        warehouse.run(*statements)
+
+    return asset, runs
+
+
+def refusal(result):
+    (step,) = (each.step_key for each in result.all_events if each.is_step_failure)
+    message, said = failure(result, step)
+    assert not materialized(result)
+    return said["comity/causes"][0]["code"], message
+
+
+def cure(message):
+    return message.partition("remove their values: ")[2].partition("\n")[0].split("; ")
+
+
+def test_too_much_gets_no_record_until_the_values_are_removed(node, warehouse):
+    asset, _ = writing(warehouse, "listed/much", f"create table {{s}}.much as {ALL}")
+    code, message = refusal(run(node, warehouse, asset))
+    assert code == "column_not_permitted"
+    assert "the function has run" in message
+    assert f""""{warehouse.schema}"."much" has 'email'""" in message
+    assert "mail.example" not in message
+    assert len(warehouse.rows("much")[0]) == 4
+
+    mended, runs = writing(warehouse, "listed/much", "insert into {s}.much (id) values (4)")
+    assert (refusal(run(node, warehouse, mended))[0], runs) == ("column_not_permitted", [])
+    warehouse.run(*cure(message))
+    said = materialized(run(node, warehouse, mended))["listed/much"]
+    assert said["comity/enforcement"] == "checked"
+    assert "comity/columns_withheld" not in said
+    version = node.version("listed/much")
+    assert (version["columns"], version["rows"], version["bound"]) == (["id", "ward", "days"], 4, True)
+
+
+CHILD = "create table {s}.parts__notes as select 'a' as _dlt_parent_id, "
+
+
+@pytest.mark.parametrize("folder", ["listed", "out"])
+@pytest.mark.parametrize(
+    ("columns", "more", "column"),
+    [
+        (", email as ward__email", (), "ward__email"),
+        (", email as email__v_text", (), "email__v_text"),
+        (", to_json({'email': email}) as ward", (), "ward"),
+        (", {'email': email} as ward", (), "ward"),
+        ("", [CHILD + "'x' as by__email"], "by__email"),
+        ("", ["create table {s}.parts__email as select 'x' as value"], "value"),
+    ],
+)
+def test_a_withheld_name_counts_at_any_depth(node, duck, folder, columns, more, column):
+    patients, _ = writing(duck, "patients", "select 1")
+    made = f"create table {{s}}.parts as select id{columns} from {{s}}.patients"
+    asset, _ = writing(duck, f"{folder}/parts", made, *more, deps=["patients"])
+    result = run(node, duck, patients, asset)
+    assert f"has {column!r}" in failure(result, f"{folder}__parts")[0]
+
+
+def test_an_aggregate_passes_and_the_table_of_another_asset_is_no_child(node, warehouse):
+    patients, _ = writing(warehouse, "patients", "select 1")
+    made = "create table {s}.sums as select ward, count(*) as people from {s}.patients group by ward"
+    sums, _ = writing(warehouse, "out/sums", made, deps=["patients"])
+    sibling, _ = writing(warehouse, "own/sums__raw", f"create table {{s}}.sums__raw as {ALL}")
+    reader, _ = writing(warehouse, "own/reader", "create table {s}.reader as select 1 as n", deps=[sums])
+    every = patients, sums, sibling, reader
+    for selected in (["patients", "own/sums__raw"], ["out/sums"]):
+        assert run(node, warehouse, *every, select=selected).success
+    assert node.version("out/sums")["columns"] == ["ward", "people"]
+    warehouse.run("delete from {s}.sums__raw")
+    assert run(node, warehouse, *every, select=["own/reader"]).success
+
+
+def test_a_view_is_refused_for_its_columns_even_without_rows(node, warehouse):
+    view, _ = writing(warehouse, "listed/seen", f"create view {{s}}.seen as {ALL} where id > 3")
+    warehouse.run(*cure(refusal(run(node, warehouse, view))[1]))
+    view, _ = writing(warehouse, "listed/seen", f"create view {{s}}.seen as {WITHOUT}")
+    assert run(node, warehouse, view).success
+    assert node.version("listed/seen")["rows"] == 3
+
+
+def test_the_work_does_not_begin_if_no_look_can_confirm_the_permit(node, duck):
+    columns = dg.TableSchema([dg.TableColumn("id"), dg.TableColumn("email")])
+    for key, metadata in (("own/pseudonyms", {}), ("listed/declared", {"dagster/column_schema": columns})):
+        asset, runs = writing(duck, key, "select 1", metadata=metadata)
+        assert (refusal(run(node, duck, asset))[0], runs) == ("restriction_not_enforceable", [])
+
+
+def test_small_groups_and_a_misnamed_table_get_no_record(node, duck):
+    asset, _ = writing(duck, "own/groups", f"create table {{s}}.other as {WITHOUT}")
+    assert "does not exist" in refusal(run(node, duck, asset))[1]
+    asset, _ = writing(duck, "own/groups", f"create table {{s}}.groups as {WITHOUT}")
+    assert "min_group_rows of 'ward'" in refusal(run(node, duck, asset))[1]
+    duck.run("delete from {s}.groups where ward = 'B'")
+    assert run(node, duck, writing(duck, "own/groups", "select 1")[0]).success
+    assert "it may have rows of earlier runs" in node.says("lineage", "show", "own/groups")
+    assert "saw that it keeps to the permit" in node.says("why", "own/groups")
+
+
+def test_old_rows_keep_their_classes_until_their_values_are_gone(node, duck):
+    patients, _ = writing(duck, "patients", "select 1")
+    first, _ = writing(duck, "own/log", f"create table {{s}}.log as {ALL}", deps=["patients"])
+    assert run(node, duck, patients, first).success
+    later, _ = writing(duck, "own/log", "insert into {s}.log (id, email) values (4, 'none')")
+    assert refusal(run(node, duck, later))[0] == "older_rows_classed"
+    duck.run("update {s}.log set email = null")
+    assert run(node, duck, later).success
+
+
+def shapes(warehouse):
+    """Definitions of `listed/shape` that write their table in other ways."""
+    key = dg.AssetKey(["listed", "shape"])
+
+    def write():
+        warehouse.run(f"create table {{s}}.shape as select {warehouse.selected} from {{s}}.patients")
+
+    @dg.asset(key=key)
+    def number():
+        write()
+        return len(warehouse.rows("shape"))
+
+    @dg.asset(key=key)
+    async def awaited() -> dg.MaterializeResult:
+        write()
+        return dg.MaterializeResult(metadata={"rows": 3})
+
+    def replicate(context):
+        write()
+        for each in context.selected_asset_keys:
+            yield dg.MaterializeResult(asset_key=each, metadata={"stream_name": "public.shape"})
+
+    # `@sling_assets` gives such a definition.
+    @dg.multi_asset(specs=[dg.AssetSpec(key, skippable=True)], can_subset=True)
+    def sling(context):
+        yield from replicate(context)
+
+    @dg.op
+    def begin():
+        return 1
+
+    @dg.op
+    def end(_begun) -> None:
+        write()
+
+    @dg.graph_asset(key=key)
+    def graph():
+        return end(begin())
+
+    return {"number": number, "async": awaited, "sling": sling, "graph": graph}
+
+
+@pytest.mark.parametrize("shape", ["number", "async", "sling", "graph"])
+def test_any_shape_of_definition_is_checked(node, duck, shape):
+    given = SimpleNamespace(run=duck.run, rows=duck.rows, selected="id, email")
+    assert refusal(run(node, duck, shapes(given)[shape]))[0] == "column_not_permitted"
+    duck.run("drop table {s}.shape")
+    given.selected = "id"
+    assert materialized(run(node, duck, shapes(given)[shape]))["listed/shape"]["comity/content"] == "bound"
+
+
+SCRIPT = """
+import sys, duckdb, dagster_pipes
+with dagster_pipes.open_dagster_pipes() as pipes, duckdb.connect(sys.argv[1]) as database:
+    database.execute(f"create or replace table piped as select 1 as id, {sys.argv[2]} as email")
+    pipes.report_asset_materialization(metadata={"rows": 1})
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::dagster.PreviewWarning")
+def test_a_process_of_pipes_writes_into_the_file_of_a_duckdb_resource(node, tmp_path):
+    from dagster_duckdb import DuckDBResource
+
+    file = str(tmp_path / "clinic.duckdb")
+
+    def piped(email):
+        @dg.asset(key=["listed", "piped"])
+        def asset(context, pipes: dg.PipesSubprocessClient):
+            words = [sys.executable, "-c", SCRIPT, file, email]
+            return pipes.run(command=words, context=context).get_materialize_result()
+
+        @dg.asset(key=["own", "counted"], deps=[asset])
+        def counted(warehouse: DuckDBResource):
+            with warehouse.get_connection() as connection:
+                connection.execute("create or replace table counted as select count(*) as n from piped")
+
+        resources = {"pipes": dg.PipesSubprocessClient(), "warehouse": DuckDBResource(database=file)}
+        data = {"*": comity.Table("{name}", "warehouse")}
+        return materialize(node, [asset, counted], resources=resources, data=data)
+
+    assert {each["comity/enforcement"] for each in materialized(piped("null")).values()} == {"checked"}
+    assert refusal(piped("'ada@mail.example'"))[0] == "column_not_permitted"
+
+
+def shown(node, name, folder):
+    """Everything that the commands say of an asset."""
+    node.comity("lineage", "export", name, "--out", folder / "bundle")
+    node.comity("lineage", "export", name, "--out", folder / "prov", "--format", "prov")
+    node.comity("audit", "--out", folder / "report", "--asset", name)
+    roots = ("--roots", node.home / "roots.toml")
+    command("verify", folder / "report", *roots)
+    return {
+        "lineage": node.says("lineage", "show", name),
+        "why": node.says("why", name, "--full"),
+        "column": node.says("why", f"{name}.email"),
+        "json": json.dumps(node.comity("lineage", "show", name)),
+        "prov": (folder / "prov").read_text(),
+        "verify": command("verify", folder / "bundle", *roots).output,
+        "audit": "".join(each.read_text() for each in (folder / "report").glob("*.jsonl")),
+    }
+
+
+def test_no_view_says_that_comity_withheld_from_a_checked_table(node, duck, tmp_path):
+    asset, _ = writing(duck, "listed/shown", f"create table {{s}}.shown as {WITHOUT}")
+    assert run(node, duck, asset).success
+    said = shown(node, "listed/shown", tmp_path)
+    for name, text in said.items():
+        assert "and did not write it. The record names its columns and its content hash." in text, name
+        assert "withh" not in text.lower() or name in ("json", "audit"), name
+    assert "does not allow the column email, and Comity saw the table without it" in said["column"]
+    for name in ("json", "audit"):
+        assert '"columns_withheld":[]' in said[name].replace(" ", "")
+    assert node.version("listed/shown")["columns_not_allowed"] == ["email"]
+    compared = ("verification", "publish", "listed/shown", "--file", tmp_path / "prov")
+    assert "cannot be compared with a file" in node.says(*compared, status=2)
+
+
+def test_a_record_says_whether_comity_applied_the_permit_and_whether_it_names_content(node, duck):
+    @dg.asset(key=["listed", "queried"])
+    def queried() -> comity.Query:
+        return duck.query(ALL)
+
+    assert run(node, duck, queried).success
+    said = node.says("lineage", "show", "listed/queried")
+    assert "Comity applied the permit to the table in duckdb" in said
+    assert "withheld columns: email" in said
+
+    large, _ = writing(duck, "large/whole", f"create table {{s}}.whole as {WITHOUT}")
+    assert run(node, duck, large, digest=False).success
+    assert "The record names only its columns." in node.says("why", "large/whole")
+    small, runs = writing(duck, "own/small", "select 1")
+    assert (refusal(run(node, duck, small, digest=False))[0], runs) == ("output_not_bound", [])

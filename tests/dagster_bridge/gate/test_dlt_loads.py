@@ -1,0 +1,113 @@
+"""Real loads of dlt, whose tables `govern(defs, data=...)` names."""
+
+from contextlib import closing
+from functools import partial
+
+import dagster as dg
+import dlt
+import duckdb
+import pytest
+from dagster_dlt import DagsterDltResource, dlt_assets
+
+from dagster_runs import failure, materialized
+from studies import policy
+from warehouse_clinic import RULES, materialize, running_clinic
+from warehouses import Warehouse, warehouse_of
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("postgresql")]
+
+CLASSED = 'released\ncolumn_classes = { identifier = ["author__login"] }'
+POLICY = policy(
+    {
+        "*/own/**": "internal",
+        "*/dlt_desk_tickets": CLASSED,
+        "*/dlt_desk_ideas": CLASSED,
+    }
+)
+
+
+@pytest.fixture(scope="module")
+def node():
+    with running_clinic(POLICY, RULES) as member:
+        yield member
+
+
+def loading(destination, schema, folder, disposition, *, has_logins):
+    """The assets of a source with two resources. Each row has a nested author, and a list of comments."""
+
+    def rows():
+        author = {"team": "A"} | ({"login": "ada"} if has_logins else {})
+        yield {"id": 1, "votes": 3, "author": author, "comments": [{"text": "Seen.", "author": author}]}
+        yield {"id": 2, "votes": "many", "author": author, "comments": []}
+
+    @dlt.source(name="desk")
+    def desk():
+        for name in ("tickets", "ideas"):
+            yield dlt.resource(rows, name=name, write_disposition=disposition, primary_key="id")
+
+    pipeline = dlt.pipeline("desk", str(folder / "pipelines"), destination=destination, dataset_name=schema)
+
+    @dlt_assets(dlt_source=desk(), dlt_pipeline=pipeline, name="desk")
+    def assets(context: dg.AssetExecutionContext, loader: DagsterDltResource):
+        yield from loader.run(context=context)
+
+    return assets
+
+
+def store(dialect, folder):
+    """A warehouse, and the same as a destination of dlt."""
+    if dialect == "duckdb":
+        file = str(folder / "clinic.duckdb")
+        return Warehouse(dialect, lambda: closing(duckdb.connect(file)), "loaded"), dlt.destinations.duckdb(
+            file
+        )
+    warehouse = warehouse_of(dialect)
+    with warehouse.connection() as connection:
+        folder = connection.info.host
+    # The server listens on a Unix socket alone, and asks for no password.
+    given = {"host": "localhost", "username": "comity", "password": "none", "database": "postgres"}
+    return warehouse, dlt.destinations.postgres(given | {"query": {"host": folder}})
+
+
+@pytest.mark.parametrize(
+    ("dialect", "disposition"),
+    [("duckdb", "replace"), ("duckdb", "merge"), ("postgresql", "append"), ("postgresql", "merge")],
+)
+def test_a_load_is_refused_with_a_withheld_column_and_passes_without(
+    node, tmp_path, monkeypatch, dialect, disposition
+):
+    monkeypatch.setenv("RUNTIME__DLTHUB_TELEMETRY", "false")
+    monkeypatch.setenv("DLT_DATA_DIR", str(tmp_path))
+    warehouse, destination = store(dialect, tmp_path)
+    tables = {f"dlt_desk_{name}": warehouse.table(name) for name in ("tickets", "ideas")}
+    assets = partial(loading, destination, warehouse.schema, tmp_path, disposition)
+    run = partial(materialize, node, resources={"loader": DagsterDltResource()}, data=tables)
+
+    message, _ = failure(run([assets(has_logins=True)]), "desk")
+    assert "the function has run" in message
+    assert "__comments\" has 'author__login'" in message
+    assert ("_staging" in message) == (disposition == "merge")
+    # The error names the first table, and the run's log the other one.
+    for _ in tables:
+        message, _ = failure(run([assets(has_logins=False)]), "desk")
+        assert "does not begin" in message
+        warehouse.run(*message.partition("remove their values: ")[2].partition("\n")[0].split("; "))
+    assert set(materialized(run([assets(has_logins=False)]))) == set(tables)
+
+    version = node.version("dlt_desk_tickets")
+    assert {"id", "votes__v_text", "author__team", "comments__text", "_dlt_id"} <= set(version["columns"])
+    assert not [name for name in version["columns"] if "login" in name]
+    assert ("older-rows" in version["media_type"]) == (disposition == "append")
+
+    @dg.asset(key=["own", "reader"], deps=["dlt_desk_tickets"])
+    def reader() -> None:
+        pass
+
+    every = [assets(has_logins=False), reader]
+    assert set(materialized(run(every, select=["dlt_desk_tickets", "own/reader"]))) == {
+        "dlt_desk_tickets",
+        "own/reader",
+    }
+    warehouse.run("update {s}.tickets__comments set text = 'Changed.'")
+    _, said = failure(run(every, select=["own/reader"]), "own__reader")
+    assert said["comity/causes"][0]["code"] == "content_changed"
