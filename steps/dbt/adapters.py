@@ -18,10 +18,7 @@ from comity.steps.engines.port import Engine
 
 WITH_DRIVER: Final = ("duckdb", "postgres")
 """The adapters whose driver Comity uses. Only there can it replace values, reduce a table, and load its rows."""
-_ENUMS: Final = """
-select format_type(oid, null), 'text' from pg_type where typtype = 'e'
-union all select format_type(typarray, null), 'text[]' from pg_type where typtype = 'e'
-"""
+_ENUMS: Final = "select oid, typarray from pg_type where typtype = 'e'"
 
 
 def engine_of(adapter: Any) -> Engine:
@@ -34,8 +31,10 @@ def engine_of(adapter: Any) -> Engine:
 class _PostgreSQL(PostgreSQL):
     def without_labels(self, rows: str) -> dict[str, str]:
         """A masked model is a new table, so its enums can become texts."""
-        enums = dict(self.run(_ENUMS))
-        return {name: enums[kind] for name, kind in self.columns(rows).items() if kind in enums}
+        columns, enums = self.columns(rows), dict[str | None, str]()
+        for enum, array in self.run(_ENUMS):
+            enums |= {self._types.get(enum): "text", self._types.get(array): "text[]"}
+        return {name: enums[kind] for name, kind in columns.items() if kind in enums}
 
 
 class _Spark(Spark):

@@ -253,4 +253,6 @@ class BuiltRelation(EngineRows):
         return self.folded(name) in self._own
 
     def require_without(self, names: Sequence[str]) -> None:
-        super().require_without([name for name in names if not self.is_own(name)])
+        """An empty column passes with any type, because a contract or an older table may have fixed the type."""
+        if filled := self.filled([name for name in names if not self.is_own(name)]):
+            super().require_without(filled)

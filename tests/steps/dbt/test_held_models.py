@@ -195,6 +195,12 @@ def test_with_another_adapter_a_whole_model_is_recorded_without_a_digest(
     )
 
 
+def test_an_older_table_may_keep_an_emptied_enum(warehouse: Warehouse) -> None:
+    warehouse.database.execute("alter table b alter name type enum('p')")
+    warehouse.build("select 2 as id", Settings("incremental"))
+    assert warehouse.built().columns == ["id"]
+
+
 def test_a_full_refresh_does_not_rebuild_a_snapshot(warehouse: Warehouse) -> None:
     warehouse.build("select 2 as id", Settings("snapshot"), anew=True)
     assert warehouse.database.execute("from b").fetchall() == [(1, None)]
