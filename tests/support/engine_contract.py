@@ -38,7 +38,7 @@ _ICU = "create collation {s}.any_case (provider = icu, locale = 'und-u-ks-level2
 _OF_POSTGRESQL = "select relname from pg_class where relnamespace = pg_my_temp_schema()"
 
 ENGINES = {
-    "duckdb": Spelling("{0} collate nocase", _OF_DUCKDB, 30),
+    "duckdb": Spelling("{0} collate nocase", _OF_DUCKDB, 40),
     "postgresql": Spelling("{0} collate {s}.any_case", _OF_POSTGRESQL, 40, _ICU),
     "snowflake": Spelling(
         "collate({0}, 'nocase')",

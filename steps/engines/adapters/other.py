@@ -50,6 +50,13 @@ class Other(Engine):
             words = [word for each in type(connection).__mro__ for word in each.__module__.lower().split(".")]
             driver = next((word for word in words if word in _PARSERS), words[0])
             self.dialect, self.parser = re.sub(r"[^a-z0-9_]", "_", driver), _PARSERS.get(driver, "")
+        if not self.parser:
+            # Many drivers lead to SQLite.
+            connection.commit()
+            try:
+                self.parser = self.run("select 'sqlite', sqlite_version()")[0][0]
+            except Exception:  # noqa: BLE001  # each driver has errors of its own
+                self._undo()
         self._sqlglot: Any = importlib.import_module("sqlglot")
 
     @classmethod
@@ -92,8 +99,7 @@ class Other(Engine):
             yield
             self._end("commit")
         except BaseException:
-            with suppress(Exception):
-                self._end("rollback")
+            self._undo()
             raise
         finally:
             with suppress(Exception):
@@ -106,7 +112,7 @@ class Other(Engine):
             self.run("begin")
             self._has_begun = True
         except Exception:
-            # Some drivers begin by themselves, and refuse the statement. `obstacle` has tried whether that holds.
+            # Some drivers begin by themselves, and refuse the statement. `lacking` has tried whether that holds.
             if self.drivers or getattr(self.connection, "autocommit", False) is True:
                 raise
 
@@ -116,6 +122,10 @@ class Other(Engine):
         if has_begun:
             self.run(how)
         getattr(self.connection, how)()
+
+    def _undo(self) -> None:
+        with suppress(Exception):
+            self._end("rollback")
 
     def columns(self, rows: str) -> dict[str, str]:
         with closing(self.connection.cursor()) as cursor:
@@ -140,8 +150,7 @@ class Other(Engine):
         except Exception as exc:
             if not _MISSING.search(str(exc)):
                 raise
-            with suppress(Exception):
-                self.connection.rollback()
+            self._undo()
             return None
         return name
 
@@ -153,19 +162,21 @@ class Other(Engine):
             sql += f" where table_schema = {self.literal(name[-2])}"
         return [each for (each,) in self.run(sql)]
 
-    def obstacle(self, name: Name) -> str:
+    def lacking(self, name: Name) -> str:
+        del name
+        needs = f"temporary tables and transactions, and {self.dialect}"
         try:
             trial = self.temporary("select 1 as n")
             self._begin()
             self.run(f"delete from {trial}")
             self._end("rollback")
-            if not self.count(trial):
-                return f"{self.dialect} does not roll back here, so a failure could leave half of the table"
-            sql = _OBSTACLES.get(self.parser, _OBSTACLES[""])
-            found = self.run(sql.format(schema=self.named(name[:-1]) or "main", table=self.literal(name[-1])))
+            return "" if self.count(trial) else f"{needs} does not roll back here: return a data frame"
         except Exception as exc:  # noqa: BLE001  # each driver has errors of its own
-            needs = "temporary tables, transactions, and a catalogue of triggers and foreign keys"
-            return f"that needs {needs} in {self.dialect} ({self.said(exc, hides=False)})"
+            return f"{needs} refuses them ({self.said(exc, hides=False)}): return a data frame"
+
+    def obstacle(self, name: Name) -> str:
+        sql = _OBSTACLES.get(self.parser, _OBSTACLES[""])
+        found = self.run(sql.format(schema=self.named(name[:-1]) or "main", table=self.literal(name[-1])))
         return "it is no plain table, or it has a trigger, or a foreign key points at it" if found else ""
 
     def create(self, name: Name, query: str) -> None:

@@ -321,12 +321,6 @@ class PostgreSQL(Engine):
             "select " + ", ".join(f"set_config('{k}', {self.literal(v)}, true)" for k, v in settings.items())
         )
 
-    def loaded(self, rows: str) -> object:
-        from comity.steps.tables.arrow import pd
-
-        found = self.run(f"select * from {rows} comity_rows")
-        return pd.DataFrame.from_records(found, columns=list(self.columns(rows)), coerce_float=True)
-
     def found(self, name: Name) -> Name | None:
         listed = self.run(
             "select current_database(), nspname, relname from pg_class c join pg_namespace n on n.oid = relnamespace"

@@ -32,9 +32,9 @@ _TYPES: Final[dict[str, tuple[Kind, str, str]]] = {
     ),
     "boolean": ("other", "bool", "cast({0} as text)"),
     "date": ("time", "date32", "cast(datediff(day, date '1970-01-01', {0}) as text)"),
-    "time": ("other", "", "to_char({0}, 'HH24:MI:SS.FF9')"),
-    "timestamp_ntz": ("time", "timestamp[us]", "cast(date_part(epoch_nanosecond, {0}) as text)"),
-    "timestamp_l?tz": ("zoned", "timestamp[us]", "cast(date_part(epoch_nanosecond, {0}) as text)"),
+    r"time\(.*": ("other", "", "to_char({0}, 'HH24:MI:SS.FF9')"),
+    "timestamp_ntz.*": ("time", "timestamp[us]", "cast(date_part(epoch_nanosecond, {0}) as text)"),
+    "timestamp_l?tz.*": ("zoned", "timestamp[us]", "cast(date_part(epoch_nanosecond, {0}) as text)"),
     "binary": ("other", "", "hex_encode({0})"),
     "variant|object|array|map": ("nested", "", "sha2(to_json(cast({0} as variant)), 256)"),
     ".*": ("other", "", "sha2(cast({0} as text), 256)"),
@@ -50,18 +50,23 @@ class Snowflake(Other):
     joins = True
     types: ClassVar[Mapping[str, str]] = {**Other.types, "time": "timestamp_ntz", "zoned": "timestamp_tz"}
 
+    _written: tuple[Name, str] = ((), "")
+    """The table that the transaction has written, and its new rows."""
+
+    def named(self, name: Name) -> str:
+        """A writer hashes the rows that it has inserted. The table may have those of another writer by then."""
+        is_written = self._written[0] and self._written[0] == self._whole(name)
+        return self._written[1] if is_written else super().named(name)
+
+    def drop_temporaries(self) -> None:
+        self._written = ((), "")
+        super().drop_temporaries()
+
     def columns(self, rows: str) -> dict[str, str]:
-        names = importlib.import_module("snowflake.connector.constants").FIELD_ID_TO_NAME
         with closing(self.connection.cursor()) as cursor:
-            found = [
-                (each, names[each.type_code]) for each in cursor.describe(f"select * from {rows} comity_rows")
-            ]
-        return {
-            each.name: f"number({each.precision},{each.scale})"
-            if kind == "FIXED"
-            else kind.lower().replace("real", "double")
-            for each, kind in found
-        }
+            return {
+                each.name: _type_of(each) for each in cursor.describe(f"select * from {rows} comity_rows")
+            }
 
     def kind(self, name: str) -> Kind:
         return _about(name)[0]
@@ -150,6 +155,18 @@ class Snowflake(Other):
     def dataset(self, name: Name) -> DatasetForm | None:
         return table_dataset(f"snowflake://{getattr(self.connection, 'account', '')}", *name)
 
+    def lacking(self, name: Name) -> str:
+        del name
+        return ""
+
+    def create(self, name: Name, query: str) -> None:
+        super().create(name, query)
+        self._written = self._whole(name), f"({query})"
+
+    def replace(self, name: Name, columns: Sequence[str], staged: str, where: str) -> None:
+        super().replace(name, columns, staged, where)
+        self._written = name, staged
+
     def lock(self, name: Name) -> None:
         """`DELETE` takes the lock later. Temporary tables need a schema: that of the table, if the session has none."""
         whole, before = self._whole(name), (self.connection.database, self.connection.schema)
@@ -159,6 +176,16 @@ class Snowflake(Other):
             self.run(f"create schema if not exists {self.named(whole[:2])}")
         if (whole[1],) not in schemata or not all(before):
             self.run(f"use schema {self.named(before if all(before) else whole[:2])}")
+
+
+def _type_of(column: Any) -> str:
+    """The name of a column's type. All texts have one name, and so have all whole numbers."""
+    kind: str = (
+        importlib.import_module("snowflake.connector.constants").FIELD_ID_TO_NAME[column.type_code].lower()
+    )
+    if kind == "fixed":
+        return f"number({column.precision if column.scale else 38},{column.scale})"
+    return f"{kind}({column.scale})" if kind.startswith("time") else kind.replace("real", "double")
 
 
 def _about(kind: str) -> tuple[Kind, str, str]:

@@ -152,6 +152,21 @@ def test_no_statement_has_a_secret_and_nothing_temporary_stays(warehouse, monkey
     ]
 
 
+def test_no_function_sees_a_row_that_the_query_leaves_out(warehouse):
+    digits = "(values " + ", ".join(f"({each})" for each in range(20)) + ")"
+    ages = "select case when a.n + b.n + c.n = 7 then 'unknown' else '47' end as age, a.n + b.n + c.n as n"
+    warehouse.run(
+        f"create table {{s}}.ages as {ages} from {digits} as a (n), {digits} as b (n), {digits} as c (n)"
+    )
+    if warehouse.dialect == "duckdb":
+        # A function may now get the dictionary of the stored column.
+        with warehouse.connection() as connection:
+            connection.execute("checkpoint")
+    permit = replace(OBLIGED, obligations=[TermForm("coarser", {"column": "age", "step": 10})])
+    published(warehouse, "export", "select age from {s}.ages where n <> 7", permit)
+    assert warehouse.run("select distinct age from {s}.export") == [("40",)]
+
+
 def test_a_query_that_gives_other_rows_each_time_runs_once(warehouse):
     digits = "(values " + ", ".join(f"({each})" for each in range(12)) + ")"
     chance = ENGINES[warehouse.dialect].chance

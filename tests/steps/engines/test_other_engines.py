@@ -27,6 +27,8 @@ PATIENTS = "select 1 as id, 'ada@mail.example' as email, 'A' as ward, 3 as days"
 class Unknown:
     """The connection of a driver that Comity has never heard of."""
 
+    __module__ = "MadeUp.dbapi"
+
     def __init__(self, real) -> None:
         self.cursor, self.commit, self.rollback, self.close = (
             real.cursor,
@@ -36,12 +38,14 @@ class Unknown:
         )
 
 
-@pytest.fixture(params=["driver", "autocommit", "sqlalchemy"])
+@pytest.fixture(params=["driver", "autocommit", "sqlalchemy", "unknown"])
 def sqlite(request, tmp_path):
     file, options = tmp_path / "tables.db", {"isolation_level": None} if request.param == "autocommit" else {}
     if request.param == "sqlalchemy":
         engine = sqlalchemy.create_engine(f"sqlite:///{file}", poolclass=sqlalchemy.NullPool)
         return Warehouse("sqlite3", engine, "main")
+    if request.param == "unknown":
+        return Warehouse("madeup", lambda: closing(Unknown(sqlite3.connect(file))), "main")
     return Warehouse("sqlite3", lambda: closing(sqlite3.connect(file, **options)), "main")
 
 
@@ -65,7 +69,7 @@ def test_rows_are_replaced_whole_or_not_at_all(sqlite):
     sqlite.run("create table export (id integer check (id < 9))")
     content = published(sqlite, "export", "select 1 as id", WHOLE).contents[""]
     assert (content.digest, content.rows) == (UNBOUND.digest, 1)
-    assert "dialect=sqlite3;" in content.media_type
+    assert f"dialect={sqlite.dialect};" in content.media_type
     with pytest.raises(EngineError, match="stays as it was"):
         published(sqlite, "export", "select 2 as id union all select 9", WHOLE)
     assert sqlite.rows("export") == [(1,)]

@@ -9,8 +9,9 @@ from fakesnow.instance import FakeSnow
 
 import comity
 from comity.node.client import PermittedOutput
-from comity.steps.engines.connections import connected
-from comity.steps.engines.contents import measured
+from comity.steps.engines.adapters.other import Other
+from comity.steps.engines.connections import connected, opened
+from comity.steps.engines.contents import measured, recorded_content
 from engine_contract import published
 from warehouse_clinic import PATIENTS, materialize, running_clinic
 from warehouses import FAKESNOW_WARNS, Warehouse, warehouse_of
@@ -77,3 +78,31 @@ def test_the_digest_covers_each_type(kind, one, other):
     with connected(warehouse_of("snowflake").connection, "the test") as engine:
         queries = (f"(select cast({each} as {kind}) as c)" for each in (one, other, "null"))
         assert len({measured(engine, each, is_applied=True).digest for each in queries}) == 3
+
+
+def test_a_record_never_binds_the_rows_of_another_writer(monkeypatch):
+    warehouse, create = warehouse_of("snowflake"), Other.create
+
+    def overtaken(*arguments):
+        create(*arguments)
+        warehouse.run("update {s}.export set id = 2")
+
+    monkeypatch.setattr(Other, "create", overtaken)
+    permit = PermittedOutput("north/export", "", "execute", [], all_columns=True)
+    content = published(warehouse, "export", "select 1 as id", permit).contents[""]
+    with opened(warehouse.table("export"), "asset") as target:
+        assert recorded_content(target, {}, content.media_type).digest != content.digest
+        warehouse.run("update {s}.export set id = 1")
+        assert recorded_content(target, {}, content.media_type).digest == content.digest
+
+
+def test_withheld_columns_keep_their_types():
+    warehouse = warehouse_of("snowflake")
+    kinds = ("timestamp_tz", "timestamp_ntz", "time", "number(9, 2)", "double", "binary", "variant")
+    warehouse.run(
+        f"create table {{s}}.t (id int, {', '.join(f'c{n} {kind}' for n, kind in enumerate(kinds))})"
+    )
+    permit = PermittedOutput("north/export", "", "restrict", ["id"], all_columns=False)
+    content = published(warehouse, "t", "select * from {s}.t", permit).contents[""]
+    with opened(warehouse.table("t"), "asset") as target:
+        assert recorded_content(target, {}, content.media_type).digest == content.digest
