@@ -51,7 +51,7 @@ class Origin:
             return "query" if self.output.dagster_type.typing_type is Query else None
         kind = self.kind()
         if kind is not object:
-            return "query" if kind is Query else "itself" if issubclass(kind, TELLING) else None
+            return "query" if kind is Query else "itself" if issubclass(kind, (*TELLING, str)) else None
         source = _source_of(function_of(self.op))
         return (
             "query" if f"{Query.__name__}(" in source else "itself" if "yield from" in source else "unknown"

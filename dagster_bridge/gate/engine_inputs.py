@@ -35,7 +35,7 @@ from comity.steps.tables.formats import is_batch_frame, is_table
 
 @dataclass(slots=True)
 class EngineInput:
-    """One input of a step. `recorded` has the media type of each partition that the node was asked about."""
+    """One input of a step. `recorded` has the media type of each partition that may be in a table."""
 
     course: Course
     tables: EngineTables
@@ -76,19 +76,22 @@ class EngineInput:
             own = _of_manager(manager, loading, stack) if any(types) else None
             if own is not None:
                 self._compare(lambda: contextlib.nullcontext(own))
-            elif self.is_declared:
-                self._compare(partial(self.tables.opened, self.context, self.key))
-            elif any("dialect=spark" in each for each in types) and importlib.util.find_spec("pyspark"):
+                return True
+            if any("dialect=spark" in each for each in types) and importlib.util.find_spec("pyspark"):
                 self._compare_frames(manager, loading)
+            if self.is_declared:
+                self._compare(partial(self.tables.opened, self.context, self.key))
         return True
 
     def _compare_frames(self, manager: Any, loading: dg.InputContext) -> None:
         """Verify a frame of Spark that the step wants in another class, if its IO manager also loads it as a frame."""
-        for partition in self.recorded:
+        for partition in list(self.recorded):
             frame = None
             with contextlib.suppress(Exception):
                 frame = manager.load_input(as_spark_frame(of_partition(loading, partition)))
             if is_batch_frame(frame):
+                # The frame is the version, whichever table a pattern names for it.
+                del self.recorded[partition]
                 found = loaded_content(frame)
                 self.course.read(
                     KeptInput(self.name, {partition: found}.__getitem__, is_whole(self.name)), partition

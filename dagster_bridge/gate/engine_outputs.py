@@ -10,12 +10,8 @@ import dagster as dg
 from comity.dagster_bridge.dagster_facts.internals import NoValueSentinel, StepExecutionContext
 from comity.dagster_bridge.dagster_facts.returned_values import TELLING
 from comity.dagster_bridge.dagster_facts.step_facts import name_in, partitions_of
-from comity.dagster_bridge.gate.engine_tables import EngineTables, place_digest
-from comity.dagster_bridge.gate.gate import GateOptions
+from comity.dagster_bridge.gate.engine_tables import place_digest
 from comity.dagster_bridge.gate.governed_step import GovernedStep
-from comity.dagster_bridge.ungoverned_tests import in_test
-from comity.node.client import TermForm
-from comity.node.client.local_node import REALM, LocalNode
 from comity.steps.course.errors import WriteRefused, refusing
 from comity.steps.engines.table import Query
 from comity.steps.project_stores.enforceable import Held
@@ -27,10 +23,11 @@ if TYPE_CHECKING:
 
 def is_in_engine(step: GovernedStep, context: StepExecutionContext, key: dg.AssetKey, value: object) -> bool:
     """Whether an output is a query, or a table that its function has written by itself."""
-    tells = value is NoValueSentinel or isinstance(value, TELLING)
-    return isinstance(value, Query) or (
-        tells and step.dbt is None and step.tables.table(context, key) is not None
-    )
+    if isinstance(value, Query):
+        return True
+    table = step.tables.table(context, key) if step.dbt is None else None
+    is_name = table is not None and isinstance(value, str) and table.is_named(value, key.path[-1])
+    return table is not None and (value is NoValueSentinel or isinstance(value, TELLING) or is_name)
 
 
 def contents_of(
@@ -54,19 +51,3 @@ def contents_of(
         found = step.tables.after_work(context, key, cast("Held", step.held(context, key)))
     step.note_place(context, key, place_digest(next(iter(found.values())).dataset), "its engine")
     return found, restricted
-
-
-def publish_ungoverned(options: GateOptions, context: dg.OutputContext, query: Query) -> None:
-    """Write the whole table of a query that no policy covers.
-
-    Raises:
-        WriteRefused: it would replace production's data from a developer's machine.
-    """
-    home, key = options.home, context.asset_key
-    if isinstance(home, LocalNode) and home.ruled and options.unbound.previews == "refuse" and not in_test():
-        text = (
-            f"{key.to_user_string()} is materialized on a developer's machine, and its query could replace production's"
-            " data: give previews stores of their own, and say so with govern(defs, preview_writes='allow')"
-        )
-        raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": REALM})])
-    EngineTables(options.data).publish(context.step_context, key, query, (), None)

@@ -17,6 +17,7 @@ from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in,
 from comity.dagster_bridge.gate.output_stores import table_of
 from comity.node.client import PermittedOutput, StepAnswer, TermForm
 from comity.node.client.forms import DatasetForm
+from comity.node.client.local_node import REALM
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import sha256
 from comity.steps.course.errors import WriteRefused, refusing
@@ -41,10 +42,12 @@ class EngineTables:
 
     Attributes:
         data: the places by a pattern of asset names.
+        is_trial: whether a developer tries the project out, with the connections of production.
         before: by asset, the permit and the result of `look_before`, until the table has had its second look.
     """
 
     data: Mapping[str, DataPlace]
+    is_trial: bool = False
     before: dict[dg.AssetKey, tuple[Held, Before]] = field(
         default_factory=dict[dg.AssetKey, tuple[Held, Before]]
     )
@@ -60,6 +63,16 @@ class EngineTables:
             for each in origins_of(context)
         }
         return {key: making for key, making in found.items() if making}
+
+    def require_no_trial(self, context: StepExecutionContext, keys: Iterable[dg.AssetKey]) -> None:
+        """Raises: WriteRefused: a trial would write the tables of these outputs."""
+        for key in keys if self.is_trial else ():
+            text = (
+                f"{name_in(context, key)} has a table in an engine, and a trial could replace production's rows: try it"
+                " in a preview with a database of its own, and say so with govern(defs, preview_writes='allow'). If"
+                " its function returns a data frame, say that in its annotation"
+            )
+            raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": REALM})])
 
     @contextlib.contextmanager
     def opened(self, context: StepExecutionContext, key: dg.AssetKey) -> Generator[Target]:
@@ -112,7 +125,7 @@ class EngineTables:
         Raises:
             WriteRefused: the table stays as it was.
         """
-        require_no_trial(context, key)
+        self.require_no_trial(context, [key])
         with (
             refusing(WriteRefused, f"{name_in(context, key)} is not written", answer),
             self.opened(context, key) as target,
@@ -163,7 +176,7 @@ class EngineTables:
         Raises:
             WriteRefused: the table has more than the permit allows, or cannot be read.
         """
-        if not held.must_see or self.table(context, key) is None:
+        if not held.must_see or self.is_trial or self.table(context, key) is None:
             return
         what = f"the function has run, and {name_in(context, key)} is not recorded"
         with refusing(WriteRefused, what, held.answer), self.opened(context, key) as target:
@@ -179,16 +192,6 @@ class EngineTables:
 def place_digest(dataset: DatasetForm | None) -> str:
     """Tells a table from those of other servers and databases; empty if its place is not known."""
     return sha256(f"{dataset.namespace} {dataset.name}".encode()).hex() if dataset is not None else ""
-
-
-def require_no_trial(context: StepExecutionContext, key: dg.AssetKey) -> None:
-    """Raises: WriteRefused: `comity dev` runs the step, with the project's own connections."""
-    if TRIAL in context.job_def.resource_defs:
-        text = (
-            f"{name_in(context, key)} is a table in an engine, and a trial would replace production's rows: try it in a"
-            " preview that has a database of its own, or leave it out of the selection"
-        )
-        raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": "trial"})])
 
 
 def require_together(permitted: Sequence[PermittedOutput]) -> None:

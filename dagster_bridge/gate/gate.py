@@ -30,7 +30,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
 from comity.dagster_bridge.dagster_facts.purposes import Purposes
 from comity.dagster_bridge.dagster_facts.step_facts import StepFacts, assets_concerned, step_facts
 from comity.dagster_bridge.dagster_facts.stores import NO_STORES, Stores
-from comity.dagster_bridge.gate.engine_tables import TRIAL, EngineTables, require_no_trial
+from comity.dagster_bridge.gate.engine_tables import TRIAL, EngineTables
 from comity.dagster_bridge.gate.failures import (
     OUTCOME,
     GovernanceFailure,
@@ -149,9 +149,8 @@ class Gate:
         context = current_step()
         if context is None:
             return None
-        if TRIAL in context.job_def.resource_defs:
-            for key in EngineTables(self.options.data).made(context):
-                require_no_trial(context, key)
+        if (tables := self.tables(context)).is_trial:
+            tables.require_no_trial(context, tables.made(context))
         step = self.step(context)
         if step is not None:
             step.begin(context)
@@ -228,6 +227,12 @@ class Gate:
                     self._require_no_preview(context, entry.step)
                 entry.asked = True
             return entry.step
+
+    def tables(self, context: StepExecutionContext) -> EngineTables:
+        """The declared tables. They are only read under `comity dev`, and under the rules of a local node."""
+        home, refuses = self.options.home, self.options.unbound.previews == "refuse"
+        is_local = isinstance(home, LocalNode) and home.ruled and refuses and not in_test()
+        return EngineTables(self.options.data, is_local or TRIAL in context.job_def.resource_defs)
 
     def client(self) -> NodeClient:
         """The client of the node that this gate asks.
@@ -350,7 +355,7 @@ class Gate:
                 origins=facts.origins,
                 unbound=own.unbound,
                 may_govern=partial(may_govern, own.home, ()),
-                data=own.data,
+                tables=self.tables(context),
             )
         if answer.outcome == "refuse":
             # The step's retry policy sees the failure. The run's retry policy reads the tags.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -30,7 +30,7 @@ from comity.steps.course.asking import PERMITTED
 from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, StepRefused, WriteRefused, missing
 from comity.steps.course.versions import NewVersion
-from comity.steps.engines.table import Table
+from comity.steps.engines.table import Query, Table
 from comity.steps.permits.obligations import withholds
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import DATA, DataPlace, KeptInput, declared_content
@@ -76,8 +76,8 @@ class GovernedStep(Course):
     unbound: Unbound
     may_govern: Callable[[frozenset[str]], bool]
     """Whether a policy may cover any of these assets."""
-    data: Mapping[str, DataPlace] = field(default_factory=dict[str, "DataPlace"])
-    """The places of data that functions store by themselves, by a pattern of asset names."""
+    tables: EngineTables
+    """The declared places of data, among them the tables in engines."""
     not_verified: frozenset[str] = frozenset()
     """Governed inputs whose data were not compared with their records."""
     metadata_withheld: int = 0
@@ -89,7 +89,6 @@ class GovernedStep(Course):
     )
     """The partitions of the outputs in Delta or Iceberg."""
     checks: CheckReports = field(init=False)
-    tables: EngineTables = field(init=False)
     _held_more: bool = False
     """Whether a result has had columns that its permit does not list."""
     _keys: dict[str, dg.AssetKey] | None = None
@@ -101,7 +100,6 @@ class GovernedStep(Course):
 
     def __post_init__(self) -> None:
         self._made_from = {each.asset: each.reads for each in self.form.outputs}
-        self.tables = EngineTables(self.data)
         self.checks = CheckReports(self.client, self.reads, frozenset(self._made_from))
 
     @property
@@ -222,7 +220,7 @@ class GovernedStep(Course):
             StepRefused: the declaration cannot be understood.
         """
         try:
-            return place_of("/".join(key.path), metadata_in(context, key), self.data)
+            return place_of("/".join(key.path), metadata_in(context, key), self.tables.data)
         except ConfigError as exc:
             cause = TermForm("facts_invalid", message=str(exc))
             raise StepRefused(str(exc), [cause], self.answer) from exc
@@ -298,12 +296,12 @@ class GovernedStep(Course):
     def _holds_more(self, result: object) -> bool:
         """Whether a result is a table with columns that a permit for the declared ones does not cover."""
         declared = {column for output in self.answer.outputs for column in output.columns}
-        if not declared:
+        given: Any = result
+        value = given.value if isinstance(result, (dg.Output, dg.MaterializeResult)) else given
+        if not declared or isinstance(value, Query):
             return False
         from comity.steps.tables.seen_tables import columns_in
 
-        given: Any = result
-        value = given.value if isinstance(result, (dg.Output, dg.MaterializeResult)) else given
         return not declared.issuperset(columns_in(value) or ())
 
     def _check_types(self, context: StepExecutionContext) -> None:

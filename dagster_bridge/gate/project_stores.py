@@ -237,7 +237,8 @@ class ProjectStores:
         if step is None or key is None:
             if self.keeps(step_context, output):
                 with as_storing(step_context, output.output_name), as_failures():
-                    engine_outputs.publish_ungoverned(cast("Gate", gate).options, context, output.value)
+                    tables = cast("Gate", gate).tables(step_context)
+                    tables.publish(step_context, context.asset_key, output.value, (), None)
             return
         if engine_outputs.is_in_engine(step, step_context, key, output.value):
             with as_storing(step_context, output.output_name), as_failures():

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from comity.node.client import PermittedOutput, WithheldForm
 from comity.node.client.value_forms import PermitValues
@@ -20,6 +20,7 @@ from comity.steps.permits.obligations import (
     MIN_COUNT,
     PASSES_MAX,
     Obliged,
+    Restricted,
     all_obliged,
     changes_in,
     endless,
@@ -27,9 +28,6 @@ from comity.steps.permits.obligations import (
     unfit,
 )
 from comity.steps.tables.formats import unwritable
-
-if TYPE_CHECKING:
-    from comity.steps.permits.restriction import Restricted
 
 PASSES: Final = 8
 """Passes over the groups of several columns that a view gets at a time. Its rows may need more tomorrow."""
@@ -112,8 +110,6 @@ def require_flat(engine: Engine, types: Mapping[str, str], permitted: PermittedO
 
 def taken_out(columns: Collection[str], rows: int, permitted: PermittedOutput) -> Restricted:
     """The report of what was withheld. An engine counts the rows of all obligations together, in one entry."""
-    from comity.steps.permits.restriction import Restricted
-
     conditions = [each for each in changes_in(permitted.obligations) if each.code in CONDITIONS]
     obligations: list[Change | Obliged] = [*conditions, *all_obliged(permitted.obligations)]
     codes = ", ".join(dict.fromkeys(each.code for each in obligations))

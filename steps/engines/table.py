@@ -62,6 +62,11 @@ class Table:
     def __str__(self) -> str:
         return f"the table {self.name if isinstance(self.name, str) else '.'.join(self.name)}"
 
+    def is_named(self, text: str, asset: str) -> bool:
+        """Whether a text is the name of this table, with or without its schema."""
+        parts = self.parts(str, asset)
+        return any(text.lower() == ".".join(parts[begin:]).lower() for begin in range(len(parts)))
+
     def parts(self, unquoted: Callable[[str], str], asset: str = ASSET_NAME) -> Name:
         """The exact parts of the name; none if it is malformed.
 

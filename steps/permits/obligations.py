@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import PermittedOutput, TermForm, WithheldForm
 from comity.protocol.errors import DecodeError
 from comity.protocol.value_obligations import VALUE_OBLIGATIONS, Change, changes_of
 from comity.steps.tables.formats import UnwritableError, unwritable
+
+if TYPE_CHECKING:
+    from comity.steps.tables.arrow import Table
 
 NOT_ENFORCEABLE: Final = "restriction_not_enforceable"
 NAMED_MAX: Final = 8
@@ -24,6 +27,25 @@ MIN_COUNT: Final = "min_count"
 """Obligation: every row has a number of at least `least` in `column`, for example the number of persons it is about."""
 _LEAST: Final = {MIN_GROUP_ROWS: "rows", MIN_COUNT: "least"}
 """The parameter of each obligation that is a number."""
+
+
+@dataclass(frozen=True, slots=True)
+class Restricted:
+    """The table that may be written, and the columns and rows that were removed from it.
+
+    Attributes:
+        withheld: each row is counted once, for the first obligation that removes it.
+        value: the table in the class of the given value, if that was asked for. If nothing was to do, it is that value.
+    """
+
+    table: Table
+    columns_withheld: tuple[str, ...]
+    withheld: tuple[WithheldForm, ...]
+    value: Any = None
+
+    @property
+    def rows_withheld(self) -> int:
+        return sum(each.rows for each in self.withheld)
 
 
 @dataclass(frozen=True, order=True, slots=True)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import chain
 from typing import Any, Final
 
@@ -30,6 +30,7 @@ from comity.steps.permits.obligations import (
     no_numbers,
     withholds,
 )
+from comity.steps.permits.obligations import Restricted as Restricted  # noqa: PLC0414
 from comity.steps.permits.replacing import Changing
 from comity.steps.tables.arrow import Table, arrow_table, check_names, is_query, pa, pc, pd, shows_no_value
 from comity.steps.tables.batches import Batches, begun, source_of
@@ -42,25 +43,6 @@ GROUPS_TOGETHER: Final = 1_048_576
 """Groups of single batches that are held at least, before they are added up."""
 VALUES_MAX: Final = 10_000
 """Most values that the report of one obligation names. The report stays in the node's own store."""
-
-
-@dataclass(frozen=True, slots=True)
-class Restricted:
-    """The table that may be written, and the columns and rows that were removed from it.
-
-    Attributes:
-        withheld: each row is counted once, for the first obligation that removes it.
-        value: the table in the class of the given value, if that was asked for. If nothing was to do, it is that value.
-    """
-
-    table: Table
-    columns_withheld: tuple[str, ...]
-    withheld: tuple[WithheldForm, ...]
-    value: Any = None
-
-    @property
-    def rows_withheld(self) -> int:
-        return sum(each.rows for each in self.withheld)
 
 
 def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool = False) -> Restricted:

@@ -199,6 +199,20 @@ def test_a_query_needs_no_annotation(project, function):
     assert len(project.sql("from s.pseudonyms")) == 3
 
 
+def test_a_function_may_return_the_name_of_its_table_and_no_other_text(project):
+    def counted() -> str:
+        project.sql(
+            "create or replace table s.counts as select ward, count(*) as n from s.patients group by 1"
+        )
+        return said
+
+    said = "s.counts"
+    project.succeeds(asset("out/counts", counted))
+    assert "permit=checked" in project.node.version("out/counts")["media_type"]
+    said = "ada@mail.example"
+    assert code_of(project.run(asset("out/counts", counted)), "out__counts") == "restriction_not_enforceable"
+
+
 def test_a_query_of_a_multi_asset_reads_the_table_of_another(project):
     def both():
         @dg.multi_asset(

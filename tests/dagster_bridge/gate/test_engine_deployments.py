@@ -1,0 +1,166 @@
+"""Tables in an engine in several coalitions, in audit mode, under a local node, and in the processes of steps."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+
+import dagster as dg
+import pytest
+
+import comity
+from comity.dagster_bridge import govern
+from dagster_runs import NO_COMPUTE_LOGS, failure, materialized
+from houses import short_folder
+from local_nodes import processes
+from studies import BASE, INSTITUTE, NORTH, eventually, policy, studies
+from warehouse_clinic import PATIENTS, POLICY, RULES, materialize, running_clinic
+from warehouses import warehouse_of
+
+pytestmark = pytest.mark.slow
+PROJECT = """
+import atexit, json, sys
+
+import dagster as dg
+import duckdb
+
+import comity
+from comity.dagster_bridge import govern
+
+
+class Warehouse(dg.ConfigurableResource):
+    file: str
+
+    def get_connection(self):
+        return duckdb.connect(self.file)
+
+
+def report():
+    with open("modules.json", "w") as file:
+        json.dump(list(sys.modules), file)
+
+
+@dg.asset(key=["listed", "export"])
+def export() -> comity.Query:
+    atexit.register(report)
+    return comity.Query("select 1 as id, 'ada@mail.example' as email, 'A' as ward, 3 as days")
+
+
+@dg.definitions
+def defs():
+    given = dg.Definitions([export], resources={"warehouse": Warehouse(file=dg.EnvVar("WAREHOUSE_FILE"))})
+    return govern(given, purpose="study", data={"*": comity.Table("{name}", "warehouse")})
+"""
+
+
+@pytest.fixture
+def warehouse(thorough):
+    if not thorough:
+        pytest.skip("each test starts nodes of its own: set COMITY_THOROUGH=1")
+    return warehouse_of("duckdb")
+
+
+def assets_in(warehouse):
+    place = {"comity/data": comity.Table(f"{warehouse.schema}.{{name}}", warehouse.connection)}
+
+    @dg.asset(metadata=place)
+    def patients() -> None:
+        warehouse.run("drop table if exists {s}.patients", PATIENTS)
+
+    @dg.asset(key=["out", "export"], deps=[patients], metadata=place)
+    def export() -> comity.Query:
+        return warehouse.query("from {s}.patients")
+
+    return [patients, export]
+
+
+def test_a_partner_verifies_the_table_until_it_is_invalidated(warehouse):
+    with studies() as here:
+        north, institute = here.member(NORTH), here.member(INSTITUTE)
+        here.found("home", [north], POLICY, RULES)
+        here.found("study", [north, institute], policy({"*/out/**": "released", "*/pooled": "pooled"}))
+        assert materialize(north, assets_in(warehouse)).success
+        assert north.version("out/export", "study")["digest"] == north.version("out/export", "home")["digest"]
+
+        def pool():
+            theirs = {"comity/asset": f"{NORTH}/out/export", "comity/data": warehouse.table("export")}
+            copy = dg.AssetSpec([NORTH, "out", "export"], metadata=theirs)
+
+            @dg.asset(deps=[copy], metadata={"comity/data": warehouse.table("pooled")})
+            def pooled() -> comity.Query:
+                return warehouse.query("from {s}.export")
+
+            return materialize(institute, [copy, pooled], wait_max_s=2.0)
+
+        said = eventually(lambda: materialized(pool()))["pooled"]
+        assert [each["asset"] for each in said["comity/inputs"]] == [f"{NORTH}/out/export"]
+        warehouse.run("update {s}.export set days = days + 1")
+        assert failure(pool(), "pooled")[1]["comity/causes"][0]["code"] == "content_changed"
+        warehouse.run("update {s}.export set days = days - 1")
+        north.comity(
+            "verification", "publish", "patients", "--failed", "--check", "wrong", "--coalition", "home"
+        )
+        assert not materialize(north, assets_in(warehouse), select=["out/export"], wait_max_s=0.0).success
+        assert len(warehouse.rows("export")) == 3
+
+
+def test_audit_mode_withholds_nothing(warehouse):
+    with running_clinic() as node:
+        node.comity("observe", "start", "*/**")
+        assert materialize(node, assets_in(warehouse)).success
+    assert "email" in warehouse.columns("export")
+
+
+def test_a_local_node_with_rules_writes_no_table(warehouse, monkeypatch):
+    warehouse.run(PATIENTS)
+    with short_folder() as place:
+        monkeypatch.delenv("COMITY_HOME", raising=False)
+        for name, value in {"COMITY_LOCAL": "1", "HOME": place, "XDG_STATE_HOME": place / "state"}.items():
+            monkeypatch.setenv(name, str(value))
+        (rules := place / "project" / "comity").mkdir(parents=True)
+        monkeypatch.chdir(rules.parent)
+        (rules / "policy.toml").write_text(policy({"*/out/**": "released"}))
+        (rules / "policy.cedar").write_text(BASE)
+        keys = (["out", "export"], ["free"])
+        assets = [dg.asset(key=key)(lambda: warehouse.query("from {s}.patients")) for key in keys]
+        try:
+            defs = govern(
+                dg.Definitions(assets), code_root=rules.parent, data={"*": warehouse.table("export")}
+            )
+            result = defs.resolve_implicit_global_asset_job_def().execute_in_process(raise_on_error=False)
+        finally:
+            for pid in processes(place):
+                os.kill(pid, signal.SIGKILL)
+    for name in ("out__export", "free"):
+        assert failure(result, name)[1]["comity/causes"][0]["code"] == "preview_not_apart"
+    assert warehouse.run("show tables from {s}") == [("patients",)]
+
+
+@pytest.mark.usefixtures("warehouse")
+def test_the_process_of_a_query_that_only_loses_columns_needs_no_pandas(tmp_path):
+    (tmp_path / "definitions.py").write_text(PROJECT)
+    (tmp_path / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
+    with running_clinic() as node:
+        variables = {
+            "DAGSTER_HOME": str(tmp_path),
+            "COMITY_HOME": str(node.home),
+            "WAREHOUSE_FILE": "w.duckdb",
+        }
+        words = [
+            sys.executable,
+            "-m",
+            "dagster",
+            "asset",
+            "materialize",
+            "-f",
+            "definitions.py",
+            "--select",
+            "*",
+        ]
+        done = subprocess.run(
+            words, cwd=tmp_path, env=os.environ | variables, capture_output=True, check=False
+        )
+        assert done.returncode == 0, done.stderr.decode()
+        assert node.version("listed/export")["columns"] == ["id", "ward", "days"]
+    assert not {"pandas", "pyarrow"} & set(json.loads((tmp_path / "modules.json").read_text()))
