@@ -81,7 +81,13 @@ class DuckDB(Engine):
     def columns(self, rows: str) -> dict[str, str]:
         # In a subquery, DuckDB renames a second `id` to `id_1`. Models of dbt rely on that, and a `Query` is refused.
         is_query = self._is_writing and rows[0] == "("
-        listed = self.run(f"describe {rows}" if is_query else f"describe select * from {rows} comity_rows")
+        sql = f"describe {rows}" if is_query else f"describe select * from {rows} comity_rows"
+        if ";" in rows and len(self.connection.extract_statements(sql)) > 1:
+            # DuckDB may read quotes and comments unlike sqlglot.
+            raise unwritable(
+                "query_invalid", "a Query is one SELECT statement that only reads, and it has several"
+            )
+        listed = self.run(sql)
         if len({self.folded(name) for name, *_ in listed}) < len(listed):
             said = "each column needs a name of its own: name the columns of the query"
             raise unwritable("columns_not_named", said)

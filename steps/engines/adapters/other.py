@@ -21,6 +21,8 @@ _PARSERS: Final = {
     "oracledb": "oracle",
 }
 """The name in sqlglot, by a part of the driver's name. Other drivers get standard SQL."""
+_REDSHIFT: Final = 80_002
+"""The version of PostgreSQL that Redshift reports."""
 _MISSING: Final = re.compile(
     r"no such table|(not|n't) exist|(not|cannot be) found|invalid object", re.IGNORECASE
 )
@@ -49,6 +51,11 @@ class Other(Engine):
         if not self.drivers:
             words = [word for each in type(connection).__mro__ for word in each.__module__.lower().split(".")]
             driver = next((word for word in words if word in _PARSERS), words[0])
+            if not {"psycopg", "psycopg2"}.isdisjoint(words):
+                # The adapter for PostgreSQL has not taken it.
+                said = connection.info.parameter_status
+                other = "redshift" if connection.info.server_version == _REDSHIFT else "postgres_protocol"
+                driver = "cockroachdb" if said("crdb_version") else other
             self.dialect, self.parser = re.sub(r"[^a-z0-9_]", "_", driver), _PARSERS.get(driver, "")
         if not self.parser:
             # Many drivers lead to SQLite.

@@ -60,8 +60,10 @@ _PRINTING: Final = {
     "lc_monetary": "C",
 }
 """The settings that change the text of a value."""
-_SORTING: Final = {"enable_hashagg": "off", "jit": "off", "work_mem": "64MB"}
-"""Nearly all hashes of rows differ. A sort groups them in half the time of a hash table."""
+_JOINING: Final = {"jit": "off", "work_mem": "64MB"}
+"""For Comity's own statements: a million hashes fit into memory, and compiling costs more than it saves."""
+_HASHING: Final = {**_JOINING, "enable_hashagg": "off", "parallel_tuple_cost": "0"}
+"""The planner takes hashes for cheap, and for often equal. A sort in parallel workers takes half the time."""
 _WITHOUT_VALUES: Final = ("08", "25", "40", "42501", "53", "55", "57")
 """SQLSTATEs about connections, transactions, rights, resources and locks. The server's own text quotes no value."""
 _TYPES: Final = """
@@ -239,6 +241,7 @@ class PostgreSQL(Engine):
     def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
         from comity.steps.tables.arrow import pa
 
+        self._set(_JOINING)
         mapping = self.temporary(
             f"select cast(null as text) as original, cast(null as {result}) as changed limit 0"
         )
@@ -264,20 +267,20 @@ class PostgreSQL(Engine):
 
     def _keyed(self, rows: str, column: str) -> Iterator[tuple[Any, Any]]:
         """Yield pairs of arrays: distinct keys of a column, and the value of each."""
-        from comity.steps.tables.arrow import pa
+        from comity.steps.tables.arrow import pa, pc
 
         kind, key, cursor = self.columns(rows)[column], self._key(column), new_name()
-        value = f"comity_rows.{self.quote(column)}" + (
-            "::text" if kind == "uuid" or self.kind(kind) == "text" else ""
-        )
-        query = f"select distinct on ({key}) {key}, {value} from {rows} comity_rows"
+        is_text = kind == "uuid" or self.kind(kind) == "text"
+        listed = key if is_text else f"on ({key}) {key}, comity_rows.{self.quote(column)}"
+        query = f"select distinct {listed} from {rows} comity_rows"
         self._execute(f"declare {cursor} no scroll cursor with hold for {query}")
         try:
-            while pairs := self._execute(f"fetch {_BATCH_ROWS} from {cursor}")[1]:
-                yield (
-                    pa.array([each for each, _ in pairs], pa.string()),
-                    self._array([each for _, each in pairs], kind),
-                )
+            while found := self._execute(f"fetch {_BATCH_ROWS} from {cursor}")[1]:
+                keys = pa.array([each[0] for each in found], pa.string())
+                if is_text:
+                    yield keys, pc.if_else(pc.equal(keys, ""), None, pc.utf8_slice_codeunits(keys, 1))
+                else:
+                    yield keys, self._array([each[1] for each in found], kind)
         finally:
             with suppress(Exception):
                 self._execute(f"close {cursor}")
@@ -296,16 +299,16 @@ class PostgreSQL(Engine):
         return None if alias is None else pa.array(values, pa.type_for_alias(alias))
 
     def is_pseudonym(self, text: str) -> str:
-        # A regular expression takes several times as long.
-        form = f"textsend(cast({text} as text))"
-        digits = f"btrim(substr({form}, 3), '0123456789abcdef') = ''"
-        return f"(length({form}) = 34 and substr({form}, 1, 2) = 'p_' and {digits} or {form} = '')"
+        # The server takes several times as long for a regular expression that counts.
+        form = f"""(cast({text} as text) collate "C")"""
+        return f"(octet_length({form}) in (0, 34) and {form} ~ '^$|^p_[0-9a-f]*$')"
 
     def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
         cells = ", ".join(map(self.quote, types))
         hashes = f"select sha256(convert_to(row({cells})::text, 'UTF8')) as h, count(*) as n from {rows} comity_rows"
-        joined = "string_agg(h || int8send(n), '' order by h)"
-        settings = _PRINTING | _SORTING
+        # An aggregate with one argument sorts faster than `string_agg`.
+        joined = "array_send(array_agg(h || int8send(n) order by h || int8send(n)))"
+        settings = _PRINTING | _HASHING
         (before,) = self.run("select " + ", ".join(f"current_setting('{name}')" for name in settings))
         self._set(settings)
         found = self.run(

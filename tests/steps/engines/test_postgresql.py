@@ -16,7 +16,6 @@ import pytest
 import sqlalchemy
 
 import comity
-from comity.steps.engines.adapters.postgresql import PostgreSQL
 from comity.steps.engines.port import EngineError
 from publishing import KEY, only, pseudonyms, refusal, written
 from studies import eventually
@@ -298,8 +297,8 @@ def test_a_borrowed_connection_stays_as_it_was(warehouse, address, connect, auto
     with connect(address) as connection:
         connection.autocommit = autocommit
         borrowed, before = replace(warehouse, connection=connection), state()
-        with pytest.raises(EngineError, match="22P02"):
-            written(borrowed, "select email::int as id, email from {s}.t", pseudonyms("email"))
+        with pytest.raises(EngineError, match="22012"):
+            written(borrowed, "select 1 / (id - 1) as id, email from {s}.t", pseudonyms("email"))
         written(borrowed, NEW, pseudonyms("email"))
         assert not connection.info.transaction_status
         assert state() == before
@@ -324,10 +323,12 @@ def test_sqlalchemy_lends_its_connections(warehouse, address, driver):
     engine.dispose()
 
 
-@pytest.mark.parametrize(("version", "said"), [(80_002, {}), (130_000, {"crdb_version": "CockroachDB"})])
-def test_a_server_that_only_speaks_the_protocol_is_another_engine(address, version, said):
+@pytest.mark.parametrize(
+    ("name", "version", "said"), [("redshift", 80_002, {}), ("cockroachdb", 130_000, {"crdb_version": "v24"})]
+)
+def test_a_server_that_only_speaks_the_protocol_is_another_engine(warehouse, address, name, version, said):
     class Other(psycopg2.extensions.connection):
         info = SimpleNamespace(server_version=version, parameter_status=said.get)
 
     with closing(Other(address)) as connection:
-        assert not PostgreSQL.takes(connection)
+        assert name in refusal(replace(warehouse, connection=connection), NEW, only("id"))

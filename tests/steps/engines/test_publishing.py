@@ -60,7 +60,11 @@ def test_a_statement_that_writes_does_not_run(warehouse):
         "drop table {s}.other",
     ):
         assert refusal(warehouse, sql).startswith("query_invalid"), sql
-    for sql in ("vacuum", f"explain analyze {delete}", f"({NEW}"):
+    # sqlglot takes the comment for closed, and the rest for a string.
+    hidden = [
+        f"select 1 /*/* */ ' */){name}; {delete}; commit; select * from (select 1 --'" for name in ("", " a")
+    ]
+    for sql in ("vacuum", f"explain analyze {delete}", f"({NEW}", *hidden):
         with pytest.raises((UnwritableError, EngineError), match=r"only reads|does not accept the query"):
             written(warehouse, sql)
     assert (warehouse.rows("t"), warehouse.rows("other")) == (OLD, [(7,)])
