@@ -91,7 +91,9 @@ def _stored(manager: Any, context: dg.OutputContext, value: object, held: Held, 
     loading, paths = to_load(context, value, partition), files_of(manager, context)
     try:
         found, loaded = kept_by(manager, loading, lambda: given.hashes)
-        found = UNBOUND if loaded is None and is_batch_frame(value) else found
+        # A frame that is kept as it is may give other rows each time.
+        if is_batch_frame(value) and (loaded is None or (loaded is value and not given.is_counted)):
+            found = UNBOUND
     except Exception as exc:
         if held.is_strict and given.had_data and not isinstance(exc, NotImplementedError):
             raise _unseen(manager, f"fails to load it ({type(exc).__name__})") from exc

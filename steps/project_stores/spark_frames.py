@@ -87,7 +87,7 @@ def in_spark(frame: Any, *, hides: bool) -> Generator[tuple[Spark, str]]:
 @contextlib.contextmanager
 def as_query(frame: Any, target: Target) -> Generator[Query]:
     """The query for the rows of a frame. Raises: UnwritableError: the table is not in the frame's session."""
-    with in_spark(frame, hides=True) as (_, rows):
+    with in_spark(_without_labels(frame), hides=True) as (_, rows):
         if target.engine.dialect != Spark.dialect or target.engine.found((rows,)) is None:
             said = f"{target} is not in the Spark session of the frame: give it that session, or use load and save"
             raise unwritable("not_a_table", said)
@@ -102,6 +102,7 @@ def permitted_part(frame: Any, permitted: PermittedOutput) -> Permitted:
         EngineError: Spark fails.
     """
     require_known(permitted.obligations)
+    frame = _without_labels(frame) if withholds(permitted) else frame
     with in_spark(frame, hides=withholds(permitted)) as (engine, rows):
         require_flat(engine, engine.columns(rows), permitted)
         part = narrowed(engine, rows, permitted)
@@ -121,6 +122,16 @@ def permitted_part(frame: Any, permitted: PermittedOutput) -> Permitted:
             raise
     restricted = taken_out(part.withheld, 0 if part.before is None else part.before - count, permitted)
     return Permitted(kept, restricted, count, dict(zip(names, distinct, strict=True)))
+
+
+def _without_labels(frame: Any) -> Any:
+    """Spark's ML keeps the values of a column in the metadata of another one, and Parquet files would get them."""
+    labelled, quote = {each.name for each in frame.schema if "ml_attr" in each.metadata}, Spark(None).quote
+    bare = (
+        frame[quote(name)].alias(name, metadata={"ml_attr": {}}) if name in labelled else frame[quote(name)]
+        for name in frame.columns
+    )
+    return frame.select(*bare) if labelled else frame
 
 
 def with_columns(frame: Any, sources: Mapping[str, str | None], whole: Any) -> Any:

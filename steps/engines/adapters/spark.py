@@ -58,6 +58,8 @@ _IN_ARROW: Final = {
     "void": "string",
 }
 """The types that functions can get, apart from texts, decimals, and times with a zone."""
+_SHORT: Final = r"(tiny|small|big)?int|boolean|float|double|date|timestamp(_ntz)?|decimal\(\d+,[0-6]\)"
+"""Types whose text has no comma, and is the same in every session. That of longer decimals may have an exponent."""
 _AS_JSON: Final = (
     "to_json(named_struct('v', {}), map('timeZone', 'UTC', 'ignoreNullFields', 'false', 'timestampFormat',"
     " 'yyyy-MM-dd HH:mm:ss.SSSSSS', 'timestampNTZFormat', 'yyyy-MM-dd HH:mm:ss.SSSSSS'))"
@@ -213,15 +215,17 @@ class Spark(Engine):
         return f"cast({text} as string) rlike {self.literal(PSEUDONYM_FORM.replace('$', chr(92) + 'z'))}"
 
     def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
-        texts = (
-            _AS_JSON.format(self.quote(name))
-            if self.kind(kind) in ("nested", "other") and kind != "boolean"
-            else self._text(name, kind)
-            for name, kind in types.items()
-        )
-        named = ", ".join(f"{text} as c{number}" for number, text in enumerate(texts))
-        cells = ", ".join(f"coalesce(concat(octet_length(c{n}), ':', c{n}), '-')" for n in range(len(types)))
-        hashes = f"select sha2(concat({cells}), 256) as h from (select {named} from {rows} comity_rows)"
+        texts, cells = list[str](), list[str]()
+        for number, (name, kind) in enumerate(types.items()):
+            is_short, cell = re.fullmatch(_SHORT, kind), f"c{number}"
+            is_cast = is_short or self.kind(kind) == "text"
+            texts.append(
+                f"{self._text(name, kind) if is_cast else _AS_JSON.format(self.quote(name))} as {cell}"
+            )
+            cell = cell if is_short else f"concat(octet_length({cell}), ':', {cell})"
+            cells.append(f"coalesce({cell}, '-')")
+        named, joined = ", ".join(texts), ", ',', ".join(cells)
+        hashes = f"select sha2(concat({joined}), 256) as h from (select {named} from {rows} comity_rows)"
         spread = f"select left(h, 3) as g, h from ({hashes}) distribute by g"
         found = self.run(
             "select sha2(concat_ws('', sort_array(collect_list(concat(h, n, ',')))), 256), sum(n)"

@@ -141,6 +141,19 @@ def test_a_store_in_memory_keeps_its_checkpoint(node, spark):
     assert frame.count() == 3
 
 
+def test_a_lazy_frame_in_memory_may_change_and_has_no_labels(node, spark):
+    @dg.asset(key=["listed", "lazy"])
+    def lazy():
+        frame = spark.sql(f"select id, email, now() as days from ({ROWS})")
+        return frame.withMetadata("id", {"ml_attr": {"vals": ["ada@mail.example"]}})
+
+    @dg.asset(key=["own", "schema"], ins={"frame": dg.AssetIn(lazy.key)})
+    def schema(frame):
+        return frame.schema.json()
+
+    assert "mail" not in run(node, dg.InMemoryIOManager(), lazy, schema).output_for_node("own__schema")
+
+
 @pytest.mark.parametrize(
     ("key", "old", "said"),
     [
