@@ -57,7 +57,7 @@ class Other(Engine):
                 other = "redshift" if connection.info.server_version == _REDSHIFT else "postgres_protocol"
                 driver = "cockroachdb" if said("crdb_version") else other
             self.dialect, self.parser = re.sub(r"[^a-z0-9_]", "_", driver), _PARSERS.get(driver, "")
-        if not self.parser:
+        if not self.parser and self.takes(connection):
             # Many drivers lead to SQLite.
             connection.commit()
             try:
