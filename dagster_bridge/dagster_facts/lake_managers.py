@@ -18,9 +18,9 @@ _DELTA: Final = "DeltaLakeDbClient"
 _ICEBERG: Final = "IcebergDbClient"
 _POLARS: Final = "PolarsDeltaIOManager"
 _REBUILD: Final = {
-    _DELTA: 'materialize it once with the metadata {"mode": "overwrite", "overwrite_schema": True}',
-    _POLARS: 'materialize it once with mode="overwrite" and schema_mode="overwrite"',
-    _ICEBERG: 'materialize it once with the metadata {"write_mode": "overwrite"}',
+    _DELTA: '{"mode": "overwrite", "overwrite_schema": True}',
+    _POLARS: '{"mode": "overwrite", "delta_write_options": {"schema_mode": "overwrite"}}',
+    _ICEBERG: '{"write_mode": "overwrite"}',
 }
 """By the class of an IO manager or of its client: how it replaces a table."""
 
@@ -89,7 +89,7 @@ def mode_of(manager: Any, context: Any) -> Mode:
         # A predicate of the user replaces only some rows.
         mode = "append" if options.get("predicate") and not columns else mode
     keeps_rows = mode not in (None, "overwrite")
-    rebuild = f"To rebuild the table, {_REBUILD[kind]}"
+    rebuild = f"To rebuild the table, materialize it once with the metadata {_REBUILD[kind]}"
     if kind == _ICEBERG or columns:
         rebuild += ". If a column needs another type or has to become optional, drop the table first"
     return Mode(

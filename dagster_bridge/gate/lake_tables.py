@@ -17,6 +17,7 @@ from comity.node.client import TermForm
 from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, WriteRefused, refusing
 from comity.steps.project_stores.enforceable import Held
+from comity.steps.project_stores.kept_content import loaded_content
 from comity.steps.storage.port import LAKE_TABLE, Measured
 
 if TYPE_CHECKING:
@@ -98,7 +99,12 @@ class InLake:
 
     def as_recorded(self, media_type: str) -> Measured | None:
         """The content for a record with another kind of digest; None for any other record."""
-        return self.kept()[0] if media_type and not media_type.startswith(LAKE_TABLE) else None
+        if not media_type or media_type.startswith(LAKE_TABLE):
+            return None
+        try:
+            return self.kept()[0]
+        except Exception:  # noqa: BLE001  # an IO manager may need the annotation of a reader
+            return loaded_content(self.lake.table())[0]
 
     def adopted(self, course: Course, asset: str, partition: str) -> Measured:
         """The content for the record. Raises: UnwritableError: the rows do not show that they meet the permit."""

@@ -7,6 +7,7 @@ column. A record covers each governed table before the first measured append.
 from __future__ import annotations
 
 import json
+import logging
 import sys
 import tempfile
 import time
@@ -41,6 +42,7 @@ def governed(stored: Stored, table: pa.Table) -> None:
 
 
 def main(rounds: int) -> None:
+    logging.getLogger("comity").setLevel(logging.ERROR)
     new, old = rows(APPENDED), rows(FILE_ROWS)
     old = old.set_column(COLUMNS.index("email"), "email", pa.nulls(FILE_ROWS, pa.string()))
     appends: dict[str, Callable[[], None]] = {}

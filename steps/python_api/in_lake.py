@@ -13,7 +13,7 @@ from comity.steps.project_stores.lakes.port import Lake
 from comity.steps.project_stores.lakes.writing import LakeOutput, Mode, readable
 from comity.steps.python_api.assets import Asset
 from comity.steps.storage.port import LAKE_TABLE, Measured
-from comity.steps.tables.formats import UnwritableError, unwritable
+from comity.steps.tables.formats import unwritable
 
 _NO_TABLE: Final = ("TableNotFoundError", "NoSuchTableError")
 _REBUILD: Final = (
@@ -50,28 +50,19 @@ def lake_content(lake: Lake, recorded: str, again: Callable[[], Lake | None]) ->
 
 def begun_output(course: Course, asset: Asset, load: Callable[[], object]) -> LakeOutput | None:
     """An output whose table has passed the check before the work; None if `load` shows no lake table."""
-
-    def opened() -> Lake | None:
-        try:
-            lake = snapshot(asset, load())
-        except Exception as exc:
-            if type(exc).__name__ in _NO_TABLE:
-                return None
-            raise
-        if lake is None:
-            raise TypeError("`load` returns no table of Delta or Iceberg")
-        return lake
-
-    try:
-        if not (has_library() or asset.merge_on or asset.partition_column or asset.write_mode != "append"):
-            return None
-        opened()
-    except UnwritableError:
-        raise
-    except Exception:  # noqa: BLE001  # the caller's own code may raise anything
+    if not (has_library() or asset.merge_on or asset.partition_column or asset.write_mode != "append"):
         return None
+    lake = None
+    try:
+        loaded = load()
+    except Exception as exc:  # noqa: BLE001  # the caller's own code may raise anything
+        if type(exc).__name__ not in _NO_TABLE:
+            return None
+    else:
+        if (lake := snapshot(asset, loaded)) is None:
+            return None
     held = Held(course.answer, course.permitted(asset.name, asset.partition), asset.columns or (), None)
-    output, columns = LakeOutput(course, held, opened), tuple(filter(None, [asset.partition_column]))
+    output, columns = LakeOutput(course, held, lambda: lake), tuple(filter(None, [asset.partition_column]))
     is_whole = asset.write_mode == "overwrite_schema"
     output.require_room(
         Mode(_REBUILD, asset.write_mode == "append", is_whole, tuple(asset.merge_on), columns)

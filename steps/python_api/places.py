@@ -229,7 +229,9 @@ class WithCaller(Unstaged):
         )
         loaded = self._load()
         if (lake := snapshot(self.asset, loaded)) is not None:
-            return (self._lake or LakeOutput(course, replace(held, place=None), lambda: lake)).stored(given)
+            return (self._lake or LakeOutput(course, replace(held, place=None), lambda: lake)).stored(
+                given, lake
+            )
         _, loaded = self._content_of(loaded)
         content = placed_content(lambda *_: loaded, held, given, must_see=held.must_see)
         if content.bound_by == "nothing":

@@ -30,6 +30,7 @@ class _Delta(Lake):
     def __init__(self, table: Any, options: Mapping[str, str] | None, where: Where) -> None:
         super().__init__(unquote(table.table_uri), where)
         self._table, self.name = table, f"the Delta table {self.location.removeprefix('file://')}"
+        self._options = options
         self._store = import_module("deltalake.fs").DeltaStorageHandler(table.table_uri, options)
         self.schema = pa.schema(table.schema().to_arrow())
         self.fields = [
@@ -80,6 +81,12 @@ class _Delta(Lake):
             return
         for name in sorted(wanted):
             yield fragments[name].to_table(schema=self.schema, columns=list(names))
+
+    def earlier(self) -> Iterator[Lake]:
+        for version in reversed(range(self._table.version())):
+            yield _Delta(
+                type(self._table)(self._table.table_uri, version, self._options), self._options, self.where
+            )
 
     def _open(self, name: str, *, to_write: bool = False) -> Any:
         if to_write:

@@ -22,7 +22,7 @@ def iceberg_in(catalog: Any, name: str | Sequence[str], where: Where) -> Lake | 
 class _Iceberg(Lake):
     format = "iceberg"
 
-    def __init__(self, table: Any, where: Where) -> None:
+    def __init__(self, table: Any, where: Where, snapshot: int | None = None) -> None:
         super().__init__(table.location(), where)
         self._table, self.name = table, f"the Iceberg table {'.'.join(table.name())}"
         self.schema = pa.schema(each.remove_metadata() for each in table.schema().as_arrow())
@@ -30,7 +30,7 @@ class _Iceberg(Lake):
             json.dumps([each.field_id, each.name, str(each.field_type), each.initial_default], default=str)
             for each in table.schema().fields
         ]
-        scan, terms = table.scan(), import_module("pyiceberg.expressions")
+        scan, terms = table.scan(snapshot_id=snapshot), import_module("pyiceberg.expressions")
         for name, wanted in where.items():
             if isinstance(wanted, str):
                 scan = scan.filter(terms.EqualTo(name, wanted))
@@ -57,6 +57,10 @@ class _Iceberg(Lake):
         scan = reader(table.metadata, table.io, table.schema().select(*names), every)
         for each in sorted(files, key=lambda each: each.file.name):
             yield scan.to_table([self._tasks[each]]).select(names)
+
+    def earlier(self) -> Iterator[Lake]:
+        for each in reversed(self._table.history()[:-1]):
+            yield _Iceberg(self._table, self.where, each.snapshot_id)
 
     def _open(self, name: str, *, to_write: bool = False) -> Any:
         io, path = self._table.io, self._path(name)

@@ -76,6 +76,10 @@ class Lake(ABC):
         """Some columns of some files, without deleted rows. Rows of the snapshot's other files may be among them."""
 
     @abstractmethod
+    def earlier(self) -> Iterator[Lake]:
+        """The snapshots before this one, the newest first."""
+
+    @abstractmethod
     def _open(self, name: str, *, to_write: bool = False) -> Any: ...
 
     def _path(self, name: str) -> str:

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import re
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, replace
+from itertools import islice
 from typing import Any, Final
 
 from comity.node.client import NodeError, PermittedOutput, ReadAnswer, ReadForm
@@ -20,18 +22,21 @@ from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError, WriteRefused, unanswered
 from comity.steps.permits.checking import require_within, result_in
 from comity.steps.permits.names import allowed_names, any_case, replaced_names
-from comity.steps.permits.obligations import MIN_GROUP_ROWS, NOT_ENFORCEABLE, limits, withheld_groups
+from comity.steps.permits.obligations import MIN_GROUP_ROWS, NOT_ENFORCEABLE, as_met, limits, withheld_groups
 from comity.steps.permits.restriction import Restricted
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.lakes.fitting import fitted, misfit
 from comity.steps.project_stores.lakes.port import DataFile, Hashes, Lake
 from comity.steps.project_stores.stored_table import require_placed, within_permit
+from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.port import UNBOUND, Measured, with_older_rows
 from comity.steps.tables.arrow import pa, shows_no_value
 from comity.steps.tables.data_frames import kind_of_class
 from comity.steps.tables.formats import UnwritableError, unwritable
 from comity.steps.tables.seen_tables import seen_in
 
+SNAPSHOTS_MAX: Final = 100
+"""Snapshots that are searched for the one before a compaction. Each costs a look at the table's log."""
 _MET_BYTES: Final = 16
 """Bytes of the hash of the restrictions in a media type, which has to stay short."""
 
@@ -84,8 +89,9 @@ class LakeOutput:
             previous = self._recorded(UNBOUND)
             try:
                 self._require_same_keys(previous)
-                if not (is_recorded and self._met(lake) in previous.media_type):
-                    self._checked(UNBOUND, lake)
+                is_met = self._met(lake) == _met_in(previous)
+                if not (is_met and is_recorded):
+                    self._require_old_rows(lake, is_met=is_met)
             except UnwritableError as exc:
                 rules = f" ({self._held.rules()})" if exc.cause.code != KEYS_DIFFER else ""
                 said = (
@@ -106,12 +112,12 @@ class LakeOutput:
             self._require_groups_stay(self._before, value, list(self._mode.merge_on))
         return value
 
-    def stored(self, given: Given) -> Measured:
-        """The content after the write. Only the new files are hashed and read."""
+    def stored(self, given: Given, lake: Lake | None = None) -> Measured:
+        """The content after the write, of this snapshot or the newest. Only the new files are hashed and read."""
         if self._held.place is not None and self._held.must_see:
             require_placed(self._held, given, must_see=False)
         with readable():
-            lake = self._opened()
+            lake = lake or self._opened()
             if lake is None:
                 raise FileNotFoundError
             found, new, gone = lake.content(self._hashes), lake.files - self._old, self._old - lake.files
@@ -133,9 +139,12 @@ class LakeOutput:
 
     def adopted(self, lake: Lake, found: Measured) -> Measured:
         """The content of a table as it is, as after a compaction. All its rows have to meet the permit."""
+        previous, permitted = self._recorded(UNBOUND), self._held.permitted
+        met = _met_in(previous) if _met_in(previous) and self._was_compacted(lake) else ""
         try:
-            self._require_same_keys(self._recorded(UNBOUND), must_know=True)
-            return with_older_rows(self._checked(found, lake), kept=True)
+            self._require_same_keys(previous, must_know=True)
+            found = self._checked(found, lake, as_met(permitted) if met == self._met(lake) else permitted)
+            return with_older_rows(replace(found, media_type=found.media_type + met), kept=True)
         except UnwritableError as exc:
             raise unwritable(
                 exc.cause.code, f"{lake.name} has old rows, and {_fact(exc)}. Rebuild the table"
@@ -146,6 +155,24 @@ class LakeOutput:
         held = replace(self._held, permitted=permitted or self._held.permitted)
         given = Given(names=list(allowed_names(lake.schema.names, held.permitted, any_case)), had_data=True)
         return within_permit(found, lake.seen(lake.files), held, given)
+
+    def _require_old_rows(self, lake: Lake, *, is_met: bool) -> None:
+        try:
+            self._checked(UNBOUND, lake)
+        except UnwritableError:
+            # The comparison needs all rows in memory, so it comes last.
+            if not (is_met and self._was_compacted(lake)):
+                raise
+
+    def _was_compacted(self, lake: Lake) -> bool:
+        """Whether an earlier snapshot is the recorded one, and has the same rows. Rows cannot show every obligation."""
+        rows, hashes = lake.rows(lake.files), dict(self._hashes)
+        # Earlier snapshots may have expired.
+        with contextlib.suppress(Exception):
+            for each in islice(lake.earlier(), SNAPSHOTS_MAX):
+                if each.rows(each.files) == rows and self._recorded(each.content(hashes)).admitted:
+                    return content_digest(each.table()) == content_digest(lake.table())
+        return False
 
     def _recorded(self, found: Measured) -> ReadAnswer:
         """The node's comparison of a content with the newest record."""
@@ -218,6 +245,10 @@ def _require_keys(mode: Mode, permitted: PermittedOutput) -> None:
         if each.code == MIN_GROUP_ROWS:
             said = f"a merge can make groups small, and the permit withholds their column {each.column!r}"
             raise unwritable(NOT_ENFORCEABLE, f"{said}. Append or overwrite instead")
+
+
+def _met_in(previous: ReadAnswer) -> str:
+    return "".join(re.findall(r"; met=\w+", previous.media_type))
 
 
 def _fact(error: UnwritableError) -> str:

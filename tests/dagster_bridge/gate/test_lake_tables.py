@@ -28,7 +28,10 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.xdist_group("lakes"),
     pytest.mark.filterwarnings(
-        "ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning", "ignore::UserWarning:pyiceberg"
+        "ignore::dagster.BetaWarning",
+        "ignore::dagster.PreviewWarning",
+        "ignore::UserWarning:pyiceberg",
+        "ignore::polars.exceptions.PerformanceWarning",
     ),
 ]
 
@@ -150,18 +153,6 @@ def test_a_table_that_exists_keeps_its_columns_and_its_old_rows_are_not_changed(
     assert "are not those that" in here.read()
 
 
-@by("delta", "iceberg")
-def test_all_obligations_are_met_by_an_overwrite_and_by_appends(project):
-    here = project("own/several")
-    here.stored.write(visits(1))
-    assert here.write(pa.concat_tables([visits(2, 3, 4, flagged=4), visits(5, ward="B")])) == ""
-    assert here.write(visits(6), "append") == ""
-    assert here.write(visits(17, 18), "append") == ""
-    stored = here.stored
-    assert (stored.column("id"), stored.column("days")) == ([17, 18, 2, 3], [10, 10, 20, 20])
-    assert (stored.column("born"), {each[:2] for each in stored.column("email")}) == ([None] * 4, {"p_"})
-
-
 @by("delta", "polars")
 def test_a_column_of_another_type_is_refused_with_a_way_that_works(project):
     here = project("own/years")
@@ -243,14 +234,20 @@ def adopt(here, monkeypatch):
 
 
 @by("delta", "iceberg")
-def test_adoption_mends_a_compaction_and_no_table_that_breaks_the_permit(project, monkeypatch):
+def test_all_obligations_are_met_and_adoption_mends_a_compaction(project, monkeypatch):
     here = project("own/several")
-    here.stored.write(visits())
-    assert (here.write(visits(1, 2)), here.write(visits(3, 4), "append")) == ("", "")
-    here.stored.compact()
+    stored = here.stored
+    stored.write(visits(1))
+    assert here.write(pa.concat_tables([visits(1, 2, 7, flagged=7), visits(5, ward="B")])) == ""
+    assert here.write(visits(6), "append") == ""
+    assert here.write(visits(13, 14), "append") == ""
+    assert (stored.column("id"), stored.column("days")) == ([1, 13, 14, 2], [10, 10, 20, 20])
+    assert (stored.column("born"), {each[:2] for each in stored.column("email")}) == ([None] * 4, {"p_"})
+
+    stored.compact()
     assert "run `comity adopt`" in here.read()
     assert [each["content"] for each in adopt(here, monkeypatch)["adopted"]] == ["bound"]
-    assert here.read() == [1, 2, 3, 4]
+    assert here.read() == [1, 2, 13, 14]
     here.stored.write(visits(5))
     assert "that the permit replaces" in adopt(here, monkeypatch)["left_out"][0]["why"]
 
@@ -263,3 +260,15 @@ def test_a_record_with_the_digest_of_an_earlier_release_verifies(project, monkey
         assert here.write(visits(1)) == ""
     assert here.read() == [1]
     assert adopt(here, monkeypatch)["known"] == 1
+
+
+@by("delta", "iceberg")
+def test_a_list_that_no_row_can_show_survives_a_compaction_and_no_other_change(project, monkeypatch):
+    here = project("own/hidden")
+    assert (here.write(visits(1, 2)), here.write(visits(3), "append")) == ("", "")
+    here.stored.compact()
+    assert adopt(here, monkeypatch)["adopted"]
+    assert here.write(visits(4), "append") == ""
+    table = here.stored.table()
+    here.stored.write(table.set_column(0, "id", pa.array([1, 2, 3])), "overwrite")
+    assert "nobody can tell" in adopt(here, monkeypatch)["left_out"][0]["why"]

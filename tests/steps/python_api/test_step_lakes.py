@@ -116,6 +116,8 @@ def test_old_rows_need_the_same_key_and_the_same_list(node, tmp_path):
     stored = Stored("delta", tmp_path, asset_in("own/hidden"))
     write(node, stored, visits(1, 2))
     assert write(node, stored, visits(2, 3)).rows == 2
+    stored.compact()
+    assert write(node, stored, visits(4)).rows == 3
     withdraw(node, tmp_path, 1, 2)
     with pytest.raises(
         comity.WriteRefused, match=r"nobody can tell whether they meet without_listed.*To rebuild"
