@@ -35,6 +35,9 @@ nav:
       - Dagster: dagster.md
       - Dagster's launch gate: launch.md
       - Stores and IO managers: stores.md
+      - Warehouses: warehouses.md
+      - Spark: spark.md
+      - Delta and Iceberg: lakes.md
       - dbt: dbt.md
       - Python, Airflow, Prefect: python.md
       - Any command: exec.md

@@ -1,0 +1,33 @@
+"""`docs/warehouses.md`: its project is typed as it stands, and its block of `comity.step` runs with the same node."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from quick_terminal import QuickTerminal
+from transcripts import Written, steps_of
+
+PAGE = (Path(__file__).parents[2] / "docs" / "warehouses.md").read_text()
+SCRIPT = """import duckdb, comity
+connection = duckdb.connect("script.duckdb")
+{block}
+print(connection.sql("from partner_export").columns)
+"""
+
+
+@pytest.mark.slow
+def test_a_project_in_a_warehouse_is_governed_as_the_page_says(place):
+    terminal = QuickTerminal(place)
+    try:
+        for step in steps_of(PAGE.partition("### Names and connections")[0]):
+            if isinstance(step, Written):
+                (place / step.name).write_text(step.text)
+            else:
+                command = step.command.replace("clinic.example", "clinic.example --listen 127.0.0.1:0")
+                step.require_shown(terminal.type(command))
+        block = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)[-1]
+        (place / "script.py").write_text(SCRIPT.format(block=block))
+        assert "['days']" in terminal.type("python script.py")
+    finally:
+        terminal.close()
