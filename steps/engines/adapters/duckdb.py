@@ -9,13 +9,20 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Final
 
 from comity.node.client.forms import DatasetForm
-from comity.steps.engines.port import PSEUDONYM_FORM, Computed, Engine, EngineError, Function, Kind, new_name
+from comity.steps.engines.port import (
+    BATCH_ROWS,
+    PSEUDONYM_FORM,
+    Computed,
+    Engine,
+    EngineError,
+    Function,
+    Kind,
+    new_name,
+)
 from comity.steps.engines.table import Name
 from comity.steps.storage.dataset_names import table_dataset
 from comity.steps.tables.formats import UnwritableError, unwritable
 
-_BATCH_ROWS: Final = 65_536
-"""Distinct values that are in Python at a time."""
 _GROUP_ROWS: Final = 2_048
 """Row hashes in a group. This number is a part of the digest's definition."""
 _PASS_ROWS: Final = 480 * _GROUP_ROWS
@@ -27,7 +34,7 @@ _PRINTING: Final = {"TimeZone": "UTC", "Calendar": "gregorian"}
 _ENUM: Final = re.compile(r"""("(?:[^"]|"")*")|ENUM\((?:'(?:[^']|'')*'(?:, )?)*\)""")
 """An enum within a type, or the quoted name of a field."""
 _KINDS: Final[dict[Kind, str]] = {
-    "nested": r"(STRUCT|MAP|UNION)\(.*|VARIANT",
+    "nested": r"(STRUCT|TUPLE|MAP|UNION)\(.*|VARIANT",
     "text": r"VARCHAR|ENUM\(.*\)",
     "whole": r"U?(TINYINT|SMALLINT|INTEGER|BIGINT|HUGEINT)",
     "fraction": r"FLOAT|DOUBLE",
@@ -114,8 +121,10 @@ class DuckDB(Engine):
     def distinct(self, rows: str, column: str) -> Iterator[Any]:
         from comity.steps.tables.duckdb_types import reader_of
 
-        found = self.connection.sql(f"select distinct {self._value(rows, column)[0]} from {rows} comity_rows")
-        return (batch.column(0) for batch in reader_of(found, _BATCH_ROWS))
+        value, kind = self._value(rows, column)
+        exact = f'{value} collate "C"' if kind == "VARCHAR" else value
+        found = self.connection.sql(f"select distinct {exact} from {rows} comity_rows")
+        return (batch.column(0) for batch in reader_of(found, BATCH_ROWS))
 
     def computed(self, rows: str, column: str, function: Function, result: str) -> Computed:
         name, functions, raised = new_name(), self._functions, self._raised
@@ -199,7 +208,7 @@ class DuckDB(Engine):
         given, meant = tuple(map(self.folded, name)), dict[Name, bool]()
         for database, schema, table, is_searched, *current in listed:
             # Two parts are a schema and a table, or else a database and a table.
-            spellings = [(database, schema, table)]
+            spellings: list[Name] = [(database, schema, table)]
             spellings += [(table,)] if is_searched else []
             spellings += [(schema, table)] if is_searched or database == current[0] else []
             spellings += [(database, table)] if is_searched or schema == "main" else []
@@ -222,12 +231,10 @@ class DuckDB(Engine):
         ((is_read_only, kind),) = self.run(
             f"select readonly, type from duckdb_databases() where {self._in(name[:1])}"
         )
-        if is_read_only or kind in ("postgres", "mysql", "sqlite"):
-            return (
-                "its database is read-only"
-                if is_read_only
-                else f"DuckDB does not show the triggers of {kind}"
-            )
+        if is_read_only:
+            return "its database is read-only"
+        if kind in ("postgres", "mysql", "sqlite"):
+            return f"DuckDB does not show the triggers of {kind}"
         # Older versions have no triggers.
         if not self.run("select version()")[0][0].startswith("v1."):
             writing = f"{self._in(name)} and event_manipulation <> 'UPDATE'"

@@ -199,9 +199,10 @@ def test_a_copy_that_a_subquery_has_renamed_keeps_no_real_value(db):
 
 def test_the_labels_of_an_enum_do_not_show_rows_that_are_left_out(db):
     groups = permit_of("t", [], [TermForm("min_group_rows", {"column": "v", "rows": 2})])
-    sql = "select v, [v] as listed from (select unnest(['a', 'a', 'rare'])::enum('a', 'rare') as v)"
+    db.execute("create type illness as enum ('a', 'rare')")
+    sql = "select v, [v] as listed from (select unnest(['a', 'a', 'rare'])::illness as v)"
     write(db, sql, groups)
-    assert "rare" not in str(db.execute("describe t").fetchall())
+    assert [kind for _, kind, *_ in db.execute("describe t").fetchall()] == ["VARCHAR", "VARCHAR[]"]
     write(db, sql, name="earlier")
     with pytest.raises(UnwritableError, match=r"'v' in the table .* lists values") as refused:
         write(db, sql, groups, name="earlier")
@@ -240,6 +241,14 @@ def test_a_value_of_any_type_has_the_pseudonym_of_its_text(db, value, text):
     expected = restricted(pa.table({"v": pa.array([text, None], pa.string())}), PSEUDONYMS).table
     assert [each for (each,) in rows(db)] == expected.column("v").to_pylist()
     assert "COLLATE" not in str(db.execute("select sql from duckdb_tables()").fetchall())
+
+
+def test_a_collation_hides_no_value_from_a_check(db):
+    db.execute("set default_collation = nocase; create table t as select unnest(['ada', 'ADA']) as v")
+    assert sorted(each for part in DuckDB(db).distinct("t", "v") for each in part.to_pylist()) == [
+        "ADA",
+        "ada",
+    ]
 
 
 def test_a_time_with_a_zone_counts_in_utc(db):
