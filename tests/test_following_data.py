@@ -69,7 +69,7 @@ EPISODES = [
     # The first example of Hypothesis has only this one, and so starts no node.
     st.just(()),
     st.tuples(new_rules, do("make", ways), do("make", ways), do("make", ways)),
-    st.builds(in_a_row, st.sampled_from(["files", "lake", "script"]), rules),
+    st.builds(in_a_row, st.sampled_from(["files", "lake", "script", "query", "in_engine", "delta"]), rules),
     around(new_rules),
     around(new_list),
     around(do("change_people", st.sets(persons, min_size=4))),
@@ -88,6 +88,19 @@ study_rules = st.builds(Rules, st.sampled_from(["rule", ""]), st.sampled_from(["
 IN_A_STUDY = st.tuples(
     do("change_rules", study_rules, st.just(STUDY)), uses, do("make", st.just("files")), do("partner_reads")
 )
+IN_ENGINES = [
+    *(
+        ("make", name)
+        for name in ("query", "from_query", "script_query", "delta", "from_delta", "spark")
+        if name in WAYS
+    ),
+    ("change_rules", Rules()),
+    ("make", "in_engine"),
+    ("make", "from_in_engine"),
+    ("change_rules", Rules(email="rule")),
+    *(("make", name) for name in ("in_engine", "delta", "query")),
+]
+"""Comity may refuse these ways under many rules. So one deployment begins with rules under which each of them works."""
 
 
 class Clinic(RuleBasedStateMachine):
@@ -97,6 +110,7 @@ class Clinic(RuleBasedStateMachine):
         super().__init__()
         self.stack, self.episodes = ExitStack(), st.one_of(*EPISODES, *[IN_A_STUDY] * (coalitions - 1))
         self.operations = Operations(self.stack.enter_context(short_folder()), coalitions, findings, done)
+        self.opening = IN_ENGINES if coalitions == 1 and not done else []
         self.stack.callback(self.operations.at.close)
 
     @rule(data=st.data())
@@ -104,6 +118,8 @@ class Clinic(RuleBasedStateMachine):
         for operation in data.draw(self.episodes):
             if not self.operations.oracle.trail:
                 self.operations.do("begin")
+                for each in self.opening:
+                    self.operations.do(*each)
             self.operations.do(*operation)
 
     def teardown(self):
@@ -131,3 +147,4 @@ def test_no_marker_gets_out_and_each_record_is_true(coalitions, thorough, monkey
     print(f"last seed {number}; done: {dict(sorted(done.items()))}")  # noqa: T201  for `pytest -s`
     assert not findings, told(findings)
     assert done.total() > 10
+    assert coalitions > 1 or all(done[f"make {name}"] for kind, name in IN_ENGINES if kind == "make")

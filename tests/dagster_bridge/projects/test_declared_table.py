@@ -109,7 +109,7 @@ def test_only_tables_within_their_permits_are_adopted(project):
     }
     why = {each["asset"]: each["why"] for each in report["left_out"]}
     for asset, said in {
-        "listed/all": "values in the column 'email'",
+        "listed/all": "'email'",
         "own/pseudonyms": "no look at a table confirms",
         "own/groups": "min_group_rows",
         "own/absent": "does not exist",

@@ -9,7 +9,7 @@ from contextlib import nullcontext
 
 from following.deployment import OWN, STUDY, Deployment
 from following.oracle import PEOPLE, PSEUDONYM, SPELLINGS, Oracle, Rules, person
-from following.stores import WAYS, rows_at, stored
+from following.stores import WAYS, rows_at, stored, strays
 
 ANSWERED = ("execute", "restrict", "done")
 TABLES = {"people": "people", "files": '"out/files"', "csv": '"out/csv"', "made": '"out/made"'}
@@ -77,6 +77,7 @@ class Operations:
         if run.success or not way.by_itself:
             oracle.no_marker(new, rules, place)
         oracle.no_marker(run.said, rules, f"the log and metadata of {place}")
+        oracle.expect(not strays(self.place / way.path), "a staging table is left", place)
         if way.appends:
             lost = Counter(row["note"] for row in before) - Counter(row["note"] for row in rows)
             oracle.expect(not lost, "older rows are lost", place, lost)

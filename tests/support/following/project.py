@@ -14,10 +14,15 @@ import dagster as dg
 import pandas as pd
 import polars as pl
 import pyarrow as pa
+from dagster_deltalake import LocalConfig
+from dagster_deltalake_pandas import DeltaLakePandasIOManager
+from dagster_duckdb import DuckDBResource
 from dagster_duckdb_pandas import DuckDBPandasIOManager
 from upath import UPath
 
+from comity import Query, Table
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, WrittenFile, govern
+from warehouses import warehouse_of
 
 PLACE = Path(os.environ["FOLLOWED"])
 DECLARED = {
@@ -25,6 +30,7 @@ DECLARED = {
         [dg.TableColumn(name) for name in ("pid", "email", "note", "code", "batch")]
     )
 }
+IN_ENGINE = {"comity/data": Table("out.{name}", "engine")}
 
 
 def given(name):
@@ -33,6 +39,14 @@ def given(name):
 
 def batch(table):
     return table.assign(batch=given("batch"))
+
+
+def people_in(engine):
+    """A query of all people. Comity follows classes through tables and views, and not through the name of a file."""
+    with engine.get_connection() as connection:
+        connection.execute("CREATE SCHEMA IF NOT EXISTS out")
+        connection.execute(f"CREATE OR REPLACE VIEW people AS FROM '{PLACE}/own/people.parquet'")
+    return f"SELECT *, {given('batch')} AS batch FROM people"
 
 
 def out(**options):
@@ -68,6 +82,14 @@ class Lake(dg.UPathIOManager):
 
     def load_from_path(self, context, path):
         return pd.concat([pd.read_parquet(str(part)) for part in sorted(path.iterdir())], ignore_index=True)
+
+
+class Spark(dg.IOManager):
+    def handle_output(self, context, obj):
+        obj.write.mode("overwrite").parquet(str(PLACE / "spark/spark"))
+
+    def load_input(self, context):
+        return warehouse_of("spark").connection().read.parquet(str(PLACE / "spark/spark"))
 
 
 @dg.asset(metadata={"comity/subject": "pid"})
@@ -149,6 +171,44 @@ def by_itself(people: pd.DataFrame):
     yield dg.MaterializeResult()
 
 
+@out(deps=[people], metadata=IN_ENGINE, io_manager_key="project_database")
+def query(engine: DuckDBResource):
+    return Query(people_in(engine))
+
+
+@out(deps=[people], metadata=IN_ENGINE)
+def in_engine(engine: DuckDBResource) -> None:
+    rows = people_in(engine)
+    with engine.get_connection() as connection:
+        connection.execute(f"CREATE OR REPLACE TABLE out.in_engine AS {rows}")
+
+
+@out()
+def from_query(query: pd.DataFrame) -> pd.DataFrame:
+    return batch(query)
+
+
+@out(deps=[in_engine], metadata=IN_ENGINE)
+def from_in_engine() -> Query:
+    return Query(f"SELECT * EXCLUDE (batch), {given('batch')} AS batch FROM out.in_engine")
+
+
+@out(io_manager_key="delta", metadata={"mode": "append"})
+def delta(people: pd.DataFrame) -> pd.DataFrame:
+    return batch(people)
+
+
+@out()
+def from_delta(delta: pd.DataFrame) -> pd.DataFrame:
+    return batch(delta)
+
+
+@out(deps=[people], io_manager_key="spark")
+def spark():
+    rows = warehouse_of("spark").connection().read.parquet(str(PLACE / "own/people.parquet"))
+    return rows.selectExpr("*", f"{given('batch')} AS batch")
+
+
 @dg.multi_asset(outs={"twin": dg.AssetOut(key_prefix="out"), "count": dg.AssetOut()})
 def twins(people: pd.DataFrame):
     return batch(people), pd.DataFrame({"people": [len(people)]})
@@ -220,6 +280,9 @@ def definitions(member):
             "database": GovernedDuckDBIOManager(database=str(PLACE / "own.duckdb")),
             "pickles": dg.FilesystemIOManager(base_dir=str(PLACE / "pickles")),
             "project_database": DuckDBPandasIOManager(database=str(PLACE / "project.duckdb")),
+            "engine": DuckDBResource(database=str(PLACE / "project.duckdb")),
+            "delta": DeltaLakePandasIOManager(root_uri=str(PLACE / "delta"), storage_options=LocalConfig()),
+            "spark": Spark(),
             "warehouse": Warehouse(),
             "lake": Lake(UPath(PLACE / "lake")),
         }

@@ -6,6 +6,7 @@ It is copied into each deployment, beside the Dagster project, whose stores it s
 import sqlite3
 from contextlib import closing
 
+import duckdb
 import pandas as pd
 import polars as pl
 
@@ -33,10 +34,17 @@ def make(place, name, source, batch):
         "script_file": {"file": place / "export/script.csv"},
         "script_saved": in_warehouse(place, name, "replace"),
         "script_appended": in_warehouse(place, name, "append"),
+        "script_query": {
+            "table": comity.Table("out.{name}", lambda: duckdb.connect(place / "project.duckdb"))
+        },
     }
     output = comity.Asset(f"out/{name}", **options.get(name, {}))
     with comity.step(inputs=[source], outputs=[output], store=place / "own", wait_max_s=3.0) as step:
         if name == "script_database":
             step.write(output.name, step.read(source, pl.LazyFrame).with_columns(batch=batch))
+        elif name == "script_query":
+            with duckdb.connect(place / "project.duckdb") as engine:
+                engine.execute(f"CREATE OR REPLACE VIEW people AS FROM '{place}/own/people.parquet'")
+            step.write(output.name, comity.Query(f"SELECT *, {batch} AS batch FROM people"))
         else:
             step.write(output.name, step.read(source).assign(batch=batch))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import os
 import pickle
 import sqlite3
 from contextlib import closing
@@ -11,6 +12,7 @@ from dataclasses import dataclass
 import duckdb
 import pandas as pd
 import pyarrow.parquet as pq
+from deltalake import DeltaTable
 
 
 @dataclass(frozen=True)
@@ -61,10 +63,19 @@ WAYS = {
     "script_appended": Way("warehouse.sqlite3", by="script", appends=True, may_refuse=True),
     "script_from_files": Way("own/out/script_from_files.parquet", "files", by="script", may_refuse=True),
     "from_script": Way("own/out/from_script.parquet", "script", may_refuse=True),
+    "query": Way("project.duckdb", may_refuse=True),
+    "in_engine": Way("project.duckdb", by_itself=True, may_refuse=True),
+    "from_query": Way("own/out/from_query.parquet", "query", may_refuse=True),
+    "from_in_engine": Way("project.duckdb", "in_engine", may_refuse=True),
+    "script_query": Way("project.duckdb", by="script", may_refuse=True),
+    "delta": Way("delta/out/delta", appends=True, may_refuse=True),
+    "from_delta": Way("own/out/from_delta.parquet", "delta", may_refuse=True),
     "command": Way("own/out/command.csv", by="exec"),
     "dbt_union": Way("dbt/study.duckdb", "seed", by="dbt"),
     "dbt_json": Way("dbt/study.duckdb", "seed", by="dbt"),
 }
+if os.environ.get("COMITY_THOROUGH") == "1":
+    WAYS["spark"] = Way("spark/spark", may_refuse=True)
 OTHERS = {"people": "own/people.parquet", "made": "own/out/made.parquet", "pooled": "pooled/pooled.parquet"}
 
 
@@ -73,11 +84,24 @@ def stored(place, name):
     return rows_at(place / (WAYS[name].path if name in WAYS else OTHERS[name]), name)
 
 
+def strays(path):
+    """The tables of an engine that are no assets, such as a staging table that was left behind."""
+    if path.name != "project.duckdb" or not path.exists():
+        return set()
+    with duckdb.connect(str(path)) as database:
+        return {
+            name for (name,) in database.execute("SELECT table_name FROM duckdb_tables()").fetchall()
+        } - set(WAYS)
+
+
 def rows_at(path, name=""):
     if not path.exists():
         return []
+    if (path / "_delta_log").is_dir():
+        return DeltaTable(path).to_pyarrow_table().to_pylist()
     if path.is_dir():
-        return [row for part in sorted(path.iterdir()) for row in rows_at(part)]
+        parts = (part for part in sorted(path.iterdir()) if part.suffix == ".parquet")
+        return [row for part in parts for row in rows_at(part)]
     match path.suffix:
         case ".parquet":
             return pq.read_table(path).to_pylist()
