@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -28,7 +29,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import asset_spelled
 from comity.steps.course.asking import PERMITTED
 from comity.steps.course.course import Course
-from comity.steps.course.errors import ReadRefused, StepRefused, WriteRefused, missing
+from comity.steps.course.errors import ReadRefused, StepError, StepRefused, WriteRefused, missing
 from comity.steps.course.versions import NewVersion
 from comity.steps.engines.table import Query, Table
 from comity.steps.permits.obligations import withholds
@@ -372,6 +373,10 @@ class GovernedStep(Course):
                     self.require_own_table(context, key)
                 if making != "unknown":
                     self.tables.before_work(context, key, held, has_query=making == "query")
+                    continue
+                # The function may return a data frame, so this look refuses nothing. It finds the old rows.
+                with suppress(StepError):
+                    self.tables.before_work(context, key, held, has_query=False)
         return {key for key, making in made.items() if making != "unknown"}
 
     def require_own_table(self, context: StepExecutionContext, key: dg.AssetKey) -> None:

@@ -243,6 +243,10 @@ class ProjectStores:
         if engine_outputs.is_in_engine(step, step_context, key, output.value):
             with as_storing(step_context, output.output_name), as_failures():
                 found, restricted = engine_outputs.contents_of(step, step_context, key, output.value)
+                for partition in (each for each in found if found[each].bound_by == "nothing"):
+                    permitted = step.permitted(name_in(step_context, key), partition)
+                    if not permitted.unbound:
+                        step.require_recordable(permitted, step_context, output.output_name)
                 say_of_partitions(step_context, key, _recorded(step, context, found, restricted))
         else:
             self._record_kept(step, context, key, output)

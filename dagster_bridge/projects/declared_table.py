@@ -62,6 +62,8 @@ class DeclaredTable:
         """The content of a partition, if it is within its permit. Raises as `look_after`."""
         partition, subject = permitted.partition, subject_column(self.node.metadata)
         with self.opened(partition) as (target, belongs):
-            return look_after(target, permitted, {partition: belongs}, subject, Before(has_rows=False))[
-                partition
-            ]
+            others = (key.path[-1] for key in self.definitions.resolve_asset_graph().get_all_asset_keys())
+            found = look_after(
+                target, permitted, {partition: belongs}, subject, Before(has_rows=False), others
+            )
+            return found[partition]

@@ -149,8 +149,9 @@ def _reading(target: Target, permitted: PermittedOutput) -> ExitStack:
     """Begin a transaction for one look."""
     engine = target.engine
     require_hashable(target, permitted)
-    if not engine.can_restrict and permitted.obligations:
-        raise unwritable(NOT_ENFORCEABLE, f"Comity cannot check obligations in {engine.dialect}")
+    if not engine.can_restrict and withholds(permitted):
+        said = f"the permit restricts {target}, and Comity has no adapter that could check that in {engine.dialect}"
+        raise unwritable(NOT_ENFORCEABLE, f"{said}. Return a data frame instead", asset=permitted.asset)
     with ExitStack() as stack:
         stack.enter_context(engine.shielded(f"{target} cannot be read", hides=withholds(permitted)))
         stack.enter_context(engine.transaction(writes=False))
@@ -160,7 +161,7 @@ def _reading(target: Target, permitted: PermittedOutput) -> ExitStack:
 def _load(engine: Engine, rows: str, which: str) -> str:
     """The least or the greatest id of dlt's loads, which are times. It is empty for a row without an id."""
     for name in named(engine.columns(rows), "_dlt_load_id") if engine.can_restrict else ():
-        text = f"coalesce(cast({engine.quote(name)} as {engine.types['text']}), '')"
+        text = f"coalesce({engine.cast(engine.quote(name), 'text')}, '')"
         return str(engine.run(f"select {which}({text}) from {rows} comity_rows")[0][0] or "")
     return ""
 
@@ -188,9 +189,8 @@ def _within(
 ) -> list[str]:
     """Check all parts of a table. Returns the columns for the record, or only those that have a value."""
     engine, columns = target.engine, list[str]()
-    beside, children = engine.beside(name), children_of(engine, name)
-    tables = list(_tables(engine, name, others))
-    if limits(permitted) and len(name) > 1 and named(beside, "_dlt_loads"):
+    children, tables = children_of(engine, name), list(_tables(engine, name, others))
+    if limits(permitted) and len(name) > 1 and named(engine.beside(name), "_dlt_loads"):
         staged = engine.found((*name[:-2], name[-2] + engine.unquoted("_staging"), name[-1]))
         paths = ("", *children_of(engine, staged)) if staged else ()
         tables += [each for each in _tables(engine, staged, ()) if each[0] in paths] if staged else ()
@@ -199,9 +199,7 @@ def _within(
         rows = EngineRows(engine, engine.named(table), "written")
         recorded = _recorded(rows, path, permitted)
         unlisted = [each for each in rows.names if each not in recorded]
-        # A view has the values of other tables, which may get some at any time.
-        is_view = table == name and name[-1] not in beside and engine.can_restrict
-        if found := unlisted if is_view else rows.filled(unlisted):
+        if found := unlisted and (unlisted if _unseen(engine, table) else rows.filled(unlisted)):
             beyond[table] = found
             hints |= {_FIELDS for each in found if _has_fields(rows, each)}
             hints |= {_BY_NAME} if path and path not in children else set()
@@ -266,11 +264,20 @@ def _has_fields(rows: EngineRows, column: str) -> bool:
     return rows.engine.kind(kind) == "nested" or "json" in kind.lower()
 
 
+def _unseen(engine: Engine, table: Name) -> str:
+    """Why a column that shows no value may have some: a view may get them at any time, and rights may hide rows."""
+    found = re.match(
+        r"it is a (view)|it has (row-level)", engine.obstacle(table) if engine.can_restrict else ""
+    )
+    return found[1] or found[2] if found else ""
+
+
 def _cure(engine: Engine, table: Name, columns: Collection[str]) -> str:
     """The statement that removes the values of some columns. The columns stay, because dlt expects them."""
     name = engine.named(table)
-    if engine.can_restrict and table[-1] not in engine.beside(table):
-        return f"drop view {name}"
+    if kind := _unseen(engine, table):
+        drops = ", ".join(f"drop column {engine.quote(each)}" for each in columns)
+        return f"drop view {name}" if kind == "view" else f"alter table {name} {drops}"
     if engine.dialect == "spark" or not engine.required(table).isdisjoint(columns):
         return f"truncate table {name}"
     return f"update {name} set {', '.join(f'{engine.quote(each)} = null' for each in columns)}"

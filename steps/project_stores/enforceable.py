@@ -107,7 +107,11 @@ class Held:
         if not self.restricts or kind is object or is_held or is_spark_frame(kind):
             return ""
         said = f"{what}, so nothing can be taken out of it: return a table"
-        if kind is not NoneType:
+        if kind is NoneType:
+            said += (
+                ". If the function itself leaves that out of a table in a database, name it with comity.Table"
+            )
+        else:
             from comity.steps.permits.same_kind import can_keep, no_restriction_of
 
             said = "" if can_keep(kind, self.permitted) else no_restriction_of(kind, self.permitted) or said

@@ -73,7 +73,7 @@ class InEngine(Place):
         elif permitted is not None:
             require_checkable(permitted, self.asset.columns or ())
             with opened(self._table, self.asset.name) as target:
-                self._before = look_before(target, permitted, self._parts)
+                self._before = look_before(target, permitted, self._parts, _names(course))
 
     def table_of(self, value: object) -> object:
         if self.asset.writes_itself:
@@ -105,7 +105,9 @@ class InEngine(Place):
             contents, restricted = published.contents, published.restricted
         elif permitted is not None:
             with opened(self._table, asset.name) as target:
-                contents = look_after(target, permitted, self._parts, asset.subject, self._before)
+                contents = look_after(
+                    target, permitted, self._parts, asset.subject, self._before, _names(course)
+                )
         else:
             contents = {}
         return (
@@ -115,3 +117,9 @@ class InEngine(Place):
     def drop(self, course: Course) -> None:
         del course
         self._query = None
+
+
+def _names(course: Course) -> list[str]:
+    """The last parts of the names of a step's assets. Tables with these names are not child tables."""
+    assets = [each.asset for each in course.form.inputs] + [each.asset for each in course.form.outputs]
+    return [each.rpartition("/")[2] for each in assets]

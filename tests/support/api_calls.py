@@ -79,7 +79,7 @@ async def submit(house: RunningHouse, form: StepForm) -> StepAnswer:
     return await house.ask(lambda client: client.submit_step(form))
 
 
-async def make(house: RunningHouse, answer: StepAnswer, content: bytes) -> str:
+async def make(house: RunningHouse, answer: StepAnswer, content: bytes, media_type: str = "text/csv") -> str:
     """Do the work that was permitted; answers with the sidecar."""
     (output,) = answer.outputs
     started = await house.ask(lambda client: client.start(StartForm(answer.intent, output.asset)))
@@ -89,7 +89,7 @@ async def make(house: RunningHouse, answer: StepAnswer, content: bytes) -> str:
         asset=output.asset,
         digest=sha256(content).hex(),
         size=len(content),
-        media_type="text/csv",
+        media_type=media_type,
         rows=1,
         columns=output.columns,
     )

@@ -1,7 +1,10 @@
 """Tables that a function writes by itself, and that only `govern(defs, data=...)` names. Comity checks them."""
 
 import json
+import sqlite3
 import sys
+from contextlib import closing, contextmanager
+from dataclasses import replace
 from types import SimpleNamespace
 
 import dagster as dg
@@ -90,7 +93,7 @@ def test_too_much_gets_no_record_until_the_values_are_removed(node, warehouse):
 CHILD = "create table {s}.parts__notes as select 'a' as _dlt_parent_id, "
 
 
-@pytest.mark.parametrize("folder", ["listed", "out"])
+@pytest.mark.parametrize("folder", ["listed", pytest.param("out", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     ("columns", "more", "column"),
     [
@@ -132,6 +135,30 @@ def test_a_view_is_refused_for_its_columns_even_without_rows(node, warehouse):
     assert node.version("listed/seen")["rows"] == 3
 
 
+@pytest.mark.parametrize("dialect", in_engines("postgresql"))
+def test_rows_that_comity_may_not_see_do_not_pass_for_empty(node, dialect):
+    owner = with_patients(dialect)
+    owner.run(
+        "create role {s}",
+        "grant usage on schema {s} to {s}",
+        f"create table {{s}}.hidden as {ALL}",
+        "grant select on {s}.hidden to {s}",
+        "alter table {s}.hidden enable row level security",
+    )
+
+    @contextmanager
+    def connect():
+        with owner.connection() as connection:
+            connection.cursor().execute(f"set role {owner.schema}")
+            connection.commit()
+            yield connection
+
+    asset, _ = writing(owner, "listed/hidden", "select 1")
+    reader = replace(owner, connection=connect)
+    owner.run(*cure(refusal(run(node, reader, asset))[1]))
+    assert owner.columns("hidden") == ["id", "ward", "days"]
+
+
 def test_the_work_does_not_begin_if_no_look_can_confirm_the_permit(node, duck):
     columns = dg.TableSchema([dg.TableColumn("id"), dg.TableColumn("email")])
     for key, metadata in (("own/pseudonyms", {}), ("listed/declared", {"dagster/column_schema": columns})):
@@ -154,10 +181,35 @@ def test_old_rows_keep_their_classes_until_their_values_are_gone(node, duck):
     patients, _ = writing(duck, "patients", "select 1")
     first, _ = writing(duck, "own/log", f"create table {{s}}.log as {ALL}", deps=["patients"])
     assert run(node, duck, patients, first).success
-    later, _ = writing(duck, "own/log", "insert into {s}.log (id, email) values (4, 'none')")
+
+    # Its source does not show whether it returns a table.
+    @dg.asset(key=["own", "log"])
+    def later():
+        return duck.run("insert into {s}.log (id, email) values (4, 'none')")[0][0]
+
     assert refusal(run(node, duck, later))[0] == "older_rows_classed"
     duck.run("update {s}.log set email = null")
     assert run(node, duck, later).success
+
+
+def test_another_engine_has_only_columns_on_record_and_takes_no_restriction(node, tmp_path):
+    def connect():
+        return closing(sqlite3.connect(tmp_path / "clinic.db"))
+
+    def made(folder, **options):
+        @dg.asset(key=[folder, "plain"])
+        def asset() -> None:
+            with connect() as connection:
+                connection.execute("create table if not exists plain as select 1 as id")
+
+        return materialize(node, [asset], data={"*": comity.Table("plain", connect)}, **options)
+
+    message = refusal(made("listed"))[1]
+    assert "does not begin" in message
+    assert "in sqlite3" in message
+    assert refusal(made("own", unbound_writes="refuse"))[0] == "output_not_bound"
+    assert made("own").success
+    assert "The record names only its columns." in node.says("lineage", "show", "own/plain")
 
 
 def shapes(warehouse):

@@ -19,6 +19,7 @@ from organizations import CONTEXT, DIGEST
 from studies import (
     APPROVED,
     DEFERRED,
+    INSTITUTE,
     NORTH,
     NOTHING_PERSONAL,
     PATIENTS,
@@ -30,6 +31,7 @@ from studies import (
     eventually,
     officer,
     on,
+    policy,
 )
 
 NO_DAYS = """
@@ -138,6 +140,24 @@ def test_one_refusal_refuses_and_nobody_is_asked_to_approve(here: Studies, refus
     answer = north.step("released")
     assert (answer.outcome, [cause.code for cause in answer.causes]) == ("refuse", ["not_wanted"])
     assert standings(north, "study" if refusing == "home" else "home") == ["withdrawn"]
+
+
+def test_a_table_goes_without_a_digest_only_if_both_allow_it(here: Studies) -> None:
+    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    allowed = "plain\nunbound = true"
+    here.found("home", [north], policy({"*/both": allowed, "*/inner": allowed, "*/outer": "plain"}))
+    here.found(
+        "study", [north, institute], policy({"*/both": allowed, "*/inner": "plain", "*/outer": allowed})
+    )
+    assert [north.step(name).outputs[0].unbound for name in ("both", "inner", "outer")] == [
+        True,
+        False,
+        False,
+    ]
+    # A reader learns how to hash from a read that cannot be admitted.
+    north.make("both")
+    assert north.read("both", north.step("inner", "both").intent, b"").media_type == "text/csv"
+    assert north.comity("why", "both", "--coalition", "home")["refused"] == []
 
 
 @pytest.mark.slow

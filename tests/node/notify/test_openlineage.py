@@ -13,6 +13,7 @@ import trio
 
 from api_calls import CODE, equip, make, released, step, submit
 from comity.node.client import ActuationForm, DiscardForm, OutputForm, StartForm, TermForm
+from comity.node.client.engine_types import engine_type
 from comity.node.client.forms import DatasetForm, FailureForm
 from comity.node.home.config import read_config
 from comity.node.home.home import Home
@@ -81,6 +82,20 @@ async def test_own_steps_are_sent_with_their_decision(place: Path) -> None:
     said = governance(ended[1])
     assert (said["outcome"], said["intent"]) == ("refuse", refused.intent)
     assert "Nobody makes lists." in [cause["message"] for cause in said["causes"]]
+
+
+async def test_nothing_is_withheld_from_a_table_that_was_only_checked(place: Path) -> None:
+    with receiver() as endpoint:
+        async with inhabited(alone(place, endpoint.url)) as houses:
+            house = houses[NORTH]
+            await equip(house)
+            await make(house, await submit(house, step("patients", purpose="survival_study")), b"patients")
+            answer = await submit(house, step("released", "patients", purpose="survival_study"))
+            await make(house, answer, b"released", engine_type("duckdb", is_applied=False))
+            *_, begun, made = await events(endpoint, 4)
+    said = governance(made)
+    assert (said["enforcement"], said["columnsWithheld"]) == ("checked", [])
+    assert said["columnsNotAllowed"] == governance(begun)["columnsWithheld"] != []
 
 
 async def test_each_output_of_a_step_ends_once(place: Path) -> None:
