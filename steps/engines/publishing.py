@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from comity.node.client import PermittedOutput
-from comity.steps.engines.classes import for_query
 from comity.steps.engines.connections import Belongs, Target
 from comity.steps.engines.contents import EngineRows, measured, require_hashable
 from comity.steps.engines.port import Engine
@@ -73,6 +72,9 @@ def publish(
         UnwritableError: as `require_publishable`, or the query does not fit the permit, the table or the partitions.
         EngineError: the engine fails.
     """
+    # Steps without a query need nothing that follows SQL.
+    from comity.steps.engines.classes import for_query
+
     engine, permit = target.engine, permitted or _WHOLE
     rows = as_rows(engine, query.sql)
     failing = f"{target} stays as it was, unless the connection was lost in the commit. The engine has failed"
