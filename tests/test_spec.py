@@ -182,6 +182,8 @@ def codes_in_code() -> Codes:
     found[CAUSES] |= codes_by_outcome()
     # Only rules name this need.
     found[NEEDS] |= {"fresh"}
+    # The bridge gives this code of the node, too, if a lake table changes while it is loaded.
+    found[BRIDGE] -= {"content_changed"}
     return dict(found)
 
 

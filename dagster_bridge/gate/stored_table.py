@@ -61,6 +61,7 @@ def value_to_store(
     mode = mode_of(manager, storing_context(context, output.output_name, output.metadata))
     for each in lakes:
         each.require_room(mode)
+        each.require_none_flagged(value)
     value, given = narrowed(value, permitted, held, lambda _: None, had_data=had_data)
     return lakes[0].fitted(value, given.restricted), given
 

@@ -74,17 +74,6 @@ def figures_of_lakes(times: Mapping[str, list[float]]) -> list[dict[str, Any]]:
     ]
 
 
-def figures_of_lakes(times: Mapping[str, list[float]]) -> list[dict[str, Any]]:
-    """The floor of an append is the same governed append to the small table."""
-    median = {name: statistics.median(values) for name, values in times.items()}
-    return [
-        figure(name, median[name], "s", median[name.replace("large", "small")])
-        | {"ratio_to_plain": round(median[name] / median[f"{name} plain"], 3)}
-        for name in times
-        if f"{name} plain" in times
-    ]
-
-
 def table(figures: Sequence[Mapping[str, Any]], times: Mapping[str, list[float]]) -> str:
     """The figures for a person: least, median and most seconds, and the ratios of the medians."""
     rows = [("", "seconds: min / median / max", "to floor", "to plain", "peak MB")]

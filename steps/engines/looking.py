@@ -122,15 +122,29 @@ def look_after(
         if (name := engine.found(target.name)) is None:
             said = f"{target} does not exist, so Comity has not seen what the step wrote, or where"
             raise unwritable(NOT_ENFORCEABLE, f"{said}. Name the table that the step writes")
-        columns, children = _within(target, name, permitted, parts, others), children_of(engine, name)
+        children = children_of(engine, name)
+
+        def content_of(partition: str) -> Measured:
+            belongs = parts[partition]
+            hashes, nested = (
+                target.table.digest and bool(belongs or not partition),
+                None if belongs else children,
+            )
+            return measured(engine, target.rows(belongs), is_applied=False, hashes=hashes, children=nested)
+
+        contents = {each: content_of(each) for each in parts}
+        columns = _within(target, name, permitted, parts, others)
+        if (
+            limits(permitted)
+            and not engine.has_snapshots
+            and contents != {each: content_of(each) for each in parts}
+        ):
+            said = f"{target} has changed while Comity checked it: let only one step write it at a time"
+            raise unwritable(NOT_ENFORCEABLE, said)
         older = [each for each in columns if before.filled is None or each in before.filled]
         found: dict[str, Measured] = {}
         for partition, belongs in parts.items():
-            rows, is_own = target.rows(belongs), bool(belongs) or not partition
-            hashes = target.table.digest and is_own
-            content = measured(
-                engine, rows, is_applied=False, hashes=hashes, children=None if belongs else children
-            )
+            rows, is_own, content = target.rows(belongs), bool(belongs) or not partition, contents[partition]
             # Only the ids of dlt's loads show that all old rows are gone.
             keeps_rows = before.has_rows and (not before.load or _load(engine, rows, "min") <= before.load)
             content = replace(

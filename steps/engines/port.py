@@ -57,6 +57,8 @@ class Engine(ABC):
     """Whether it has what obligations and digests need."""
     joins: ClassVar[bool] = False
     """Whether `computed` reads the rows by itself, so that they must not change afterwards."""
+    has_snapshots: ClassVar[bool] = True
+    """Whether a transaction sees one state of the tables, whatever others write meanwhile."""
     stages: ClassVar[bool] = True
     """Whether `replace` needs a temporary table. Otherwise it also takes a query, if it replaces all rows."""
     types: ClassVar[Mapping[str, str]] = {

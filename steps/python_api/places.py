@@ -168,8 +168,10 @@ class WithCaller(Unstaged):
     def write(self, course: Course, table: object) -> None:
         if is_batch_frame(table):
             self._frame = SavedFrame(course, self.asset, table)
-        else:
-            super().write(course, table)
+            return
+        if self._lake is not None:
+            self._lake.require_none_flagged(table)
+        super().write(course, table)
 
     def commit(self, course: Course) -> NewVersion | None:
         return super().commit(course) if self._frame is None else self._frame.commit(self._load)

@@ -25,6 +25,7 @@ POLICY = policy(
 )
 OBLIGED = {
     "pseudonyms": "pseudonym(columns=id|email)",
+    "flagged": "without_flagged(column=out)",
     "years": "coarser(columns=born, to=year)",
     "hidden": "pseudonym(columns=email); without_listed(column=email, list=own/withdrawals)",
     "several": (

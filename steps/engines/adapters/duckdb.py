@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 import threading
 from collections.abc import Generator, Iterator, Mapping, Sequence
@@ -25,8 +26,8 @@ from comity.steps.tables.formats import UnwritableError, unwritable
 
 _GROUP_ROWS: Final = 2_048
 """Row hashes in a group. This number is a part of the digest's definition."""
-_PASS_ROWS: Final = 480 * _GROUP_ROWS
-"""Row hashes that one statement joins, in about 130 MB. DuckDB cannot spill joined texts to the disk."""
+_DIGITS: Final = 64
+"""Hexadecimal digits of a SHA-256."""
 _SHORT: Final = re.compile(r"U?[A-Z]*INT(EGER)?|FLOAT|DOUBLE|DECIMAL\([0-9,]+\)|BOOLEAN|UUID|DATE|TIMESTAMP")
 """The types whose text is never empty, and has no comma."""
 _PRINTING: Final = {"TimeZone": "UTC", "Calendar": "gregorian"}
@@ -153,28 +154,23 @@ class DuckDB(Engine):
         return f"regexp_matches(cast({text} as varchar), '{PSEUDONYM_FORM}')"
 
     def group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
-        """A group is a run of the sorted row hashes, so equal rows make no group larger. The sort can spill."""
+        """A group is a run of the sorted row hashes, so equal rows make no group larger.
+
+        DuckDB's sort can spill to the disk, and its joined texts cannot. So this process hashes the runs as they come.
+        """
+        from comity.steps.tables.duckdb_types import reader_of
+
         cells = ", ".join(_cell(self.quote(name), kind) for name, kind in types.items())
         hashes = f"""select sha256(concat({cells})) collate "C" as h from {rows} comity_rows order by 1 asc"""
+        found, rest, size = list[tuple[str, int]](), b"", _DIGITS * _GROUP_ROWS
         with self._printing(types):
-            table = self.temporary(hashes)
-        first, last = self.numbers(table, ["min(rowid)", "max(rowid)"])
-
-        def groups(start: int, size: int, order: str = "") -> list[tuple[Any, ...]]:
-            return self.run(
-                f"select sha256(string_agg(h, '' {order})), count(*), min(rowid),"
-                f" list(rowid) = range(min(rowid), max(rowid) + 1) from {table}"
-                f" where rowid >= {start} and rowid < {start + size} group by (rowid - {first}) // {_GROUP_ROWS}"
-            )
-
-        # An ordered aggregate costs as much as the sort. Only a group that two threads have shared needs one.
-        found = [
-            (digest if is_sorted else groups(start, count, "order by rowid asc")[0][0], count)
-            for each in range(first, last + 1, _PASS_ROWS)
-            for digest, count, start, is_sorted in groups(each, _PASS_ROWS)
-        ]
-        self.run(f"drop table {self.temporaries.pop()}")
-        return found
+            for batch in reader_of(self.connection.sql(hashes), BATCH_ROWS):
+                rest += batch.column(0).cast("string").buffers()[2][: _DIGITS * len(batch)].to_pybytes()
+                whole = len(rest) - len(rest) % size
+                runs = (rest[at : at + size] for at in range(0, whole, size))
+                found += [(hashlib.sha256(each).hexdigest(), _GROUP_ROWS) for each in runs]
+                rest = rest[whole:]
+        return [*found, (hashlib.sha256(rest).hexdigest(), len(rest) // _DIGITS)] if rest else found
 
     @contextmanager
     def _printing(self, types: Mapping[str, str]) -> Generator[None]:

@@ -46,6 +46,7 @@ class Snowflake(Other):
     dialect = "snowflake"
     drivers = ("snowflake", "fakesnow")
     parser = "snowflake"
+    has_snapshots = False
     can_restrict = True
     joins = True
     types: ClassVar[Mapping[str, str]] = {**Other.types, "time": "timestamp_ntz", "zoned": "timestamp_tz"}

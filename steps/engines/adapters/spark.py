@@ -71,6 +71,7 @@ class Spark(Engine):
     drivers = ("pyspark",)
     parser = "spark"
     stages = False
+    has_snapshots = False
     types: ClassVar[Mapping[str, str]] = {
         "text": "string",
         "whole": "bigint",

@@ -17,12 +17,20 @@ from typing import Any, Final
 from comity.node.client import NodeError, PermittedOutput, ReadAnswer, ReadForm
 from comity.node.client.earlier_values import KEYS_DIFFER
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.value_obligations import LISTS
+from comity.protocol.value_obligations import LISTS, WITHOUT_FLAGGED
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError, WriteRefused, unanswered
 from comity.steps.permits.checking import require_within, result_in
-from comity.steps.permits.names import allowed_names, any_case, replaced_names
-from comity.steps.permits.obligations import MIN_GROUP_ROWS, NOT_ENFORCEABLE, as_met, limits, withheld_groups
+from comity.steps.permits.names import allowed_names, any_case, named, replaced_names
+from comity.steps.permits.obligations import (
+    MIN_GROUP_ROWS,
+    NOT_ENFORCEABLE,
+    as_met,
+    changes_in,
+    limits,
+    withheld_groups,
+)
+from comity.steps.permits.replacing import meets
 from comity.steps.permits.restriction import Restricted
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.lakes.fitting import fitted, misfit
@@ -30,7 +38,7 @@ from comity.steps.project_stores.lakes.port import DataFile, Hashes, Lake
 from comity.steps.project_stores.stored_table import require_placed, within_permit
 from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.port import UNBOUND, Measured, with_older_rows
-from comity.steps.tables.arrow import pa, shows_no_value
+from comity.steps.tables.arrow import is_reader, pa, shows_no_value
 from comity.steps.tables.data_frames import kind_of_class
 from comity.steps.tables.formats import UnwritableError, unwritable
 from comity.steps.tables.seen_tables import seen_in
@@ -100,6 +108,31 @@ class LakeOutput:
                 )
                 raise unwritable(exc.cause.code, said, **exc.cause.parameters) from None
             self._old = lake.files
+
+    @shows_no_value
+    def require_none_flagged(self, whole: Any) -> None:
+        """Check that a merge filters out no row that has an old one. That would stay, as if nobody had flagged it."""
+        lake, keys = self._before, list(self._mode.merge_on) if self._mode else []
+        flags = [
+            each for each in changes_in(self._held.permitted.obligations) if each.code == WITHOUT_FLAGGED
+        ]
+        if lake is None or not (self._old and keys and flags):
+            return
+        if is_reader(whole) or (seen := seen_in(whole)) is None:
+            raise unwritable(NOT_ENFORCEABLE, "a merge under a flag needs a table that can be read twice")
+        old = lake.table(keys)
+        for flag, name in ((each, name) for each in flags for name in named(seen.names, each.column)):
+            for new in seen.parts(list(dict.fromkeys([*keys, name]))):
+                rows = (
+                    new.select(keys).cast(old.schema).append_column("", pa.array(range(len(new)), pa.int64()))
+                )
+                known = new[name].take(rows.join(old, keys, join_type="left semi")[""])
+                if not meets(known, flag, PermitValues()):
+                    said = (
+                        f"a row is flagged in {name!r}, and the merge would keep its old row in {lake.name}. Comity"
+                        " changes no old rows: delete the rows with the flagged keys from the table, or overwrite it"
+                    )
+                    raise unwritable("staged_values_not_permitted", said, column=name)
 
     def fitted(self, value: Any, kept: Restricted | None) -> Any:
         """The restricted value as the table takes it."""

@@ -12,6 +12,8 @@ from comity.node.client import PermittedOutput
 from comity.steps.engines.adapters.other import Other
 from comity.steps.engines.connections import connected, opened
 from comity.steps.engines.contents import measured, recorded_content
+from comity.steps.engines.looking import Before, look_after
+from comity.steps.tables.formats import UnwritableError
 from engine_contract import published
 from warehouse_clinic import PATIENTS, materialize, running_clinic
 from warehouses import FAKESNOW_WARNS, Warehouse, warehouse_of
@@ -106,3 +108,19 @@ def test_withheld_columns_keep_their_types():
     content = published(warehouse, "t", "select * from {s}.t", permit).contents[""]
     with opened(warehouse.table("t"), "asset") as target:
         assert recorded_content(target, {}, content.media_type).digest == content.digest
+
+
+def test_a_table_that_changes_while_it_is_checked_gets_no_record(monkeypatch):
+    warehouse = warehouse_of("snowflake")
+    warehouse.run(PATIENTS)
+    permit = PermittedOutput("north/patients", "", "restrict", ["id", "ward", "days"], all_columns=False)
+    with opened(warehouse.table("patients"), "patients") as target:
+        numbers = target.engine.numbers
+
+        def after_another_writer(*arguments):
+            target.engine.run(f"update {target.sql} set email = null")
+            return numbers(*arguments)
+
+        monkeypatch.setattr(target.engine, "numbers", after_another_writer)
+        with pytest.raises(UnwritableError, match="has changed while Comity checked it"):
+            look_after(target, permit, {"": {}}, "", Before())

@@ -139,6 +139,15 @@ def test_a_merge_keeps_the_column_that_is_withheld(node, tmp_path):
         write(node, stored, None, merge_on=["email"])
 
 
+def test_a_merge_does_not_keep_the_old_row_of_a_flagged_key(node, tmp_path):
+    stored = Stored("delta", tmp_path, asset_in("own/flagged"))
+    write(node, stored, visits(1, 2))
+    assert write(node, stored, visits(3, 4, flagged=4), merge_on=["id"]).rows == 3
+    with pytest.raises(comity.WriteRefused, match="would keep its old row"):
+        write(node, stored, visits(2, 5, flagged=2).to_pandas(), merge_on=["id"])
+    assert sorted(stored.column("id")) == [1, 2, 3]
+
+
 def test_a_partition_may_add_a_column_and_overwrite_its_own_old_rows(node, tmp_path):
     def save(ward):
         return lambda table: stored.write(
