@@ -27,7 +27,6 @@ from comity.steps.course.course import Course
 from comity.steps.course.errors import ReadRefused, missing, refusing
 from comity.steps.engines.connections import Belongs, Target, opened
 from comity.steps.engines.contents import recorded_content
-from comity.steps.engines.reading import is_of_rows
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput, loaded_content
 from comity.steps.storage.port import UNBOUND, FileMissingError, Measured
 from comity.steps.tables.formats import is_batch_frame, is_table
@@ -61,6 +60,8 @@ class EngineInput:
         Raises:
             StepError: a record does not vouch for the table, or there is no such table.
         """
+        from comity.steps.engines.reading import is_of_rows
+
         if all(map(is_of_rows, self._ask(partitions))):
             self._compare(partial(self.tables.opened, self.context, self.key))
 

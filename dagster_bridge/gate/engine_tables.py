@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import dagster as dg
 
@@ -24,13 +24,15 @@ from comity.steps.course.errors import WriteRefused, refusing
 from comity.steps.engines.connections import Belongs, Target, opened
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.looking import Before, look_after, look_before, require_checkable
-from comity.steps.engines.publishing import Published, publish, require_publishable
 from comity.steps.engines.table import Query, Table
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.obligations import all_obliged, require_alike
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import DATA, DataPlace
 from comity.steps.storage.port import Measured
+
+if TYPE_CHECKING:
+    from comity.steps.engines.publishing import Published
 
 TRIAL: Final = "comity_trial"
 """The key of a resource that only the definitions of `comity dev` have."""
@@ -108,6 +110,8 @@ class EngineTables:
             with self.opened(context, key) as target:
                 parts = _parts(context, key, target, partitions_of(context, key))
                 if has_query:
+                    from comity.steps.engines.publishing import require_publishable
+
                     require_publishable(target, held.permitted, parts)
                 else:
                     self.before[key] = held, look_before(target, held.permitted, parts, self._names(context))
@@ -125,6 +129,8 @@ class EngineTables:
         Raises:
             WriteRefused: the table stays as it was.
         """
+        from comity.steps.engines.publishing import publish
+
         self.require_no_trial(context, [key])
         with (
             refusing(WriteRefused, f"{name_in(context, key)} is not written", answer),
