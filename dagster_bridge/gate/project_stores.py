@@ -50,7 +50,7 @@ from comity.dagster_bridge.gate.withheld_metadata import bare_output
 from comity.dagster_bridge.gate.written import say_left_out, written_metadata
 from comity.node.client.engine_types import is_in_engine
 from comity.steps.course.errors import ReadRefused, WriteRefused, refusing, unusable
-from comity.steps.engines.port import EngineError
+from comity.steps.engines.port import EngineFailedError
 from comity.steps.engines.restricting import taken_out
 from comity.steps.engines.table import Query
 from comity.steps.permits.obligations import NOT_ENFORCEABLE
@@ -213,7 +213,7 @@ class ProjectStores:
                 raise refused_late(held, f"{name} is not written: {exc}", output.value, exc.cause) from exc
             text = f"{name} is not written: {exc}; the previous version stays"
             raise WriteRefused(text, [exc.cause], step.answer) from exc
-        except EngineError as exc:
+        except EngineFailedError as exc:
             raise unusable(
                 WriteRefused, f"{name} is not written, and the previous version stays", exc
             ) from exc

@@ -16,7 +16,7 @@ from comity.node.client import PermittedOutput
 from comity.steps.engines.connections import Belongs, Target, opened
 from comity.steps.engines.contents import recorded_content
 from comity.steps.engines.looking import Before, look_after
-from comity.steps.engines.port import EngineError
+from comity.steps.engines.port import EngineFailedError
 from comity.steps.engines.reading import is_of_rows
 from comity.steps.engines.table import Table
 from comity.steps.storage.port import UNBOUND, Measured
@@ -43,7 +43,7 @@ class DeclaredTable:
             (each.in_engine(has_table=True) for each in origins if each.key == self.node.key), "itself"
         )
         if making == "unknown":
-            with contextlib.suppress(EngineError), self.opened() as (target, _):
+            with contextlib.suppress(EngineFailedError), self.opened() as (target, _):
                 return target.dataset() is not None
         return making is not None
 

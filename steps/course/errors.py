@@ -15,7 +15,7 @@ from comity.node.client import (
     TermForm,
 )
 from comity.protocol.errors import ComityError, ConfigError
-from comity.steps.engines.port import EngineError
+from comity.steps.engines.port import EngineFailedError
 from comity.steps.storage.port import FileError
 from comity.steps.tables.formats import UnwritableError
 
@@ -116,7 +116,7 @@ def missing(message: str, asset: str) -> InputMissing:
 def unusable(kind: type[StepRefused], what: str, error: ComityError) -> StepRefused:
     """The error for a file, a database or a setting of a store that cannot be used."""
     text, causes = f"{what}: {error}", [TermForm("file_unusable", message=str(error))]
-    if isinstance(error, EngineError):
+    if isinstance(error, EngineFailedError):
         # Nothing was decided, and the node does not get the words of an engine.
         return kind(text, causes, is_local=False, details={"outcome": "unavailable"})
     return kind(text, causes)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from comity.node.client import PermittedOutput
 from comity.protocol.value_obligations import VALUE_OBLIGATIONS
 from comity.steps.engines.adapters.duckdb import DuckDB
-from comity.steps.engines.port import Engine, EngineError
+from comity.steps.engines.port import Engine, EngineFailedError
 from comity.steps.engines.restricting import narrowed
 from comity.steps.permits.names import allowed_names
 from comity.steps.permits.obligations import NOT_ENFORCEABLE, all_obliged, changes_values, withholds
@@ -73,7 +73,7 @@ def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
                 model.sql, removed = _from_table(engine, model.rows, permitted, shape)
             else:
                 model.sql, removed = _lasting(model, permitted, shape)
-    except EngineError as exc:
+    except EngineFailedError as exc:
         raise unwritable(NOT_ENFORCEABLE, str(exc)) from None
     return Withheld(withheld, removed)
 

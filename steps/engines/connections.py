@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias, cast
 from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ComityError, ConfigError
 from comity.steps.engines import adapters
-from comity.steps.engines.port import Engine, EngineError, Kind
+from comity.steps.engines.port import Engine, EngineFailedError, Kind
 from comity.steps.engines.table import Name, Table
 from comity.steps.permits.names import as_permitted
 from comity.steps.tables.formats import unwritable
@@ -103,7 +103,7 @@ def opened(table: Table, asset: str) -> Generator[Target]:
 
     Raises:
         ConfigError: the table's connection leads to no engine.
-        EngineError: the engine cannot be reached.
+        EngineFailedError: the engine cannot be reached.
     """
     with connected(table.connection, str(table)) as engine:
         yield Target(engine, table.parts(engine.unquoted, asset), table)
@@ -121,7 +121,7 @@ def connected(given: object, what: str) -> Generator[Engine]:
         except Exception as exc:  # noqa: BLE001  # the project's own code may raise anything
             said = ", ".join(dict.fromkeys([type(exc).__name__, *_REASONS.findall(str(exc).lower())]))
         if engine is None:
-            raise EngineError(
+            raise EngineFailedError(
                 f"the connection of {what} cannot be opened ({said}). The error's text may quote a password, so it"
                 " is not shown: open the connection by yourself to read it"
             )

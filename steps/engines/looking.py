@@ -89,7 +89,7 @@ def look_before(
 
     Raises:
         UnwritableError: it has more than the permit allows.
-        EngineError: the engine fails.
+        EngineFailedError: the engine fails.
     """
     engine = target.engine
     with _reading(target, permitted):
@@ -114,7 +114,7 @@ def look_after(
 
     Raises:
         UnwritableError: there is no such table, or it has more than the permit allows.
-        EngineError: the engine fails.
+        EngineFailedError: the engine fails.
     """
     engine = target.engine
     require_checkable(permitted, ())

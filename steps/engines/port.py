@@ -32,7 +32,7 @@ LOWER: Final = str.maketrans(ascii_uppercase, ascii_lowercase)
 """Engines take other letters for different ones: `Ä` and `ä` are two names."""
 
 
-class EngineError(FileError):
+class EngineFailedError(FileError):
     """An engine cannot be reached, or a statement has failed."""
 
 
@@ -153,13 +153,13 @@ class Engine(ABC):
 
     @contextmanager
     def shielded(self, what: str, *, hides: bool = False) -> Generator[None]:
-        """Turn the errors of the driver into an `EngineError`. `what` says what has failed."""
+        """Turn the errors of the driver into an `EngineFailedError`. `what` says what has failed."""
         try:
             yield
         except ComityError:
             raise
         except Exception as exc:  # noqa: BLE001  # each driver has errors of its own
-            failure = EngineError(f"{what}: {self.said(exc, hides=hides)}")
+            failure = EngineFailedError(f"{what}: {self.said(exc, hides=hides)}")
             try:
                 raise failure from None
             finally:

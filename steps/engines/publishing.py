@@ -48,7 +48,7 @@ def require_publishable(
 
     Raises:
         UnwritableError: the permit cannot be applied in this engine, or the table cannot be replaced.
-        EngineError: the engine fails.
+        EngineFailedError: the engine fails.
     """
     engine = target.engine
     with engine.shielded(f"{target} cannot be looked at"), engine.transaction(writes=False):
@@ -70,7 +70,7 @@ def publish(
 
     Raises:
         UnwritableError: as `require_publishable`, or the query does not fit the permit, the table or the partitions.
-        EngineError: the engine fails.
+        EngineFailedError: the engine fails.
     """
     # Steps without a query need nothing that follows SQL.
     from comity.steps.engines.classes import for_query

@@ -74,7 +74,7 @@ def in_spark(frame: Any, *, hides: bool) -> Generator[tuple[Spark, str]]:
 
     Raises:
         UnwritableError: the frame is a stream.
-        EngineError: Spark fails.
+        EngineFailedError: Spark fails.
     """
     if frame.isStreaming:
         said = "a streaming frame of Spark never ends, so Comity cannot check it: use a batch frame"
@@ -99,7 +99,7 @@ def permitted_part(frame: Any, permitted: PermittedOutput) -> Permitted:
 
     Raises:
         UnwritableError: the frame cannot be brought within the permit.
-        EngineError: Spark fails.
+        EngineFailedError: Spark fails.
     """
     require_known(permitted.obligations)
     frame = _without_labels(frame) if withholds(permitted) else frame
@@ -157,7 +157,7 @@ def release(frame: Any, loaded: Any) -> None:
 
 
 def frame_content(frame: Any) -> Measured:
-    """The digest, the number of rows and the columns of a frame. Raises: EngineError: Spark fails."""
+    """The digest, the number of rows and the columns of a frame. Raises: EngineFailedError: Spark fails."""
     # Nobody knows yet which values it has.
     with in_spark(frame, hides=True) as (engine, rows):
         return measured(engine, rows, is_applied=False)

@@ -173,7 +173,6 @@ class Step:
         self._course, self._inputs, self._outputs = course, inputs, outputs
         self._written: dict[int, Place] = {}
         self._columns_read: dict[str, set[str]] = {}
-        self._not_verified: set[int] = set()
         self._is_open = True
         self.versions: list[Version] = []
 
@@ -307,20 +306,14 @@ class Step:
             text = f"{place.asset.name} is not read: {exc}{'' if place.asset.table else advice}"
             raise missing(text, place.asset.name) from exc
         except ReadRefused as exc:
-            is_other = (
-                exc.codes == ["content_changed"] and isinstance(place, WithCaller) and not place.is_partners
-            )
+            is_other = exc.codes == ["content_changed"] and isinstance(place, WithCaller)
             if not (is_other and is_in_engine(self._course.recorded_as(place.name, partition))):
                 raise
-        said = "Comity: %s is read unverified, because only its engine can hash it. Give it table=comity.Table(...)."
-        log.warning(said, place.asset.slot.words())
-        self._not_verified.add(id(place))
-        return asset.find(partition)
+            advice = "Its record has the digest of an engine: give it table=comity.Table(...), or load a frame of Spark"
+            raise ReadRefused(f"{exc}. {advice}", exc.causes, self._course.answer) from None
 
     def _is_verified(self, place: Place) -> bool:
-        return id(place) not in self._not_verified and (
-            place.is_partners or self._course.verifies(place.name)
-        )
+        return place.is_partners or self._course.verifies(place.name)
 
     def _verify_tables(self) -> None:
         """Verify the inputs in engines. The block reads them with its own SQL."""

@@ -15,7 +15,7 @@ from comity.steps.engines.port import (
     PSEUDONYM_FORM,
     Computed,
     Engine,
-    EngineError,
+    EngineFailedError,
     Function,
     Kind,
     new_name,
@@ -72,7 +72,7 @@ class DuckDB(Engine):
     def transaction(self, *, writes: bool) -> Generator[None]:
         # A second `begin` would abort the project's transaction.
         if self.run("select txid_current()") == self.run("select txid_current()"):
-            raise EngineError("the connection has an open transaction: commit it first")
+            raise EngineFailedError("the connection has an open transaction: commit it first")
         self._is_writing = writes
         try:
             with self._locks, super().transaction(writes=writes):
@@ -213,7 +213,7 @@ class DuckDB(Engine):
         first = [each for each in meant if meant[each]] or list(meant)
         if len(first) > 1 or any(each[0] == "temp" for each in meant):
             said = f"{self.named(name)} may mean a temporary table, or one of several tables"
-            raise EngineError(f"{said}: name the database and the schema of a table that lasts")
+            raise EngineFailedError(f"{said}: name the database and the schema of a table that lasts")
         return first[0] if first else None
 
     def beside(self, name: Name) -> list[str]:

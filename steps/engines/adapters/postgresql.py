@@ -16,7 +16,7 @@ from comity.steps.engines.port import (
     LOWER,
     Computed,
     Engine,
-    EngineError,
+    EngineFailedError,
     Function,
     Kind,
     new_name,
@@ -168,7 +168,7 @@ class PostgreSQL(Engine):
     def transaction(self, *, writes: bool) -> Generator[None]:
         connection = self.connection
         if connection.info.transaction_status and self.run("select txid_current_if_assigned()")[0][0]:
-            raise EngineError("the connection has changes that are not committed: commit them first")
+            raise EngineFailedError("the connection has changes that are not committed: commit them first")
         connection.commit()
         before, connection.autocommit, self._seen = connection.autocommit, False, {}
         try:

@@ -23,7 +23,7 @@ from comity.steps.engines.port import (
     PSEUDONYM_FORM,
     Computed,
     Engine,
-    EngineError,
+    EngineFailedError,
     Function,
     Kind,
     new_name,
@@ -368,7 +368,7 @@ class Spark(Engine):
             ended.set()
             signs.join()
             if self._properties(staging).get("comity.writer") != writer:
-                raise EngineError("another run has taken over the table: materialize the asset again")
+                raise EngineFailedError("another run has taken over the table: materialize the asset again")
 
         (signs := threading.Thread(target=give_signs, daemon=True)).start()
         self._later(signs.join)
@@ -430,7 +430,7 @@ def _from_executors() -> Generator[None]:
             code, said, parameters = json.loads(bytes.fromhex(found[1]))
             raise unwritable(code, said, **parameters) from None
         if found := re.search(r"No module named '(comity|pandas|pyarrow|numpy)\b", str(exc)):
-            raise EngineError(
+            raise EngineFailedError(
                 f"the Python of Spark's executors lacks the package {found[1]}. Install the same version of Comity"
                 " there, with pandas and pyarrow, or set PYSPARK_PYTHON to a Python that has them"
             ) from None

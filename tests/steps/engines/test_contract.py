@@ -14,7 +14,7 @@ from comity.node.client.subject_index import keyed
 from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
 from comity.steps.engines.connections import all_engines, connected, opened
 from comity.steps.engines.contents import measured, recorded_content
-from comity.steps.engines.port import EngineError
+from comity.steps.engines.port import EngineFailedError
 from comity.steps.engines.publishing import publish, require_publishable
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, published
@@ -119,7 +119,7 @@ def test_a_refusal_or_failure_leaves_the_old_rows(warehouse):
         "select 1; drop table {s}.export": "query_invalid",
     }.items():
         assert refusal(warehouse, "export", sql, WHOLE) == code
-    with pytest.raises(EngineError) as raised:
+    with pytest.raises(EngineFailedError) as raised:
         published(warehouse, "export", "select cast(email as integer) as id, email from {s}.export", NO_EMAIL)
     assert "mail.example" not in str(raised.value)
     assert warehouse.rows("export") == [(1, "ada@mail.example"), (2, "bo@mail.example")]

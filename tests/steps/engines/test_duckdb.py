@@ -17,7 +17,7 @@ from comity.node.client.value_forms import PermitValues
 from comity.steps.engines.adapters.duckdb import DuckDB
 from comity.steps.engines.connections import opened
 from comity.steps.engines.contents import EngineRows, measured, recorded_content
-from comity.steps.engines.port import EngineError
+from comity.steps.engines.port import EngineFailedError
 from comity.steps.engines.publishing import publish
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.restriction import restricted
@@ -96,7 +96,7 @@ def test_an_error_that_is_kept_does_not_keep_the_file(tmp_path, given):
 
 def test_an_open_transaction_is_refused_and_stays_usable(db):
     db.execute("begin; create table own as select 1")
-    with pytest.raises(EngineError, match="open transaction: commit it first"):
+    with pytest.raises(EngineFailedError, match="open transaction: commit it first"):
         write(db, "select 1 as id")
     db.execute("commit")
     assert db.execute("show tables").fetchall() == [("own",)]
@@ -134,7 +134,7 @@ def test_a_table_later_in_the_search_path_is_found(db):
 def test_a_temporary_table_cannot_stand_for_the_table(db):
     write(db, "select 1 as id")
     db.execute("create temporary table t as select 2 as id")
-    with pytest.raises(EngineError, match="may mean a temporary table"):
+    with pytest.raises(EngineFailedError, match="may mean a temporary table"):
         write(db, "select 3 as id")
 
 
@@ -142,7 +142,7 @@ def test_keys_and_indexes_stay_and_hold(db):
     db.execute("create table t (id int primary key, v text); create unique index one on t (v)")
     for sql in ("values (1, 'a'), (2, 'b')", "values (1, 'b'), (2, 'a')"):
         write(db, f"select * from ({sql}) given (id, v)")
-    with pytest.raises(EngineError, match="stays as it was"):
+    with pytest.raises(EngineFailedError, match="stays as it was"):
         write(db, "select * from (values (1, 'c'), (2, 'c')) given (id, v)")
     assert rows(db) == [(1, "b"), (2, "a")]
 
@@ -153,7 +153,7 @@ def test_a_query_reads_the_rows_that_it_replaces(db, columns):
     for _ in range(2):
         write(db, "select * replace (id + (select count(*) from t)::int as id) from t")
     assert rows(db) == [(5, 7), (6, 5)]
-    with pytest.raises(EngineError, match="stays as it was"):
+    with pytest.raises(EngineFailedError, match="stays as it was"):
         write(db, "select * replace (if(id = 6, error('no'), id) as id) from t")
     assert rows(db) == [(5, 7), (6, 5)]
 

@@ -13,7 +13,7 @@ import comity
 from comity.node.client import PermittedOutput
 from comity.protocol.errors import ComityError, ConfigError
 from comity.steps.engines.connections import connected
-from comity.steps.engines.port import EngineError
+from comity.steps.engines.port import EngineFailedError
 from comity.steps.storage.port import UNBOUND
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import published
@@ -70,7 +70,7 @@ def test_rows_are_replaced_whole_or_not_at_all(sqlite):
     content = published(sqlite, "export", "select 1 as id", WHOLE).contents[""]
     assert (content.digest, content.rows) == (UNBOUND.digest, 1)
     assert f"dialect={sqlite.dialect};" in content.media_type
-    with pytest.raises(EngineError, match="stays as it was"):
+    with pytest.raises(EngineFailedError, match="stays as it was"):
         published(sqlite, "export", "select 2 as id union all select 9", WHOLE)
     assert sqlite.rows("export") == [(1,)]
 

@@ -16,7 +16,7 @@ import pytest
 import sqlalchemy
 
 import comity
-from comity.steps.engines.port import EngineError
+from comity.steps.engines.port import EngineFailedError
 from publishing import KEY, only, pseudonyms, refusal, written
 from studies import eventually
 from warehouse_clinic import CODE, running_clinic, step
@@ -78,7 +78,7 @@ def waiting(warehouse, count=1):
 
 
 def failure(warehouse, sql):
-    with pytest.raises(EngineError) as caught:
+    with pytest.raises(EngineFailedError) as caught:
         written(warehouse, sql, only("id"))
     assert warehouse.rows("t") == OLD
     assert "mail.example" not in str(caught.value)
@@ -297,7 +297,7 @@ def test_a_borrowed_connection_stays_as_it_was(warehouse, address, connect, auto
     with connect(address) as connection:
         connection.autocommit = autocommit
         borrowed, before = replace(warehouse, connection=connection), state()
-        with pytest.raises(EngineError, match="22012"):
+        with pytest.raises(EngineFailedError, match="22012"):
             written(borrowed, "select 1 / (id - 1) as id, email from {s}.t", pseudonyms("email"))
         written(borrowed, NEW, pseudonyms("email"))
         assert not connection.info.transaction_status
@@ -305,7 +305,7 @@ def test_a_borrowed_connection_stays_as_it_was(warehouse, address, connect, auto
         assert warehouse.rows("t")[0][1].startswith("p_")
         if not autocommit:
             connection.cursor().execute(f"delete from {warehouse.schema}.t")
-            with pytest.raises(EngineError, match="not committed"):
+            with pytest.raises(EngineFailedError, match="not committed"):
                 written(borrowed, NEW)
             assert len(warehouse.rows("t")) == 1
 

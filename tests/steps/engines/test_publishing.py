@@ -5,7 +5,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from comity.steps.engines.port import EngineError
+from comity.steps.engines.port import EngineFailedError
 from comity.steps.tables.formats import UnwritableError
 from publishing import only, pseudonyms, refusal, written
 from warehouses import in_engines, warehouse_of
@@ -29,13 +29,13 @@ def test_views_and_keys_survive_and_a_query_may_read_its_own_table(warehouse):
     warehouse.run("create view {s}.seen as select * from {s}.t")
     written(warehouse, "select email, id from {s}.t union all select 'bo', id + 1 from {s}.t", only("id"))
     assert warehouse.rows("seen") == [(1, None), (2, None)]
-    with pytest.raises(EngineError, match="stays as it was"):
+    with pytest.raises(EngineFailedError, match="stays as it was"):
         written(warehouse, f"{NEW} union all {NEW}")
     assert warehouse.rows("seen") == [(1, None), (2, None)]
 
 
 def test_a_failure_in_the_rows_shows_no_withheld_value(warehouse):
-    with pytest.raises(EngineError) as caught:
+    with pytest.raises(EngineFailedError) as caught:
         written(warehouse, "select cast(email as integer) as id, email from {s}.t", only("id"))
     assert "ada" not in str(caught.value)
     assert caught.value.__context__ is None
@@ -65,7 +65,9 @@ def test_a_statement_that_writes_does_not_run(warehouse):
         f"select 1 /*/* */ ' */){name}; {delete}; commit; select * from (select 1 --'" for name in ("", " a")
     ]
     for sql in ("vacuum", f"explain analyze {delete}", f"({NEW}", *hidden):
-        with pytest.raises((UnwritableError, EngineError), match=r"only reads|does not accept the query"):
+        with pytest.raises(
+            (UnwritableError, EngineFailedError), match=r"only reads|does not accept the query"
+        ):
             written(warehouse, sql)
     assert (warehouse.rows("t"), warehouse.rows("other")) == (OLD, [(7,)])
 

@@ -9,7 +9,7 @@ from pyspark.sql import DataFrame
 
 import comity
 from comity.steps.engines.adapters import spark as adapter
-from comity.steps.engines.port import EngineError
+from comity.steps.engines.port import EngineFailedError
 from warehouse_clinic import PATIENTS, running_clinic, step
 from warehouses import warehouse_of
 
@@ -166,5 +166,5 @@ def test_executors_that_lack_a_package_are_told_what_to_install(warehouse):
     engine, lacking = adapter.Spark(warehouse.connection()), Lacking()
     with engine.transaction(writes=False):
         computed = engine.computed("range(1)", "id", lambda _: lacking, "string")
-        with pytest.raises(EngineError, match="executors lacks the package comity"):
+        with pytest.raises(EngineFailedError, match="executors lacks the package comity"):
             engine.run(f"select {computed.expression} from range(1) comity_rows")

@@ -54,12 +54,13 @@ def test_no_query_runs_after_an_error_or_beside_a_table_with_too_much(clinic):
         assert ("export",) not in warehouse.run("show tables from {s}")
 
 
-def test_load_cannot_verify_the_digest_of_an_engine_and_says_so(clinic, caplog, tmp_path):
+def test_load_cannot_verify_the_digest_of_an_engine_and_says_so(clinic, tmp_path):
     node, warehouse, _ = clinic
     loaded = comity.Asset(
         "patients", load=lambda: warehouse.connection().sql(f"from {warehouse.schema}.patients").df()
     )
-    with step(node, inputs=[loaded], outputs=["out/file"], store=tmp_path) as block:
-        block.write("out/file", block.read("patients"))
-    assert block.versions[0].columns_withheld == ("email",)
-    assert caplog.text.count("patients is read unverified") == 1
+    with (
+        pytest.raises(comity.ReadRefused, match=r"give it table=comity\.Table"),
+        step(node, inputs=[loaded], outputs=["out/file"], store=tmp_path) as block,
+    ):
+        block.read("patients")
