@@ -34,7 +34,7 @@ from comity.steps.tables.formats import UnwritableError, unwritable
 
 LEASE_SECONDS = 30.0
 """A staging table whose writer gives no sign for so long is a leftover. A writer gives six signs in that time."""
-_FILES: Final = ("parquet", "orc", "avro", "json", "csv", "hive")
+_FILES: Final = ("parquet", "orc", "avro", "json", "csv")
 _LAKES: Final = ("delta", "iceberg")
 """These formats replace rows in one commit of their own."""
 _KINDS: Final[dict[Kind, str]] = {
