@@ -358,7 +358,10 @@ def _adoptable(course: Course, version: _Version) -> tuple[PermittedOutput, Meas
     if version.table is not None:
         try:
             return output, version.table.checked(output)
-        except (UnwritableError, FileError, ConfigError) as exc:
+        except UnwritableError as exc:
+            # The later sentences are advice for a step that writes its table by itself.
+            raise _NotAdoptableError(f"{str(exc).partition('. ')[0]}: materialize the asset again") from exc
+        except (FileError, ConfigError) as exc:
             raise _NotAdoptableError(str(exc)) from exc
     try:
         columns = require_within(Result(version.content.columns, folded=any_case, what="the table"), output)

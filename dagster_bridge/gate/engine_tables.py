@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import belongs_in, subject_column
-from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
+from comity.dagster_bridge.dagster_facts.internals import AssetGraph, StepExecutionContext
 from comity.dagster_bridge.dagster_facts.resources import with_resource
 from comity.dagster_bridge.dagster_facts.returned_values import Making, origins_of
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in, partitions_of
@@ -30,6 +30,7 @@ from comity.steps.permits.obligations import all_obliged, require_alike
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import DATA, DataPlace
 from comity.steps.storage.port import Measured
+from comity.steps.tables.formats import unwritable
 
 if TYPE_CHECKING:
     from comity.steps.engines.publishing import Published
@@ -137,9 +138,34 @@ class EngineTables:
             self.opened(context, key) as target,
         ):
             require_together(permitted)
+            if permitted:
+                self._require_parents(context, key, target, query)
             parts = _parts(context, key, target, partitions_of(context, key))
             subject = subject_column(metadata_in(context, key))
             return publish(target, query, next(iter(permitted), None), parts, subject)
+
+    def _require_parents(
+        self, context: StepExecutionContext, key: dg.AssetKey, target: Target, query: Query
+    ) -> None:
+        """Refuse a query that names the table of an asset which is not among its inputs. Its classes would be lost."""
+        from comity.steps.engines.statements import tables_read
+
+        graph, own = _whole_graph(context), self.table(context, key)
+        tables = {
+            name: table
+            for each in graph.get_all_asset_keys()
+            if (table := table_of(name := "/".join(each.path), graph.get(each).metadata, self.data))
+            is not None
+            and own is not None
+            and table.connection == own.connection
+        }
+        read = target.among(tables_read(target.engine, query.sql), tables)
+        declared = {read.get("/".join(each.path)) for each in (key, *graph.get(key).parent_keys)}
+        if others := sorted(asset for asset, name in read.items() if name not in declared):
+            said = (
+                f"the query reads the table of {', '.join(others)}, which is not an input: add that to `deps`"
+            )
+            raise unwritable("query_invalid", said)
 
     def after_work(self, context: StepExecutionContext, key: dg.AssetKey, held: Held) -> dict[str, Measured]:
         """The content of each partition of a table that the function has written by itself.
@@ -160,10 +186,7 @@ class EngineTables:
 
     def _names(self, context: StepExecutionContext) -> Iterator[str]:
         """Yield the name of each asset's table, without its schema. An IO manager names a table after its asset."""
-        graph = context.job_def.asset_layer.asset_graph
-        # The graph of a job has only the selected assets, and their inputs.
-        while (whole := getattr(graph, "source_asset_graph", graph)) is not graph:
-            graph = whole
+        graph = _whole_graph(context)
         for key in graph.get_all_asset_keys():
             table = table_of("/".join(key.path), graph.get(key).metadata, self.data)
             yield (table.parts(str, key.path[-1]) if table is not None else key.path)[-1]
@@ -193,6 +216,14 @@ class EngineTables:
                     for belongs in _parts(context, key, target, partitions_of(context, key)).values():
                         rows = EngineRows(engine, target.rows(belongs), "added_to", str(target))
                         require_within(rows, held.permitted)
+
+
+def _whole_graph(context: StepExecutionContext) -> AssetGraph:
+    """All assets of the code location. The graph of a job has only the selected assets, and their inputs."""
+    graph: Any = context.job_def.asset_layer.asset_graph
+    while (whole := getattr(graph, "source_asset_graph", graph)) is not graph:
+        graph = whole
+    return cast("AssetGraph", graph)
 
 
 def place_digest(dataset: DatasetForm | None) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import pkgutil
 import re
-from collections.abc import Generator, Mapping
+from collections.abc import Collection, Generator, Mapping
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -16,7 +16,7 @@ from comity.node.client.forms import DatasetForm
 from comity.protocol.errors import ComityError, ConfigError
 from comity.steps.engines import adapters
 from comity.steps.engines.port import Engine, EngineFailedError, Kind
-from comity.steps.engines.table import Name, Table
+from comity.steps.engines.table import ASSET_NAME, Name, Table
 from comity.steps.permits.names import as_permitted
 from comity.steps.tables.formats import unwritable
 
@@ -63,6 +63,16 @@ class Target:
                 return False
             return bool(self.engine.count(f"(select * from {self.rows(belongs)} comity_rows limit 1)"))
 
+    def among(self, names: Collection[Name], tables: Mapping[str, Table]) -> dict[str, Name]:
+        """The assets whose tables have one of these whole names in this engine, each with that name."""
+        engine, last = self.engine, {name[-1].casefold() for name in names}
+        meant = {asset: table.parts(engine.unquoted, asset) for asset, table in tables.items()}
+        with engine.shielded("the tables of assets cannot be looked at"), engine.transaction(writes=False):
+            found = {
+                asset: engine.found(name) for asset, name in meant.items() if name[-1].casefold() in last
+            }
+        return {asset: name for asset, name in found.items() if name is not None and name in names}
+
     def rows(self, belongs: Belongs, within: str = "") -> str:
         """The rows of one partition, in the table or in other rows with its columns."""
         rows = within or self.sql
@@ -105,7 +115,7 @@ def opened(table: Table, asset: str) -> Generator[Target]:
         ConfigError: the table's connection leads to no engine.
         EngineFailedError: the engine cannot be reached.
     """
-    with connected(table.connection, str(table)) as engine:
+    with connected(table.connection, str(table).replace(ASSET_NAME, asset.rpartition("/")[2])) as engine:
         yield Target(engine, table.parts(engine.unquoted, asset), table)
 
 

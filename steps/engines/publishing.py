@@ -151,7 +151,10 @@ def _require_fit(target: Target, name: Name, part: Narrowed) -> None:
     engine = target.engine
     old, new = engine.columns(target.sql), engine.columns(f"({part.select()})")
     sources = dict(zip(old, as_permitted(list(old), part.names, engine.folded), strict=True))
-    cure = f"Change the table first, or drop it and materialize the asset again (DROP TABLE {target.sql})"
+    cure = (
+        "Change the query or the table (ALTER TABLE). Or drop the table, which ends its rights and views, and"
+        f" materialize the asset again (DROP TABLE {target.sql})"
+    )
     lacks = [column for column, source in sources.items() if source not in part.names]
     adds = [column for column in new if column not in sources.values()]
     if lacks or adds:
@@ -166,7 +169,7 @@ def _require_fit(target: Target, name: Name, part: Narrowed) -> None:
             raise unwritable("columns_changed", f"{said}. {cure}")
         if source in new and not _fits(engine, new[source], old[column]):
             said = f"the column {column!r} is of type {old[column]} in {target}, and {new[source]} in the new rows"
-            raise unwritable("columns_changed", f"{said}. {cure}, or cast the column in the query")
+            raise unwritable("columns_changed", f"{said}. {cure}")
     required = engine.required(name) if part.withheld else set[str]()
     if strict := [
         column for column, source in sources.items() if source in part.withheld and column in required

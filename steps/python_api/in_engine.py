@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
 
 from comity.steps.course.course import Course
 from comity.steps.course.versions import NewVersion
 from comity.steps.engines.adapters.spark import Spark
-from comity.steps.engines.connections import Belongs, opened
+from comity.steps.engines.connections import Belongs, Target, opened
 from comity.steps.engines.contents import recorded_content
 from comity.steps.engines.looking import Before, look_after, look_before, require_checkable
 from comity.steps.engines.publishing import publish, require_publishable
 from comity.steps.engines.reading import loaded_as
+from comity.steps.engines.statements import tables_read
 from comity.steps.engines.table import Query, Table
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput
 from comity.steps.project_stores.spark_frames import as_query
@@ -24,12 +26,15 @@ from comity.steps.storage.port import UNBOUND, Found, Measured
 from comity.steps.tables.arrow import arrow_table
 from comity.steps.tables.formats import is_batch_frame, unwritable
 
+log = logging.getLogger("comity")
+
 
 class InEngine(Place):
-    """A table that Comity fills from a query, or that the block writes by itself."""
+    """A table that Comity fills from a query, or that the block writes by itself. `inputs` are those of its step."""
 
-    def __init__(self, asset: Asset, table: Table) -> None:
+    def __init__(self, asset: Asset, table: Table, inputs: Sequence[Asset] = ()) -> None:
         super().__init__(asset)
+        self._known = {each.name: each.table for each in (*inputs, asset) if each.table is not None}
         self._table = table
         self._query: Any = None
         self._before = Before()
@@ -101,6 +106,8 @@ class InEngine(Place):
                 query = self._query
                 if not isinstance(query, Query):
                     query = stack.enter_context(as_query(query, target))
+                elif permitted is not None:
+                    self._warn_of_others(target, query)
                 published = publish(target, query, permitted, self._parts, asset.subject)
             contents, restricted = published.contents, published.restricted
         elif permitted is not None:
@@ -113,6 +120,13 @@ class InEngine(Place):
         return (
             course.record_kept({asset.slot: contents[asset.partition]}, restricted)[0] if contents else None
         )
+
+    def _warn_of_others(self, target: Target, query: Query) -> None:
+        """Only the caller knows whether a table that is no input belongs to a governed asset."""
+        read = tables_read(target.engine, query.sql)
+        for name in sorted(read.difference(target.among(read, self._known).values())):
+            said = "Comity: the query of %s reads %s, which is no input. Its columns have no classes, and no lineage."
+            log.warning(said, self.asset.name, target.engine.named(name))
 
     def drop(self, course: Course) -> None:
         del course

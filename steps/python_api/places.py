@@ -295,12 +295,14 @@ def places_of(
             text = f"under the rules of a local node, results stay in its folder, and {asset.table} may be production's"
             raise WriteRefused(text, [TermForm("preview_not_apart", {"realm": REALM})])
         return reading, [WithLocalNode(asset, node.data) for asset in outputs]
-    return [_own_place(asset, default) for asset in inputs], [_own_place(asset, default) for asset in outputs]
+    return [_own_place(asset, default) for asset in inputs], [
+        _own_place(asset, default, inputs) for asset in outputs
+    ]
 
 
-def _own_place(asset: Asset, default: Store) -> Place:
+def _own_place(asset: Asset, default: Store, inputs: Sequence[Asset] = ()) -> Place:
     if asset.table is not None:
-        return InEngine(asset, asset.table)
+        return InEngine(asset, asset.table, inputs)
     return (
         WithCaller(asset, asset.load) if asset.load is not None else InStore(asset, asset.store_or(default))
     )

@@ -174,6 +174,8 @@ def _of_column(verdict: Verdict, column: str) -> str:
         said = f"The column {name} of {asset} was kept."
     else:
         cause = "no rule drops it, so an input lacks it or the step left it out"
+        if not verdict.declared and verdict.effects:
+            cause = "no rule names it: an input lacks it, the step left it out, or SQL made it from a withheld column"
         cause = "Comity saw the table without it" if verdict.is_checked else cause
         cause = cause if is_declared else "neither the definition nor a policy names it"
         said = f"{asset} has no column {name}: {cause}. Its columns are {first_of([*map(named, verdict.columns)])}."

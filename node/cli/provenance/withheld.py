@@ -70,9 +70,13 @@ def withheld(
         )
         if not rows and not is_partners:
             out.print("Rows that a command of `comity exec` leaves out by itself are not known here.")
-        if rows:
+        if any(each["values"] for each in rows):
             days = counted(page["days"], "day")
             out.print(f"Values are kept for {days}, then only the number of rows. --json has all values.")
+        elif rows:
+            out.print(
+                "Engines and row filters by a list count rows without their values, and old values expire."
+            )
 
     show({"days": page["days"], "withheld": rows}, at.as_json, say)
 

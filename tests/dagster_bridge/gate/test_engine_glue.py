@@ -155,7 +155,7 @@ def test_a_table_in_metadata_survives_selections_and_snapshots(project):
     place = {"comity/data": comity.Table("s.named", "warehouse")}
     assets = (
         asset("out/export", everything, metadata=place),
-        asset("out/next", everything, deps=[["out", "export"]]),
+        asset("out/next", everything, deps=["patients", ["out", "export"]]),
     )
     project.succeeds(*assets)
     said = project.succeeds(*assets, select=["out/next"])["out/next"]
@@ -331,7 +331,7 @@ def frame():
 def test_frames_under_a_pattern_work_as_without_it(project):
     assets = (
         asset("own/pseudonyms", frame),
-        asset("own/next", everything, deps=[["own", "pseudonyms"]]),
+        asset("own/next", everything, deps=["patients", ["own", "pseudonyms"]]),
     )
     assert project.succeeds(*assets)["own/next"]["comity/inputs_not_bound"] == ["own/pseudonyms"]
 
@@ -420,3 +420,13 @@ def test_a_preview_never_replaces_the_table_of_production(project, tmp_path):
         own = {"out/*": comity.Table("pr.{name}", "warehouse"), "*": project.table}
         project.succeeds(fewer, preview_writes="allow", data=own, **options)
     assert (len(project.sql("from s.export")), len(project.sql("from pr.export"))) == (3, 1)
+
+
+def test_a_query_that_reads_the_table_of_an_undeclared_asset_is_refused(project):
+    def renamed() -> comity.Query:
+        return comity.Query("with patients as (select email as reach from S.Patients) from patients")
+
+    project.succeeds()
+    result = project.run(asset("out/lax", renamed, deps=[]), select=["out/lax"])
+    assert "reads the table of patients, which is not an input" in failure(result, "out__lax")[0]
+    assert ("lax",) not in project.sql("show tables from s")

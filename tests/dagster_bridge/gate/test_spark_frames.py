@@ -172,7 +172,7 @@ def test_old_rows_beyond_the_permit_get_no_record(node, spark, tmp_path, key, ol
     (file,) = folder.glob("*.parquet")
     file.rename(folder / "z.parquet")
     if key.startswith("listed"):
-        pq.write_table(pq.read_table(folder).drop(["email"]), folder / "a.parquet")
+        pq.write_table(pq.read_table(folder).drop(["email"]).replace_schema_metadata(), folder / "a.parquet")
     result = run(node, Folders(tmp_path, "append"), made(spark, key))
     assert said in failure(result, key.replace("/", "__"))[0]
 

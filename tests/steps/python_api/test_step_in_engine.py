@@ -64,3 +64,12 @@ def test_load_cannot_verify_the_digest_of_an_engine_and_says_so(clinic, tmp_path
         step(node, inputs=[loaded], outputs=["out/file"], store=tmp_path) as block,
     ):
         block.read("patients")
+
+
+def test_a_query_that_reads_another_table_than_its_inputs_gets_a_warning(clinic, caplog):
+    node, warehouse, patients = clinic
+    export = comity.Asset("own/copy", table=warehouse.table("copy"))
+    for inputs, warnings in (([patients], 0), ([], 1)):
+        with step(node, inputs=inputs, outputs=[export]) as block:
+            block.write("own/copy", warehouse.query("select ward from {s}.patients"))
+        assert caplog.text.count('"patients", which is no input') == warnings
