@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError
 from importlib.metadata import version as installed_version
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final, Protocol, TypeAlias, cast
 
 import dagster as dg
@@ -59,6 +60,8 @@ __all__ = [
 
 AssetGraph: TypeAlias = BaseAssetGraph[Any]
 """The graph of a running job's assets, or that of a code location as other processes see it."""
+
+Shield: TypeAlias = contextlib.AbstractContextManager[None]
 
 NODES_MAX: Final = 100_000
 """Ops and graphs of one code location, nested ones included. A definition that contains itself ends here."""
@@ -105,6 +108,10 @@ class Stores(Protocol):
         self, gate: ComputeGate, context: StepExecutionContext, output: dg.Output[Any]
     ) -> dg.Output[Any]:
         """Return what Dagster may store of an output. Raises if it may store nothing."""
+        ...
+
+    def shield(self, context: StepExecutionContext, output: dg.Output[Any]) -> Shield | None:
+        """The context in which the IO manager gets an output, if its errors could show withheld values."""
         ...
 
     def stored(self, gate: ComputeGate, context: dg.OutputContext, output: dg.Output[Any]) -> None:
@@ -211,6 +218,30 @@ def _for_manager(context: StepExecutionContext, metadata: Mapping[str, Any]) -> 
         yield
     finally:
         del given.get_output_context
+
+
+@contextlib.contextmanager
+def _handling(context: StepExecutionContext, shield: Shield | None) -> Generator[None]:
+    """Let a step's IO manager handle one output within a shield, before Dagster sees its errors."""
+    if shield is None:
+        yield
+        return
+    given: Any = context
+    plain = given.get_io_manager
+
+    def handle_output(handle: Any, storing: dg.OutputContext, value: object) -> Iterator[Any]:
+        with shield:
+            said = plain(handle).handle_output(storing, value)
+            yield from said if inspect.isgenerator(said) else filter(None, [said])
+
+    def shielded(handle: Any) -> object:
+        return SimpleNamespace(handle_output=functools.partial(handle_output, handle))
+
+    given.get_io_manager = shielded
+    try:
+        yield
+    finally:
+        del given.get_io_manager
 
 
 def as_storing(context: StepExecutionContext, output_name: str) -> contextlib.AbstractContextManager[None]:
@@ -401,9 +432,9 @@ def place_step_gates(stores: Stores) -> None:
                     manager_metadata={},
                 )
             else:
-                yield from store(
-                    context, handle, output if gate is None else stores.before_storing(gate, context, output)
-                )
+                output = output if gate is None else stores.before_storing(gate, context, output)
+                with _handling(context, stores.shield(context, output)):
+                    yield from store(context, handle, output)
         finally:
             stores.left(context)
 

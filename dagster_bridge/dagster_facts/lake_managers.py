@@ -65,7 +65,7 @@ def _wanted(keys: Any) -> Any:
 
 def mode_of(manager: Any, context: Any) -> Mode:
     """The way in which an IO manager for lake tables will write an output."""
-    from comity.steps.project_stores.lakes.writing import Mode
+    from comity.steps.project_stores.lakes.writing import DROP_FIRST, Mode
 
     kind, said, config = lake_kind(manager), context.definition_metadata or {}, context.resource_config or {}
     by = (
@@ -89,12 +89,12 @@ def mode_of(manager: Any, context: Any) -> Mode:
         # A predicate of the user replaces only some rows.
         mode = "append" if options.get("predicate") and not columns else mode
     keeps_rows = mode not in (None, "overwrite")
-    rebuild = f"To rebuild the table, materialize it once with the metadata {_REBUILD[kind]}"
-    if kind == _ICEBERG or columns:
-        rebuild += ". If a column needs another type or has to become optional, drop the table first"
-    return Mode(
-        rebuild, keeps_rows, new_schema and not keeps_rows and not columns, tuple(keys), tuple(columns)
+    replaces_schema = new_schema and not keeps_rows and not columns
+    rebuild = (
+        f"To rebuild the table without its old rows, materialize it once with the metadata {_REBUILD[kind]}"
     )
+    retype = DROP_FIRST if kind == _ICEBERG or columns else rebuild
+    return Mode(rebuild, retype, keeps_rows, replaces_schema, tuple(keys), tuple(columns))
 
 
 def _plain(value: Any) -> Any:

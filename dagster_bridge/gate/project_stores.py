@@ -20,6 +20,7 @@ import dagster as dg
 from comity.dagster_bridge.dagster_facts.internals import (
     ComputeGate,
     NoValueSentinel,
+    Shield,
     StepExecutionContext,
     as_storing,
     drop_attached,
@@ -57,7 +58,7 @@ from comity.steps.permits.obligations import NOT_ENFORCEABLE
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import UNREAD, KeptInput, data_at, declared_content
 from comity.steps.storage.port import UNBOUND, Measured, Slot, WrittenFile, with_older_rows
-from comity.steps.tables.formats import UnhashableError, UnwritableError
+from comity.steps.tables.formats import UnhashableError, UnwritableError, is_batch_frame
 
 if TYPE_CHECKING:
     from comity.node.client.subject_index import Subjects
@@ -224,6 +225,15 @@ class ProjectStores:
         return type(output)(
             value, output.output_name, output.metadata, data_version=output.data_version, tags=output.tags
         )
+
+    def shield(self, context: StepExecutionContext, output: dg.Output[Any]) -> Shield | None:
+        """Spark computes a frame only while its IO manager writes it."""
+        _, given = self._given.get((context.run_id, context.step.key), (None, None))
+        if given is None or given.restricted is None or not is_batch_frame(output.value):
+            return None
+        from comity.steps.project_stores.spark_frames import without_values
+
+        return without_values()
 
     @as_failures()
     def stored(self, gate: ComputeGate, context: dg.OutputContext, output: dg.Output[Any]) -> None:

@@ -124,6 +124,21 @@ def permitted_part(frame: Any, permitted: PermittedOutput) -> Permitted:
     return Permitted(kept, restricted, count, dict(zip(names, distinct, strict=True)))
 
 
+@contextlib.contextmanager
+def without_values() -> Generator[None]:
+    """Hide the text of Spark's errors while the project writes a frame. Its plan still reads the withheld columns."""
+    try:
+        yield
+    except Exception as exc:
+        cause: BaseException | None = exc
+        while cause is not None and type(cause).__module__.partition(".")[0] not in ("pyspark", "py4j"):
+            cause = cause.__context__
+        if cause is None:
+            raise
+        with Spark(None).shielded("Spark has failed to write the frame", hides=True):
+            raise cause from None
+
+
 def _without_labels(frame: Any) -> Any:
     """Spark's ML keeps the values of a column in the metadata of another one, and Parquet files would get them."""
     labelled, quote = {each.name for each in frame.schema if "ml_attr" in each.metadata}, Spark(None).quote

@@ -10,15 +10,17 @@ from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import loaded_content
 from comity.steps.project_stores.lakes import has_library, lake_in
 from comity.steps.project_stores.lakes.port import Lake
-from comity.steps.project_stores.lakes.writing import LakeOutput, Mode, readable
+from comity.steps.project_stores.lakes.writing import DROP_FIRST, LakeOutput, Mode, readable
 from comity.steps.python_api.assets import Asset
 from comity.steps.storage.port import LAKE_TABLE, Measured
 from comity.steps.tables.formats import unwritable
 
 _NO_TABLE: Final = ("TableNotFoundError", "NoSuchTableError")
 _REBUILD: Final = (
-    'To rebuild the table, let `save` overwrite it once, and say so with write_mode="overwrite". If a column needs'
-    ' another type or has to become optional, drop the table first, or use write_mode="overwrite_schema"'
+    'To rebuild the table without its old rows, let `save` overwrite it once, with write_mode="overwrite"'
+)
+_RETYPE: Final = (
+    f'{DROP_FIRST}. Or let `save` replace its schema once, and say so with write_mode="overwrite_schema"'
 )
 
 
@@ -65,6 +67,6 @@ def begun_output(course: Course, asset: Asset, load: Callable[[], object]) -> La
     output, columns = LakeOutput(course, held, lambda: lake), tuple(filter(None, [asset.partition_column]))
     is_whole = asset.write_mode == "overwrite_schema"
     output.require_room(
-        Mode(_REBUILD, asset.write_mode == "append", is_whole, tuple(asset.merge_on), columns)
+        Mode(_REBUILD, _RETYPE, asset.write_mode == "append", is_whole, tuple(asset.merge_on), columns)
     )
     return output

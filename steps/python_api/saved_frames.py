@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -36,8 +37,10 @@ class SavedFrame:
     def commit(self, load: Callable[[], object]) -> NewVersion | None:
         """Save the frame, check what the store has afterwards, and have that recorded."""
         frame, asset = self._frame, self._asset
-        if asset.save is not None:
-            asset.save(frame)
+        hides = self._course.has_permit and self._given.restricted is not None
+        with spark_frames.without_values() if hides else nullcontext():
+            if asset.save is not None:
+                asset.save(frame)
         if not self._course.has_permit:
             return None
         held, given, loaded = self._held, self._given, load()

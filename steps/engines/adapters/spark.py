@@ -113,6 +113,10 @@ class Spark(Engine):
         with _from_executors():
             return list(map(tuple, self.connection.sql(sql).collect()))
 
+    def said(self, error: Exception, *, hides: bool) -> str:
+        condition = re.match(r"\[[A-Z_.]+\] ", str(error)) if hides else None
+        return (condition[0] if condition else "") + super().said(error, hides=hides)
+
     def _later(self, release: Callable[..., object], *arguments: object) -> None:
         """Release something when the transaction ends."""
         self._releases.callback(_tried, release, *arguments)

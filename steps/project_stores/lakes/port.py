@@ -99,6 +99,10 @@ class Lake(ABC):
             return sum(each.rows for each in files)
         return sum(map(len, self.parts(self.schema.names[:1], files)))
 
+    def is_empty(self, name: str) -> bool:
+        """Whether a column has no value."""
+        return all(part[name].null_count == len(part) for part in self.parts([name], self.files))
+
     def seen(self, files: Collection[DataFile]) -> Seen:
         return Seen(self.schema.names, lambda: self.rows(files), lambda names: self.parts(names, files))
 
@@ -148,8 +152,7 @@ class Lake(ABC):
         return sorted(
             field
             for name, field in zip(self.schema.names, self.fields, strict=True)
-            if name in own
-            or any(part[name].null_count < len(part) for part in self.parts([name], self.files))
+            if name in own or not self.is_empty(name)
         )
 
     def _marks(self) -> set[str]:

@@ -45,6 +45,9 @@ from comity.steps.tables.seen_tables import seen_in
 
 SNAPSHOTS_MAX: Final = 100
 """Snapshots that are searched for the one before a compaction. Each costs a look at the table's log."""
+DROP_FIRST: Final = (
+    "Drop the table, which deletes its old rows, and materialize the asset again, with all its partitions"
+)
 _MET_BYTES: Final = 16
 """Bytes of the hash of the restrictions in a media type, which has to stay short."""
 
@@ -54,11 +57,13 @@ class Mode:
     """The way in which a table is written, as its writer declares it. The check afterwards does not rely on it.
 
     Attributes:
-        rebuild: tells the user how to replace the table.
+        rebuild: tells the user how to replace the rows of the table.
+        retype: tells the user how to give the table other columns.
         partition_columns: the columns by which the writer finds the rows of a partition.
     """
 
     rebuild: str
+    retype: str
     keeps_rows: bool
     replaces_schema: bool = False
     merge_on: Sequence[str] = ()
@@ -74,6 +79,8 @@ class LakeOutput:
         self._before: Lake | None = None
         self._old = frozenset[DataFile]()
         """The files whose rows are known to meet the permit."""
+        self._empty: set[str] = set()
+        """The columns in which old rows were seen to have no value, so that they have no class to keep."""
         self._hashes: Hashes = {}
 
     def require_room(self, mode: Mode) -> None:
@@ -85,7 +92,7 @@ class LakeOutput:
         with readable():
             lake = self._before = None if mode.replaces_schema else self._opened()
             if lake is not None and self._held.restricts and (why := misfit(lake.schema, permitted)):
-                raise unwritable("columns_changed", f"{lake.name} {why}. {mode.rebuild}")
+                raise unwritable("columns_changed", f"{lake.name} {why}. {mode.retype}")
             if lake is None or not mode.keeps_rows or not lake.files:
                 return
             self._hashes = lake.noted()
@@ -104,10 +111,11 @@ class LakeOutput:
                 rules = f" ({self._held.rules()})" if exc.cause.code != KEYS_DIFFER else ""
                 said = (
                     f"{lake.name} would keep old rows, and {_fact(exc)}{rules}. Comity changes no old rows."
-                    f" {mode.rebuild}"
+                    f" Update or delete them yourself, or start anew. {mode.rebuild}"
                 )
                 raise unwritable(exc.cause.code, said, **exc.cause.parameters) from None
             self._old = lake.files
+            self._empty = set() if is_met else set(filter(lake.is_empty, lake.schema.names))
 
     @shows_no_value
     def require_none_flagged(self, whole: Any) -> None:
@@ -165,9 +173,8 @@ class LakeOutput:
                     self._checked(found, lake, replace(self._held.permitted, obligations=self._groups()))
         lake.note(self._hashes)
         met = self._met(lake) if found.columns else ""
-        found = replace(
-            found, media_type=found.media_type + met, older_columns=found.columns if has_old else ()
-        )
+        older = [name for name in found.columns if has_old and not named(self._empty, name)]
+        found = replace(found, media_type=found.media_type + met, older_columns=older)
         return with_older_rows(found, kept=has_old)
 
     def adopted(self, lake: Lake, found: Measured) -> Measured:

@@ -216,3 +216,12 @@ def test_streams_and_pandas_on_spark_are_refused_by_name(node, spark, tmp_path):
     assert "a streaming frame of Spark" in failure(result, "listed__stream")[0]
     assert "pandas on Spark" in failure(result, "listed__like_pandas")[0]
     assert manager.got == []
+
+
+def test_an_error_in_the_write_of_a_frame_shows_no_withheld_value(node, spark, tmp_path):
+    sql = f"select id, email, cast(email as int) as days from ({ROWS})"
+    result = run(node, Folders(tmp_path), made(spark, "listed/failing", sql))
+    said = str(result.all_events)
+    assert not result.success
+    assert "CAST_INVALID_INPUT" in said
+    assert "@mail" not in said

@@ -10,6 +10,7 @@ import pyarrow as pa
 import pytest
 
 import comity
+from comity.node.client import NodeClient
 from comity.steps.project_stores.lakes import lake_in
 from lake_clinic import Stored, asset_in, running_lake_clinic, visits, withdraw
 from warehouse_clinic import CODE
@@ -198,3 +199,12 @@ def vector(row):
     words = struct.unpack(">9I", data.ljust(36, b"\0"))
     text = "".join(digits[word // 85**place % 85] for word in words for place in range(4, -1, -1))
     return {"storageType": "i", "pathOrInlineDv": text, "sizeInBytes": len(data), "cardinality": 1}
+
+
+def test_a_column_without_old_values_has_no_class_to_keep(node, table_in, monkeypatch):
+    stored, said = table_in("own/plain"), []
+    stored.write(visits(1).set_column(1, "email", pa.nulls(1, pa.string())))
+    actuate = NodeClient.actuate
+    monkeypatch.setattr(NodeClient, "actuate", lambda self, form: said.append(form) or actuate(self, form))
+    write(node, stored, visits(2))
+    assert said[0].older_columns == ["id", "ward", "days", "born", "out"]
