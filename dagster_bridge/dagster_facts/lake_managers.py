@@ -11,8 +11,8 @@ import dagster as dg
 from comity.dagster_bridge.dagster_facts.project_managers import files_of, is_database, of_partition, to_load
 
 if TYPE_CHECKING:
-    from comity.steps.project_stores.lakes.port import Lake, Where
-    from comity.steps.project_stores.lakes.writing import Mode
+    from comity.steps.lakes.port import Lake, Where
+    from comity.steps.lakes.writing import Mode
 
 _DELTA: Final = "DeltaLakeDbClient"
 _ICEBERG: Final = "IcebergDbClient"
@@ -35,14 +35,14 @@ def lake_of(manager: Any, context: Any, partition: str) -> Lake | None:
     """The snapshot of a partition that an IO manager loads or writes to; None if it has no lake table."""
     if not (kind := lake_kind(manager)):
         return None
-    from comity.steps.project_stores.lakes.delta import delta_at
-    from comity.steps.project_stores.lakes.iceberg import iceberg_in
+    from comity.steps.lakes.delta import delta_at
+    from comity.steps.lakes.iceberg import iceberg_in
 
     is_input = isinstance(context, dg.InputContext)
     one: Any = of_partition(context, partition) if is_input else to_load(context, None, partition)
     if kind == _POLARS:
         path = (files_of(manager, one) or {})[partition]
-        is_shared = partition and (one.upstream_output.definition_metadata or {}).get("partition_by")
+        is_shared = partition and _entries(one.upstream_output.definition_metadata).get("partition_by")
         where: Where = (
             {name: keys[0] for name, _, keys in manager.get_partition_filters(one)} if is_shared else {}
         )
@@ -65,26 +65,30 @@ def _wanted(keys: Any) -> Any:
 
 def mode_of(manager: Any, context: Any) -> Mode:
     """The way in which an IO manager for lake tables will write an output."""
-    from comity.steps.project_stores.lakes.writing import DROP_FIRST, Mode
+    from comity.steps.lakes.writing import DROP_FIRST, Mode
 
-    kind, said, config = lake_kind(manager), context.definition_metadata or {}, context.resource_config or {}
+    kind, said, config = (
+        lake_kind(manager),
+        _entries(context.definition_metadata),
+        _entries(context.resource_config),
+    )
     by = (
         said.get("partition_by" if kind == _POLARS else "partition_expr")
         if context.has_asset_partitions
         else None
     )
-    columns: Any = [by] if isinstance(by, str) else list((_plain(by) or {}).values())
+    columns: Any = [by] if isinstance(by, str) else list(_entries(by).values())
     keys: Any = ()
     if kind == _ICEBERG:
-        late = context.output_metadata or {}
+        late = _entries(context.output_metadata)
         mode, new_schema = _plain(late.get("write_mode") or said.get("write_mode")), False
-        for options in (_plain(each.get("upsert_options")) for each in (said, late) if mode == "upsert"):
-            keys = dict(options or {}).get("join_cols", keys)
+        for options in (_entries(each.get("upsert_options")) for each in (said, late) if mode == "upsert"):
+            keys = options.get("join_cols", keys)
     elif kind == _DELTA:
         mode = _plain(said.get("mode") or config.get("mode"))
         new_schema = bool(said.get("overwrite_schema") or config.get("overwrite_schema"))
     else:
-        mode, options = _plain(said.get("mode") or manager.mode), said.get("delta_write_options") or {}
+        mode, options = _plain(said.get("mode") or manager.mode), _entries(said.get("delta_write_options"))
         new_schema = _plain(manager.schema_mode or options.get("schema_mode")) == "overwrite"
         # A predicate of the user replaces only some rows.
         mode = "append" if options.get("predicate") and not columns else mode
@@ -100,3 +104,8 @@ def mode_of(manager: Any, context: Any) -> Mode:
 def _plain(value: Any) -> Any:
     """A setting without the enum or the metadata value around it."""
     return getattr(value, "value", value)
+
+
+def _entries(settings: Any) -> dict[str, Any]:
+    """Some settings by their names; none if they are missing."""
+    return dict(_plain(settings) or ())

@@ -54,8 +54,10 @@ def _resource(within: Any, path: str) -> Generator[object]:
             built = within.scoped_resources_builder.build({key})
         else:
             job, run = within.job_def, within.dagster_run
-            configs = (job.run_config or {}, run.run_config)
-            config = {name: each for some in configs for name, each in (some.get("resources") or {}).items()}
+            config: dict[str, Any] = {}
+            configs: list[Any] = [job.run_config, run.run_config]
+            for each in filter(None, configs):
+                config.update(each.get("resources") or ())
             options = {"instance": within.instance, "dagster_run": run, "log_manager": within.log}
             built = _built(job.resource_defs, key, config, stack, **options)
         try:

@@ -61,7 +61,7 @@ class EngineTables:
 
     def made(self, context: StepExecutionContext) -> dict[dg.AssetKey, Making]:
         """The outputs of a step, or of the graph around it, that may stay in an engine."""
-        found = {
+        found: dict[dg.AssetKey, Making | None] = {
             each.key: each.in_engine(has_table=self.table(context, each.key) is not None)
             for each in origins_of(context)
         }

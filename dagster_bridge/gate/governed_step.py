@@ -38,7 +38,7 @@ from comity.steps.project_stores.kept_content import DATA, DataPlace, KeptInput,
 from comity.steps.storage.port import Slot
 
 if TYPE_CHECKING:
-    from comity.steps.project_stores.lakes.writing import LakeOutput
+    from comity.steps.lakes.writing import LakeOutput
 
 CONTENT: Final = "comity/content"
 """On a materialization: `bound` if the record has a content hash, and otherwise `not bound`."""

@@ -1,4 +1,4 @@
-"""The outputs and inputs of a step that IO managers keep in Delta or Iceberg (`steps/project_stores/lakes`)."""
+"""The outputs and inputs of a step that IO managers keep in Delta or Iceberg (`steps/lakes`)."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from comity.steps.project_stores.kept_content import loaded_content
 from comity.steps.storage.port import LAKE_TABLE, Measured
 
 if TYPE_CHECKING:
-    from comity.steps.project_stores.lakes.port import Lake
-    from comity.steps.project_stores.lakes.writing import LakeOutput
+    from comity.steps.lakes.port import Lake
+    from comity.steps.lakes.writing import LakeOutput
 
 
 def lake_outputs(
@@ -35,7 +35,7 @@ def lake_outputs(
     """
     if held is None or not lake_kind(manager := manager_of(context, output_name)):
         return {}
-    from comity.steps.project_stores.lakes.writing import LakeOutput
+    from comity.steps.lakes.writing import LakeOutput
 
     storing, found = storing_context(context, output_name, None), dict[str, LakeOutput]()
     with refusing(WriteRefused, f"the step of {held.permitted.asset} does not begin", course.answer):
@@ -60,7 +60,7 @@ class LakeInput:
         recorded = self._course.recorded_as(self._name, partition)
         if recorded and not recorded.startswith(LAKE_TABLE):
             return None
-        from comity.steps.project_stores.lakes.writing import readable
+        from comity.steps.lakes.writing import readable
 
         with refusing(ReadRefused, f"{self._name} is not verified", self._course.answer), readable():
             if (lake := lake_of(self._manager, self._context, partition)) is None:
@@ -108,7 +108,7 @@ class InLake:
 
     def adopted(self, course: Course, asset: str, partition: str) -> Measured:
         """The content for the record. Raises: UnwritableError: the rows do not show that they meet the permit."""
-        from comity.steps.project_stores.lakes.writing import LakeOutput
+        from comity.steps.lakes.writing import LakeOutput
 
         held = Held(course.answer, course.permitted(asset, partition), (), None)
         return LakeOutput(course, held, lambda: self.lake).adopted(self.lake, self.content)

@@ -33,7 +33,7 @@ from comity.steps.storage.port import UNBOUND, Measured
 from comity.steps.tables.formats import UnwritableError, is_batch_frame, is_table, unwritable
 
 if TYPE_CHECKING:
-    from comity.steps.project_stores.lakes.writing import LakeOutput
+    from comity.steps.lakes.writing import LakeOutput
     from comity.steps.tables.seen_tables import Seen
 
 

@@ -82,9 +82,8 @@ def subjects_of(
     if is_spark_frame(type(value)):
         from comity.steps.project_stores.spark_frames import frame_subjects
 
-        return frame_subjects(
-            value, column, _belongs(context, key) if len(partitions) > 1 else {partitions[0]: {}}
-        )
+        parts: Mapping[str, Any] = _belongs(context, key) if partitions[1:] else {partitions[0]: {}}
+        return frame_subjects(value, column, parts)
     if not gives_table(value):
         raise unwritable(
             NOT_INDEXED, f"{SUBJECT} names a column, and a {type(value).__name__} is not a table"

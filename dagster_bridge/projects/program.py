@@ -115,7 +115,7 @@ def governed_project(
     """
     definitions, found = loaded(**project, kept=_OWN_VARIABLES)
     options = options_of(definitions)
-    places = options.data if options is not None else {}
+    places: Mapping[str, object] = options.data if options is not None else {}
     # The project may be governed already, by a node that is not asked here.
     for op in ops_of(definitions):
         remove_gate(op)

@@ -179,8 +179,8 @@ class Request:
         beyond = list(row.columns_withheld)
         for withheld, how in (enforced(each, beyond) for each in contents):
             row.columns_withheld = tuple(withheld) if how else row.columns_withheld
-            if how and how["seen"] not in row.text:
-                _add_text(row, how["seen"], not_allowed(how))
+            if (seen := how.get("seen", "")) not in row.text:
+                _add_text(row, seen, not_allowed(how))
         named = map(self.past.find, (decision.body.ask, *(relied or ())))
         rests_on = (decision, *self._votes_of(decision), *named, *made)
         self._add_findings(row, group, rests_on, decision.body.t)

@@ -191,7 +191,7 @@ class PermittedOutput:
     """If the output declares no columns: the keys of the classed columns that it must not have, in hex."""
     values: PermitValues | None = field(default=None, compare=False, repr=False)
     """Null in every answer. The bridge asks for them before the work, if an obligation needs a key or a list."""
-    classed: list[ClassedKeys] = field(default_factory=list[ClassedKeys])
+    classed: list[ClassedKeys] = field(default_factory=list[ClassedKeys], compare=False)
     """The classes that a column of the output could lose under another name."""
     ended: dict[str, str] = field(default_factory=dict[str, str], compare=False)
     """The classed columns of the inputs and of the policy that `columns` lacks, with a class. A name may be empty."""

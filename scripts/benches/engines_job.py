@@ -8,6 +8,7 @@ It holds no rows of its own, so its peak memory is that of the governed steps. D
 from __future__ import annotations
 
 import json
+import logging
 import os
 import resource
 import sys
@@ -172,6 +173,7 @@ def peak_bytes() -> int:
 
 
 def main() -> None:
+    logging.getLogger("comity").setLevel(logging.ERROR)
     os.environ["COMITY_TEST_JAVA"] = "-XX:+UseSerialGC"
     try:
         times = measure(sys.argv[1], *map(int, sys.argv[2:]))

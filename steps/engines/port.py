@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
@@ -263,3 +264,11 @@ class Engine(ABC):
 def new_name() -> str:
     """A name for something temporary, which no other session uses."""
     return f"comity_{secrets.token_hex(8)}"
+
+
+def kind_among(forms: Mapping[Kind, str], name: str) -> Kind:
+    """The first family whose regular expression matches the name of a type."""
+    for kind, form in forms.items():
+        if re.fullmatch(form, name, re.DOTALL):
+            return kind
+    return "other"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass, field
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, cast
 
 from comity.protocol.errors import ConfigError
 
@@ -76,7 +76,7 @@ class Table:
         """
         own = asset.rpartition("/")[2]
         if not isinstance(self.name, str):
-            given: Sequence[object] = self.name if isinstance(self.name, (tuple, list)) else ()
+            given = cast("Sequence[object]", self.name if isinstance(self.name, (tuple, list)) else ())
             return tuple(each.replace(ASSET_NAME, own) if isinstance(each, str) else "" for each in given)
         return tuple(
             unquoted(word.replace(ASSET_NAME, own))
@@ -102,6 +102,6 @@ class Query:
     sql: str = field(repr=False)
 
     def __post_init__(self) -> None:
-        given: object = self.sql
+        given = cast("object", self.sql)
         if not isinstance(given, str):
             raise ConfigError(f"a Query takes SQL as a string, and not a {type(given).__name__}")

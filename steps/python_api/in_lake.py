@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import Final
 
 from comity.steps.course.course import Course
+from comity.steps.lakes import has_library, lake_in
+from comity.steps.lakes.port import Lake
+from comity.steps.lakes.writing import DROP_FIRST, LakeOutput, Mode, readable
 from comity.steps.project_stores.enforceable import Held
 from comity.steps.project_stores.kept_content import loaded_content
-from comity.steps.project_stores.lakes import has_library, lake_in
-from comity.steps.project_stores.lakes.port import Lake
-from comity.steps.project_stores.lakes.writing import DROP_FIRST, LakeOutput, Mode, readable
 from comity.steps.python_api.assets import Asset
 from comity.steps.storage.port import LAKE_TABLE, Measured
 from comity.steps.tables.formats import unwritable

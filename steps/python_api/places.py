@@ -18,12 +18,12 @@ from comity.protocol.spelling import is_whole
 from comity.steps.course.course import Course
 from comity.steps.course.errors import WriteRefused, missing
 from comity.steps.course.versions import NewVersion
+from comity.steps.lakes.writing import LakeOutput
 from comity.steps.node_access.node_place import NodePlace
 from comity.steps.permits.checking import require_within, result_in
 from comity.steps.permits.restriction import Restricted, restricted
 from comity.steps.project_stores.enforceable import Given, Held
 from comity.steps.project_stores.kept_content import PICKLE, KeptInput, loaded_content
-from comity.steps.project_stores.lakes.writing import LakeOutput
 from comity.steps.project_stores.spark_frames import as_applied
 from comity.steps.project_stores.stored_table import distinct_values, placed_content
 from comity.steps.python_api.assets import Asset, StoreOrPath, store_at

@@ -18,6 +18,7 @@ from comity.steps.engines.port import (
     EngineFailedError,
     Function,
     Kind,
+    kind_among,
     new_name,
 )
 from comity.steps.engines.table import Name
@@ -102,7 +103,7 @@ class DuckDB(Engine):
         return {name: kind for name, kind, *_ in listed}
 
     def kind(self, name: str) -> Kind:
-        return next((kind for kind, form in _KINDS.items() if re.fullmatch(form, name, re.DOTALL)), "other")
+        return kind_among(_KINDS, name)
 
     def without_labels(self, rows: str) -> dict[str, str]:
         kinds = self.columns(rows)

@@ -93,7 +93,7 @@ class Other(Engine):
         with closing(self.connection.cursor()) as cursor:
             cursor.execute(sql)
             while (self.drivers or cursor.description) and (rows := cursor.fetchmany(BATCH_ROWS)):
-                yield [tuple(row.values() if isinstance(row, dict) else row) for row in rows]
+                yield [tuple(row.values() if issubclass(row.__class__, dict) else row) for row in rows]
 
     def run(self, sql: str) -> list[tuple[Any, ...]]:
         return [row for rows in self.batches(sql) for row in rows]

@@ -362,7 +362,7 @@ class PostgreSQL(Engine):
 
     def lock(self, name: Name) -> None:
         # Names are locked before the transaction reads the catalogue, which it might otherwise see in an old state.
-        schema = self.literal(name[-2]) if len(name) > 1 else "current_schema()"
+        schema = self.literal(name[-2]) if name[:-1] else "current_schema()"
         lock = f"pg_advisory_xact_lock(hashtext('comity ' || {schema})"
         self.run(
             f"select case when to_regnamespace(quote_ident({schema})) is null then {lock}, 0) end,"

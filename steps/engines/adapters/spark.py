@@ -26,6 +26,7 @@ from comity.steps.engines.port import (
     EngineFailedError,
     Function,
     Kind,
+    kind_among,
     new_name,
 )
 from comity.steps.engines.table import Name
@@ -166,7 +167,7 @@ class Spark(Engine):
         return dict(found)
 
     def kind(self, name: str) -> Kind:
-        return next((kind for kind, form in _KINDS.items() if re.fullmatch(form, name, re.DOTALL)), "other")
+        return kind_among(_KINDS, name)
 
     def example(self, rows: str, column: str) -> Any:
         from comity.steps.tables.arrow import pa

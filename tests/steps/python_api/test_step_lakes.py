@@ -11,7 +11,7 @@ import pytest
 
 import comity
 from comity.node.client import NodeClient
-from comity.steps.project_stores.lakes import lake_in
+from comity.steps.lakes import lake_in
 from lake_clinic import Stored, asset_in, running_lake_clinic, visits, withdraw
 from warehouse_clinic import CODE
 

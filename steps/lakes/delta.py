@@ -10,7 +10,7 @@ from importlib import import_module
 from typing import Any
 from urllib.parse import unquote
 
-from comity.steps.project_stores.lakes.port import DataFile, Lake, Where
+from comity.steps.lakes.port import DataFile, Lake, Where
 from comity.steps.tables.arrow import Table, pa, pc
 
 

@@ -20,6 +20,8 @@ from comity.node.client.value_forms import PermitValues
 from comity.protocol.value_obligations import LISTS, WITHOUT_FLAGGED
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError, WriteRefused, unanswered
+from comity.steps.lakes.fitting import fitted, misfit
+from comity.steps.lakes.port import DataFile, Hashes, Lake
 from comity.steps.permits.checking import require_within, result_in
 from comity.steps.permits.names import allowed_names, any_case, named, replaced_names
 from comity.steps.permits.obligations import (
@@ -33,8 +35,6 @@ from comity.steps.permits.obligations import (
 from comity.steps.permits.replacing import meets
 from comity.steps.permits.restriction import Restricted
 from comity.steps.project_stores.enforceable import Given, Held
-from comity.steps.project_stores.lakes.fitting import fitted, misfit
-from comity.steps.project_stores.lakes.port import DataFile, Hashes, Lake
 from comity.steps.project_stores.stored_table import require_placed, within_permit
 from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.port import UNBOUND, Measured, with_older_rows

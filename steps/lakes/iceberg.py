@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from importlib import import_module
 from typing import Any
 
-from comity.steps.project_stores.lakes.port import DataFile, File, Lake, Where
+from comity.steps.lakes.port import DataFile, File, Lake, Where
 from comity.steps.tables.arrow import Table, pa
 
 

@@ -10,7 +10,7 @@ import sys
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from comity.steps.project_stores.lakes.port import Lake, Where
+    from comity.steps.lakes.port import Lake, Where
 
 _LIBRARIES: Final = ("deltalake", "pyiceberg")
 
@@ -24,11 +24,11 @@ def lake_in(value: Any, where: Where) -> Lake | None:
     """The newest snapshot of a `DeltaTable` or of a table of pyiceberg; None for any other value."""
     libraries = {each.__module__.partition(".")[0] for each in value.__class__.__mro__}
     if "deltalake" in libraries and hasattr(value, "table_uri"):
-        from comity.steps.project_stores.lakes.delta import delta_at
+        from comity.steps.lakes.delta import delta_at
 
         return delta_at(value.table_uri, value._storage_options, where)  # noqa: SLF001  # it has no public name
     if "pyiceberg" in libraries and hasattr(value, "catalog"):
-        from comity.steps.project_stores.lakes.iceberg import iceberg_in
+        from comity.steps.lakes.iceberg import iceberg_in
 
         return iceberg_in(value.catalog, value.name(), where)
     return None
