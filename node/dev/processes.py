@@ -21,6 +21,7 @@ from typing import IO, Any, Final
 
 from comity.node.client import NodeClient, NodeUnreachableError
 from comity.node.dev.folder import DevFolder
+from comity.node.dev.interrupts import uninterrupted
 from comity.node.dev.lifeline import END_S, signal_group
 from comity.protocol.errors import ComityError
 
@@ -132,9 +133,11 @@ class DevProcesses:
         """
         for each in self.folder.members:
             words = (*comity_words(), "node", "start", "--home", str(each.home.path), "--json", "--until-eof")
-            self.nodes[each.member] = start_process(
-                f"the node of {each.member}", words, each.log, environment(), speaks=True
-            )
+            # A node that nobody knows of would write into the folder after it was cleared.
+            with uninterrupted():
+                self.nodes[each.member] = start_process(
+                    f"the node of {each.member}", words, each.log, environment(), speaks=True
+                )
         for child in self.nodes.values():
             require_ready(child)
 
