@@ -17,21 +17,21 @@ from postgresql import control_program, postgresql
 
 
 def query(stage: Stage) -> None:
-    """Run the warehouse of Clinic North, under its own rules."""
-    north, story = stage.cast.north, stage.story
+    """Run the warehouse of Clinic South, under its own rules."""
+    south, story = stage.cast.south, stage.story
     with story.phase(
-        "warehouse", "Clinic North keeps its tables in PostgreSQL, and Comity restricts them there"
+        "warehouse", "Clinic South keeps its tables in PostgreSQL, and Comity restricts them there"
     ):
         if control_program() is None:
             story.say("this machine has no PostgreSQL, so the demo shows no warehouse")
             return
         with postgresql("UTC") as given:
             url, folder = given.replace("+psycopg2", ""), Path(given.partition("host=")[2])
-            if north.account.uid is not None:
+            if south.account.uid is not None:
                 # Only the clinic reaches the server's socket.
-                os.chown(folder, -1, north.account.uid)
+                os.chown(folder, -1, south.account.uid)
                 folder.chmod(0o710)
-            project = north.project_folder
+            project = south.project_folder
             words = [
                 "job",
                 "execute",
@@ -42,9 +42,9 @@ def query(stage: Stage) -> None:
                 "-j",
                 "warehouse",
             ]
-            environment = environment_of(north, stage.cast.exchange, {"WAREHOUSE_URL": url})
+            environment = environment_of(south, stage.cast.exchange, {"WAREHOUSE_URL": url})
             done = stage.supervisor.run(
-                [program("dagster"), *words], north.account, environment, project, RUN_S
+                [program("dagster"), *words], south.account, environment, project, RUN_S
             )
             if done.status != 0:
                 raise DemoError(
@@ -53,7 +53,7 @@ def query(stage: Stage) -> None:
             with closing(psycopg2.connect(url)) as connection, connection.cursor() as cursor:
                 cursor.execute("select * from cohort")
                 columns, rows = [each[0] for each in cursor.description or ()], cursor.fetchall()
-        run = stage.worker(north).read("warehouse")
+        run = stage.worker(south).read("warehouse")
         require_made(run, "admissions", "cohort")
         loaded, made = run.made["admissions"], run.made["cohort"]
         story.say(
