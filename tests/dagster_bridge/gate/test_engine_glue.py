@@ -155,7 +155,7 @@ def test_a_table_in_metadata_survives_selections_and_snapshots(project):
     place = {"comity/data": comity.Table("s.named", "warehouse")}
     assets = (
         asset("out/export", everything, metadata=place),
-        asset("out/next", everything, deps=["patients", ["out", "export"]]),
+        asset("out/next", lambda: comity.Query("from s.named"), deps=[["out", "export"]]),
     )
     project.succeeds(*assets)
     said = project.succeeds(*assets, select=["out/next"])["out/next"]
