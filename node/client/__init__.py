@@ -67,6 +67,7 @@ __all__ = [
     "ReleaseForm",
     "RoleForbiddenError",
     "RunStanding",
+    "SourcesForm",
     "StandingsForm",
     "StartAnswer",
     "StartForm",

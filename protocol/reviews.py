@@ -1,0 +1,58 @@
+"""Statements about code: who wrote it, and who has reviewed it.
+
+The *source* of an asset is the code that makes it, as a checkout has it. A statement is an observation whose subjects
+are the digests of sources. It holds for the assets of a pattern, and always has an end.
+
+Spec: docs/spec/reviews.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from comity.protocol.encoding import encode
+from comity.protocol.execution import Observation
+from comity.protocol.identifiers import pattern_matches, sha256
+from comity.protocol.outcome import Parameter
+
+AUTHORED: Final = "authored"
+"""The claim that the signer wrote the code. Its outcome is `observed`."""
+REVIEWED: Final = "reviewed"
+"""The claim that a person has reviewed the code, or that a forge has recorded a review. Its outcome is `approved`."""
+OUTCOMES: Final = {AUTHORED: "observed", REVIEWED: "approved"}
+
+AUTHORS_MAX: Final = 10
+"""Authors that one review names. An observation has 16 parameters, and the others need the rest."""
+_ASSETS: Final = "assets"
+_AUTHOR: Final = "author_"
+
+
+def list_digest(files: Mapping[str, bytes]) -> bytes:
+    """The digest of one list of files, each with its path and the digest of its content."""
+    return sha256(encode({"domain": "comity source files v1", "files": sorted(map(list, files.items()))}))
+
+
+def source_digest(lists: Iterable[bytes]) -> bytes:
+    """The digest of a source, from the digests of its lists. Assets share lists, such as the macros of dbt."""
+    return sha256(encode({"domain": "comity source v1", "lists": sorted(set(lists))}))
+
+
+def parameters_of(assets: str, authors: Sequence[str] = ()) -> dict[str, Parameter]:
+    """The parameters of a statement: a pattern of whole asset ids, and the SPIFFE ids of the authors."""
+    return {_ASSETS: assets, **{f"{_AUTHOR}{n}": author for n, author in enumerate(sorted(authors), 1)}}
+
+
+def assets_of(statement: Observation) -> str:
+    """The pattern of the assets for which a statement holds; empty if it names none."""
+    return str(statement.parameters.get(_ASSETS, ""))
+
+
+def covers(statement: Observation, asset: str) -> bool:
+    pattern = assets_of(statement)
+    return bool(pattern) and pattern_matches(pattern, asset)
+
+
+def authors_of(review: Observation) -> frozenset[str]:
+    """The authors that a review names."""
+    return frozenset(str(value) for name, value in review.parameters.items() if name.startswith(_AUTHOR))
