@@ -45,7 +45,8 @@ class Edition(enum.IntEnum):
     FOURTH = 4
     """Evidence of devices is read as their makers mean it: longer chains, the host's data, and unknown firmware.
 
-    Classes also follow a column that a join has renamed, and a policy can class columns without listing all."""
+    Classes also follow a column that a join has renamed, and a policy can class columns without listing all.
+    Authors and reviewers of code follow from signed records."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +121,8 @@ def _measured(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
         case Intent():
             yield Excess("classes", len(body.classes), bounds.classes)
             parents = len(body.classes) * second
+            sources = sum(each.source is not None for each in body.classes)
+            yield Excess("source", sources, CLASSES_MAX * (edition >= Edition.FOURTH))
             yield from chain.from_iterable(_of_class(each, parents, bounds, third) for each in body.classes)
         case Ask():
             yield Excess("lineage", body.lineage, second)

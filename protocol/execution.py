@@ -106,7 +106,7 @@ class ItemClass(Form, frozen=True):
     item of the class reads. `parents` are earlier classes of the same intent, by index. The items are also made from
     the versions that the same work makes of these classes. `reversible` says that the write can be undone.
     `external_effect` says that the work also has an effect outside that cannot be undone, such as a sent message or a
-    payment.
+    payment. `source` is the digest of the code that makes the asset, as reviews name it.
     """
 
     asset: AssetId
@@ -119,6 +119,7 @@ class ItemClass(Form, frozen=True):
     parents: Annotated[tuple[Natural, ...], msgspec.Meta(max_length=CLASSES_MAX)] = ()
     column_notes: Annotated[tuple[ColumnNote, ...], msgspec.Meta(max_length=COLUMNS_MAX)] = ()
     crossings: Annotated[tuple[Crossing, ...], msgspec.Meta(max_length=CROSSINGS_MAX)] = ()
+    source: Digest | None = None
 
     def all_inputs(self) -> frozenset[bytes]:
         """The ids of the actuations that any of its items reads."""
@@ -136,7 +137,7 @@ class ItemClass(Form, frozen=True):
 
 
 class CodeReference(Form, frozen=True):
-    """The code that is to run, with its authors and reviewers."""
+    """The code that is to run. `authors` and `reviewers` count only before the fourth edition, and nodes state none."""
 
     digest: Digest
     location: ShortText = ""
@@ -219,7 +220,8 @@ class ContextMeasurement(Form, frozen=True):
 
     `distributions` is the digest of the sorted list of installed distributions with the digests of their RECORD
     files, `code` that of the sorted list of the code location's files. `lock` is the digest of the project's lock file.
-    `image` is the digest of the container image, by the operator's word. Spec: docs/spec/evidence.md.
+    `image` is the digest of the container image, by the operator's word. `sources` are the digests of the sources
+    of the step's outputs, sorted. Spec: docs/spec/evidence.md.
     """
 
     python: ShortText
@@ -230,6 +232,7 @@ class ContextMeasurement(Form, frozen=True):
     code_files: Natural
     image: Digest | None = None
     lock: Digest | None = None
+    sources: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=CLASSES_MAX)] = ()
 
 
 class Attestation(Form, frozen=True):

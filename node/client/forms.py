@@ -132,6 +132,16 @@ class InputForm:
 
 
 @dataclass(frozen=True, slots=True)
+class SourcesForm:
+    """The code that makes each output, as reviews name it (docs/spec/reviews.md)."""
+
+    lists: list[dict[str, str]] = field(default_factory=list[dict[str, str]])
+    """Lists of files: the digest of each file's content, by its path."""
+    assets: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
+    """For each asset, named as in its output, the positions of its lists."""
+
+
+@dataclass(frozen=True, slots=True)
 class StepForm:
     """The intent of a step, as the bridge submits it.
 
@@ -173,6 +183,8 @@ class StepForm:
     """Other runs that were launched and have not ended. They keep their permits."""
     together: bool = False
     """Whether the step makes all outputs or none. If something is missing for one output, the others wait with it."""
+    sources: SourcesForm | None = None
+    """The code of the outputs. Without it, no review counts for them."""
 
 
 @dataclass(frozen=True, slots=True)
