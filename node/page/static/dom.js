@@ -52,20 +52,29 @@ function fill(parent, children) {
   }
 }
 
-/** Put other children into an element, and leave the keyboard where it was and open what was open. */
+/**
+ * Put other children into an element. The keyboard stays where it was, open parts stay open, and scrolled parts keep their place.
+ * If the element with the focus is gone, the title gets the focus.
+ */
 export function replace(parent, ...children) {
-  const focused = parent.contains(document.activeElement) ? document.activeElement.id : "";
-  const caret = focused ? document.activeElement.selectionStart : null;
+  const focused = document.activeElement;
+  const losesFocus = parent.contains(focused) || focused?.closest("[hidden]");
+  const twins = () => [...parent.querySelectorAll(focused.localName)].filter((each) => each.href === focused.href);
+  const place = losesFocus ? twins().indexOf(focused) : -1;
+  const caret = focused?.selectionStart;
   const open = new Set(Array.from(parent.querySelectorAll("details[open]"), (each) => each.id));
+  const scrolled = Array.from(parent.querySelectorAll(".wide[id]"), (each) => [each.id, each.scrollLeft]);
   const fresh = document.createDocumentFragment();
   fill(fresh, children);
   for (const each of fresh.querySelectorAll("details")) if (each.id && open.has(each.id)) each.open = true;
   parent.replaceChildren(fresh);
-  const again = focused && document.getElementById(focused);
-  if (!again) return;
-  again.focus({ preventScroll: true });
-  // Of a field in which somebody is writing.
-  if (typeof caret === "number") again.setSelectionRange?.(caret, caret);
+  for (const [name, left] of scrolled) document.getElementById(name)?.scrollTo(left, 0);
+  if (!losesFocus) return;
+  // A button is only found by its id: another button in its place could sign something else.
+  const again = focused.id ? document.getElementById(focused.id) : focused.localName !== "button" && twins()[place];
+  if (again) again.focus({ preventScroll: true });
+  if (document.activeElement !== again) document.getElementById("title")?.focus({ preventScroll: true });
+  else if (typeof caret === "number") again.setSelectionRange?.(caret, caret);
 }
 
 /** A time of a record, in whole seconds since 1970, in the reader's own clock. */
@@ -110,6 +119,14 @@ export function facts(...pairs) {
 
 export function list(items, attributes = {}) {
   return items.length ? el("ul", attributes, items.map((each) => el("li", {}, each))) : null;
+}
+
+/** A table in a region that the keyboard can scroll. With `stacks`, a narrow screen shows the cells of a row below each other. */
+export function table(key, label, heads, rows, { stacks = false } = {}) {
+  const head = el("tr", {}, heads.map((each) => el("th", { scope: "col" }, each)));
+  const body = rows.map((cells) => el("tr", {}, cells.map((cell, i) => el("td", { "data-label": stacks && i > 0 && heads[i] }, cell))));
+  const region = { id: key, class: stacks ? "wide stacks" : "wide", tabindex: "0", role: "region", "aria-label": label };
+  return el("div", region, el("table", {}, el("thead", {}, head), el("tbody", {}, body)));
 }
 
 /** What only some readers need: closed at first. */
