@@ -21,6 +21,8 @@ AUTHORED: Final = "authored"
 REVIEWED: Final = "reviewed"
 """The claim that a person has reviewed the code, or that a forge has recorded a review. Its outcome is `approved`."""
 OUTCOMES: Final = {AUTHORED: "observed", REVIEWED: "approved"}
+CODE_REVIEW: Final = "code_review"
+"""The need of a review. `class` and `member` may say whose."""
 
 AUTHORS_MAX: Final = 10
 """Authors that one review names. An observation has 16 parameters, and the others need the rest."""

@@ -6,12 +6,13 @@ the byte (law 3).
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.judgement.reporting_rights import Speakers
+from comity.attestation.policy.engine import CodeFacts
 from comity.attestation.policy.rules import CompiledRules
 from comity.protocol.editions import Edition
 from comity.protocol.encoding import Form
@@ -87,8 +88,21 @@ class Grants:
     weight: bool = False
     ticket: bool = False
     trust: frozenset[str] = frozenset()
+    reviews: frozenset[tuple[str, str]] = frozenset()
+    """Reviews by persons, each with a class and a member. Either may be empty."""
     inputs: tuple[Input, ...] = ()
     """Inputs that every class reads beside those of the intent, as if they had been made under a permit."""
+
+    def reviewed(self, writer: str, owners: Iterable[str]) -> CodeFacts:
+        """The facts of the supposed reviews. A review without a member is supposed of the writer and of each owner."""
+        members = {
+            each for _, member in self.reviews for each in ((member,) if member else (writer, *owners))
+        }
+        return CodeFacts(
+            reviewers=tuple(f"spiffe://{member}/reviewer" for member in members),
+            reviewer_members=tuple(members),
+            reviews=tuple(name for name, _ in self.reviews if name),
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +150,8 @@ class ClassWorking(Form, frozen=True):
     tier: Natural = 0
     executables: Natural = 0
     freshness: Code = "none"
+    statements: tuple[Digest, ...] = ()
+    """The statements about the code that count."""
 
 
 class Working(Form, frozen=True):

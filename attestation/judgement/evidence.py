@@ -47,6 +47,7 @@ class EvidenceResult:
             recognised.
         freshness: `none` if the evidence contains no challenge.
         context_key: from tier 2 on, the key that has to sign the output.
+        sources: the digests of code that the evidence binds.
         lines: the checks, for people.
         platform, firmware: those of a device whose evidence is sound, for publishers.
     """
@@ -58,6 +59,7 @@ class EvidenceResult:
     lines: tuple[Line, ...] = field(default=(), compare=False)
     platform: bytes = b""
     firmware: str = ""
+    sources: frozenset[bytes] = field(default=frozenset(), compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +126,8 @@ def appraise(
             continue
         # Earlier editions do not know the lock file.
         context = body.context if is_third else msgspec.structs.replace(body.context, lock=None)
+        if edition < Edition.FOURTH:
+            context = msgspec.structs.replace(context, sources=())
         expected = binding_of(intent.id, intent.header.key, body.context_key, context, body.challenges)
         if (body.intent, record.header.key, body.binding) != (intent.id, intent.header.key, expected):
             return EvidenceResult(tier=0), refuse("evidence_spliced")
@@ -139,6 +143,7 @@ def appraise(
             found, devices_left = _with_device(found, body, body.type, held), 0
         else:
             continue
+        found = replace(found, sources=frozenset(context.sources))
         results.append(_with_freshness(found, body, held) if is_third else found)
     best = max(results, key=lambda each: (each.tier, each.freshness == "fresh"), default=None)
     return best or EvidenceResult(tier=0), None

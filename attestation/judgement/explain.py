@@ -119,6 +119,9 @@ def grant(need: Need) -> Grants | None:
     match need.code:
         case "approval" if isinstance(parameters.get("class"), str):
             return Grants(approvals=frozenset({str(parameters["class"])}))
+        case "code_review":
+            whose = str(parameters.get("class", "")), str(parameters.get("member", ""))
+            return Grants(reviews=frozenset({whose}))
         case "tier" if parameters.get("at_least") in _TIERS:
             return Grants(tier=int(parameters["at_least"]))
         case "fresh":
@@ -152,5 +155,6 @@ def both(one: Grants, other: Grants) -> Grants:
         weight=one.weight or other.weight,
         ticket=one.ticket or other.ticket,
         trust=one.trust | other.trust,
+        reviews=one.reviews | other.reviews,
         inputs=one.inputs + other.inputs,
     )

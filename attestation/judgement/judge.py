@@ -47,8 +47,10 @@ from comity.attestation.judgement.lineage import (
 from comity.attestation.judgement.passed_checks import checks_passed
 from comity.attestation.judgement.policy_facts import BundleRequest, bundle_outcomes
 from comity.attestation.judgement.reporting_rights import Speakers
+from comity.attestation.judgement.reviews import Counted, Signed, counted, statements
 from comity.attestation.judgement.tally import restrictions_overflow
 from comity.attestation.judgement.weighting import Support, weigh
+from comity.attestation.policy.engine import CodeFacts
 from comity.protocol.editions import Edition
 from comity.protocol.encoding import encode
 from comity.protocol.execution import (
@@ -102,6 +104,8 @@ class _Bearing:
     approvals: frozenset[str]
     notes: tuple[Finding, ...]
     policies: Mapping[str, VerifiedRecord[OwnerPolicy]]
+    statements: Mapping[bytes | None, list[Signed]]
+    """The statements about code, by the digests of code for which they may count."""
     inputs_read: dict[bytes, _Read] = field(default_factory=dict[bytes, "_Read"])
 
 
@@ -175,6 +179,7 @@ def _both(alone: ClassWorking, against: ClassWorking, group: ItemClass) -> Class
         tier=against.tier,
         executables=against.executables,
         freshness=against.freshness,
+        statements=against.statements,
     )
 
 
@@ -220,6 +225,7 @@ def _bearing(case: Case, adverse: Adverse) -> _Bearing:
         # The state follows from the ask alone, so it would have the tier that the struck records have given.
         alone, _ = appraise(intent, case.relied, governance.epoch, t, governance.edition)
         findings.add(defer("evidence_struck", tier=alone.tier) if alone.tier > appraisal.tier else None)
+    about_code = _statements(case, relied, appraisal)
     if case.granted.tier > appraisal.tier:
         appraisal = EvidenceResult(case.granted.tier, freshness=appraisal.freshness)
     approvals, notes = (
@@ -239,7 +245,36 @@ def _bearing(case: Case, adverse: Adverse) -> _Bearing:
         approvals=approvals | case.granted.approvals,
         notes=notes,
         policies=owner_policies(relied, governance.epoch),
+        statements=about_code,
     )
+
+
+def _statements(
+    case: Case, relied: Mapping[bytes, AnyRecord], appraisal: EvidenceResult
+) -> dict[bytes | None, list[Signed]]:
+    """Step 4: the statements about code, by digest. From tier 1 on, only digests that the evidence binds count."""
+    about: dict[bytes | None, list[Signed]] = {}
+    if case.governance.edition >= Edition.FOURTH:
+        for each in statements(relied, case.governance, case.ask.body.t):
+            for source in set(each.record.header.subject):
+                if not appraisal.tier or source in appraisal.sources:
+                    about.setdefault(source, []).append(each)
+    return about
+
+
+def _code(
+    bearing: _Bearing, group: ItemClass, sources: Iterable[Source]
+) -> tuple[CodeFacts, tuple[bytes, ...]]:
+    """Step 7: the facts about the code of a class, and the ids of the statements that they follow from."""
+    case, intent = bearing.case, bearing.case.intent
+    if case.governance.edition < Edition.FOURTH:
+        return CodeFacts(authors=intent.body.code.authors, reviewers=intent.body.code.reviewers), ()
+    found = Counted(intent.member)
+    if bearing.chain is not None:
+        found = counted(bearing.statements.get(group.source, ()), intent, group, bearing.chain)
+    supposed = case.granted.reviewed(intent.member, {o for each in sources for o in each.state.owners})
+    ids = sorted(each.record.id for each in (*found.authorships, *found.reviews))
+    return found.facts().with_reviews(supposed), tuple(ids)
 
 
 def _ask_findings(case: Case, struck: Mapping[bytes, str]) -> list[Finding]:
@@ -291,10 +326,12 @@ def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Par
     read: tuple[Source, ...] = (*inputs, *as_stated(case, group))
     findings.add(realm_problem(intent.header.realm, read))
     transitions = transitions_for(group.asset, intent.body.purpose, bearing.relied, governance.epoch, t)
+    slopes, trusted = (
+        slope_findings(bearing.appraisal.tier, group.asset, read, transitions),
+        case.granted.trust,
+    )
     findings.extend(
-        f
-        for f in slope_findings(bearing.appraisal.tier, group.asset, read, transitions)
-        if not any(need.parameters.get("member") in case.granted.trust for need in f.needs)
+        f for f in slopes if not any(need.parameters.get("member") in trusted for need in f.needs)
     )
     owners = owners_after(intent.member, sources, transitions)
     if len(owners) > OWNERS_MAX:
@@ -303,6 +340,7 @@ def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Par
     if _terms_overflow(sources):
         findings.add(refuse("classes_many", classes_max=TERMS_MAX))
     weight, supports = _weight(bearing, inputs)
+    code, about_code = _code(bearing, group, sources)
     request = BundleRequest(
         case=case,
         group=group,
@@ -316,6 +354,7 @@ def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Par
         input_checks=_input_checks(bearing, inputs),
         policies=bearing.policies,
         followed=follow(case, group, sources, bearing.relied),
+        code=code,
     )
     said = bundle_outcomes(request) if bearing.chain is not None else ()
     if isinstance(said, Fault):
@@ -340,6 +379,7 @@ def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Par
         tier=bearing.appraisal.tier,
         executables=bearing.appraisal.executables,
         freshness=bearing.appraisal.freshness,
+        statements=about_code,
     )
 
 

@@ -18,7 +18,14 @@ from comity.attestation.judgement.case import BundleWorking, Case, CompiledPolic
 from comity.attestation.judgement.following import Followed
 from comity.attestation.judgement.lineage import Source
 from comity.attestation.judgement.weighting import ONE
-from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyFault, PolicyRequest, evaluate
+from comity.attestation.policy.engine import (
+    CodeFacts,
+    ColumnFacts,
+    ContextFacts,
+    PolicyFault,
+    PolicyRequest,
+    evaluate,
+)
 from comity.attestation.policy.rules import CompiledRules, compile_rules
 from comity.protocol.editions import Edition
 from comity.protocol.errors import DecodeError
@@ -47,6 +54,7 @@ class BundleRequest:
     input_checks: frozenset[str]
     policies: Mapping[str, VerifiedRecord[OwnerPolicy]]
     followed: Followed
+    code: CodeFacts
 
     def data_classes(self) -> tuple[str, ...]:
         """The data classes that the bundles give the output. If no bundle classes it, the classes of its inputs."""
@@ -140,7 +148,6 @@ def policy_request(bundle: CompiledPolicy, request: BundleRequest) -> PolicyRequ
             reversible=group.reversible and not group.external_effect,
             external_effect=group.external_effect,
             solo=case.governance.epoch.is_solo,
-            code_authors=intent.body.code.authors,
-            code_reviewers=intent.body.code.reviewers,
+            code=request.code,
         ),
     )

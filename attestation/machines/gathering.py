@@ -19,6 +19,7 @@ from comity.attestation.judgement.adverse import weigh_adverse
 from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.judgement.evidence import names_software
 from comity.attestation.judgement.reporting_rights import Speakers
+from comity.attestation.judgement.reviews import is_statement
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.voter import adverse_to
 from comity.protocol.editions import Edition
@@ -43,6 +44,7 @@ from comity.protocol.limits import (
     RELIED_MAX,
 )
 from comity.protocol.relied import lineage_of
+from comity.protocol.reviews import AUTHORED, authors_of, covers
 from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a, only
 
 NAMES_SPARED: Final = ADVERSE_PER_VOTE_MAX // 2
@@ -130,6 +132,7 @@ def gather(
     awaited.update(
         missing, owners, (key for each in _evidence(chosen) for key in (each.context.code, each.type))
     )
+    awaited.update(group.source for group in intent.body.classes if group.source is not None)
     return Gathered(chosen, lineage, frozenset(awaited))
 
 
@@ -141,7 +144,7 @@ def _helpful(
     holdings: Holdings,
     t: int,
 ) -> list[AnyRecord]:
-    """Records that may help the intent, the most likely first: approvals, transitions, reference values, checks."""
+    """Records that may help the intent, the most likely first: approvals, reviews, transitions, and so on."""
     about = _observations((intent.id,), holdings)
     transitions = [
         record
@@ -151,6 +154,7 @@ def _helpful(
     ]
     return [
         *(r for r in about if r.body.claim == "approval" and r.body.shown == intent.header.body.digest),
+        *_about_code(intent, holdings, t),
         *(r for r in transitions if r.member in owners),
         *(
             record
@@ -164,6 +168,28 @@ def _helpful(
         *_found_good(input_ids, holdings),
         *transitions,
     ]
+
+
+def _about_code(intent: VerifiedRecord[Intent], holdings: Holdings, t: int) -> list[AnyRecord]:
+    """The statements in force about the code of an intent. Authors come first, because they limit who can review.
+
+    A statement is left out if its signer's longer-lasting statements say the same about all outputs that it covers.
+    """
+    covered: dict[bytes, set[str]] = {}
+    held: dict[bytes, VerifiedRecord[Observation]] = {}
+    for group in intent.body.classes:
+        for record in only(Observation, holdings.about(group.source) if group.source is not None else ()):
+            if is_statement(record, t) and covers(record.body, group.asset):
+                held[record.id] = record
+                covered.setdefault(record.id, set()).add(group.asset)
+    found: list[AnyRecord] = []
+    said: dict[tuple[object, ...], set[str]] = {}
+    for record in sorted(held.values(), key=lambda r: (r.body.claim != AUTHORED, -r.body.not_after, r.id)):
+        same = said.setdefault((record.authority, record.body.claim, authors_of(record.body)), set())
+        if not covered[record.id] <= same and not _names_against(record, intent, holdings, t):
+            same |= covered[record.id]
+            found.append(record)
+    return found
 
 
 def _bearable(records: Iterable[AnyRecord], intent: AnyRecord, holdings: Holdings, t: int) -> list[AnyRecord]:

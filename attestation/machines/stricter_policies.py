@@ -9,12 +9,20 @@ Spec: docs/spec/policy.md section 8.1.
 from __future__ import annotations
 
 from comity.attestation.authority.credentials import Chain
-from comity.attestation.judgement.case import Governance
+from comity.attestation.judgement.case import Governance, Grants
 from comity.attestation.judgement.claims import columns_outside
 from comity.attestation.judgement.following import labels_of
 from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyFault, PolicyRequest, evaluate
+from comity.attestation.policy.engine import (
+    CodeFacts,
+    ColumnFacts,
+    ContextFacts,
+    PolicyFault,
+    PolicyRequest,
+    evaluate,
+)
+from comity.protocol.editions import Edition
 from comity.protocol.execution import Actuation, Intent, Permit
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.verified import VerifiedRecord
@@ -25,7 +33,7 @@ def columns_withheld(
 ) -> tuple[str, ...]:
     """The columns of a version that policies withhold, and that those of its time did not withhold.
 
-    The rules see the step that made the version, its purpose and its governance state. Approvals, a launch ticket and
+    The rules see the step that made the version, its purpose and its governance state. Approvals, reviews, a ticket and
     fresh evidence are supposed: whoever makes the version again can bring them.
 
     Args:
@@ -63,6 +71,10 @@ def _withheld(
     links = tuple(chain_of(intent.body.credential, holdings))
     chain = Chain(links) if links else None
     labels = labels_of(governance, state.column_classes, columns, asset)
+    classes = tuple(sorted(each.name for each in governance.taxonomy.classes))
+    code = CodeFacts(authors=intent.body.code.authors, reviewers=intent.body.code.reviewers)
+    if governance.edition >= Edition.FOURTH:
+        code = Grants(reviews=frozenset((name, "") for name in classes)).reviewed(made.member, state.owners)
     found: set[str] = set()
     for bundle in governance.bundles if governance.governs(asset) else ():
         rule, needed = bundle.rule_for(asset), bundle.columns_of(purpose)
@@ -93,12 +105,11 @@ def _withheld(
                     fresh=True,
                     weight=state.weight,
                     ticket=True,
-                    approvals=tuple(sorted(each.name for each in governance.taxonomy.classes)),
+                    approvals=classes,
                     input_classes=state.data_classes,
                     input_owners=state.owners,
                     solo=governance.epoch.is_solo,
-                    code_authors=intent.body.code.authors,
-                    code_reviewers=intent.body.code.reviewers,
+                    code=code,
                 ),
             ),
         )

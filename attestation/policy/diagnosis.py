@@ -26,7 +26,10 @@ ATTRIBUTES: Final[dict[str, tuple[str, ...]]] = {
     "context": (
         "approvals",
         "code_authors",
+        "code_by_agent",
+        "code_reviewer_members",
         "code_reviewers",
+        "code_reviews",
         "columns",
         "external_effect",
         "fresh",

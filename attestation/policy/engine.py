@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Callable, Container, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from importlib import metadata
 from types import MappingProxyType
 from typing import Any, Final, TypeAlias
@@ -60,6 +60,7 @@ __all__ = [
     "COLUMN_GROUPS_MAX",
     "ENGINE",
     "STACK_BYTES",
+    "CodeFacts",
     "ColumnFacts",
     "ContextFacts",
     "PolicyFault",
@@ -147,6 +148,39 @@ class ColumnFacts:
 
 
 @dataclass(frozen=True, slots=True)
+class CodeFacts:
+    """The facts that rules read as `context.code_*`. The defaults are those of code without any statement.
+
+    Attributes:
+        authors, reviewers: SPIFFE ids. Reviewers are persons.
+        reviewer_members: the organizations of the reviewers.
+        reviews: the authority classes of the reviewers, and of automation that reports a review in a forge.
+    """
+
+    by_agent: bool = True
+    authors: tuple[str, ...] = ()
+    reviewers: tuple[str, ...] = ()
+    reviewer_members: tuple[str, ...] = ()
+    reviews: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        _check(type(self.by_agent) is bool, "`code_by_agent` of no truth value")
+        _check_names("code_authors", self.authors)
+        _check_names("code_reviewers", self.reviewers)
+        _check_names("code_reviewer_members", self.reviewer_members)
+        _check_names("code_reviews", self.reviews)
+
+    def with_reviews(self, other: CodeFacts) -> CodeFacts:
+        """These facts, and the reviews of others."""
+        return replace(
+            self,
+            reviewers=tuple(sorted({*self.reviewers, *other.reviewers})),
+            reviewer_members=tuple(sorted({*self.reviewer_members, *other.reviewer_members})),
+            reviews=tuple(sorted({*self.reviews, *other.reviews})),
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class ContextFacts:
     """The facts that rules read as `context`, except for the numbers of items and columns.
 
@@ -155,7 +189,6 @@ class ContextFacts:
         weight: parts per million. Without inputs `input_weight_min` is 1,000,000.
         approvals: authority classes of the approvals that count.
         input_checks: checks that the inputs passed, each as `<path of the asset>:<name of the check>`.
-        code_authors, code_reviewers: SPIFFE ids, by the requester's word.
     """
 
     purpose: str
@@ -174,8 +207,7 @@ class ContextFacts:
     reversible: bool = False
     external_effect: bool = False
     solo: bool = False
-    code_authors: tuple[str, ...] = ()
-    code_reviewers: tuple[str, ...] = ()
+    code: CodeFacts = field(default_factory=CodeFacts)
 
     def __post_init__(self) -> None:
         _check_names("purpose", (self.purpose,))
@@ -198,8 +230,6 @@ class ContextFacts:
         _check_names("input_classes", self.input_classes)
         _check_names("input_owners", self.input_owners)
         _check_names("input_purposes", self.input_purposes)
-        _check_names("code_authors", self.code_authors)
-        _check_names("code_reviewers", self.code_reviewers)
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,8 +317,11 @@ def evaluate(rules: CompiledRules, request: PolicyRequest) -> Outcome | PolicyFa
 _FACTS: Final[Mapping[str, Callable[[PolicyRequest], Any]]] = MappingProxyType(
     {
         "approvals": lambda r: classes_above(r.context.approvals, r.class_parents),
-        "code_authors": lambda r: sorted(r.context.code_authors),
-        "code_reviewers": lambda r: sorted(r.context.code_reviewers),
+        "code_authors": lambda r: sorted(r.context.code.authors),
+        "code_by_agent": lambda r: r.context.code.by_agent,
+        "code_reviewer_members": lambda r: sorted(r.context.code.reviewer_members),
+        "code_reviewers": lambda r: sorted(r.context.code.reviewers),
+        "code_reviews": lambda r: classes_above(r.context.code.reviews, r.class_parents),
         "columns": lambda r: len(r.columns),
         "external_effect": lambda r: r.context.external_effect,
         "fresh": lambda r: r.context.fresh,

@@ -34,6 +34,7 @@ from comity.attestation.policy.vocabulary import (
     ENTITIES,
     INTEGERS,
     KIND_OF,
+    REVIEW_FACTS,
     SETS,
     TEXTS,
     Kind,
@@ -41,7 +42,8 @@ from comity.attestation.policy.vocabulary import (
     fits,
 )
 from comity.protocol.governance import AssetRule
-from comity.protocol.outcome import Mode
+from comity.protocol.outcome import Mode, Need
+from comity.protocol.reviews import CODE_REVIEW
 from comity.protocol.spelling import column_as_written, column_in_term
 from comity.protocol.value_obligations import VALUE_OBLIGATIONS
 
@@ -264,6 +266,8 @@ class _Doubts:
             name = str(need.parameters.get("class", ""))
             if need.code == "approval" and (name or self._names.authority_classes is not None):
                 self._name(_Word(name, values["needs"], "class", ("authority class",)))
+            if need.code == CODE_REVIEW:
+                self._review(need, values["needs"])
             fact = LIFTED_BY.get(need.code, "")
             if fact and fact not in self._written.rule.facts:
                 what = f"the rule defers for ever: it does not read `context.{fact}`, so this need changes nothing"
@@ -271,6 +275,20 @@ class _Doubts:
                 self._warn(values["needs"], "need_without_effect", what, hint)
             elif fact == "approvals":
                 self._other_approvals(name, values["needs"])
+
+    def _review(self, need: Need, needs: Token) -> None:
+        """Warn if the need of a review names something unknown, or if no review can lift the rule."""
+        kinds: Mapping[str, Kind] = {"class": "authority class", "member": "organization"}
+        for name, value in need.parameters.items():
+            if name in kinds:
+                self._name(_Word(str(value), needs, "class", (kinds[name],)))
+            else:
+                what = f"`{CODE_REVIEW}` has no parameter `{name}`"
+                self._warn(needs, "need_without_effect", what, nearest(name, kinds) or "class | member")
+        if not REVIEW_FACTS & self._written.rule.facts:
+            what = "the rule defers for ever: it reads no fact about reviews, so this need changes nothing"
+            hint = "unless { context.code_reviewer_members.contains(principal.member) }"
+            self._warn(needs, "need_without_effect", what, hint)
 
     def _other_approvals(self, name: str, needs: Token) -> None:
         """Warn if a rule waits for an approval of one class, and its conditions read only those of other classes."""

@@ -41,7 +41,16 @@ parts beyond it count as possible."""
 
 _Narrow: TypeAlias = Callable[[Domain], Domain | None]
 _CLASSES: Final = {"AuthorityClass": "principal in", "DataClass": "resource in"}
-_TRUTHS: Final = ("external_effect", "fresh", "input_marked", "named", "reversible", "solo", "ticket")
+_TRUTHS: Final = (
+    "code_by_agent",
+    "external_effect",
+    "fresh",
+    "input_marked",
+    "named",
+    "reversible",
+    "solo",
+    "ticket",
+)
 
 
 @dataclass(frozen=True)

@@ -66,13 +66,19 @@ TEXTS: Final[Mapping[str, Kind]] = {
 SETS: Final[Mapping[str, Kind]] = {
     "approvals": "authority class",
     "code_authors": "subject",
+    "code_reviewer_members": "organization",
     "code_reviewers": "subject",
+    "code_reviews": "authority class",
     "delegators": "subject",
     "input_checks": "check",
     "input_classes": "data class",
     "input_owners": "organization",
     "input_purposes": "purpose",
 }
+REVIEW_FACTS: Final = frozenset({"code_reviewer_members", "code_reviewers", "code_reviews"})
+"""The attributes of the context that a review changes."""
+FACTS_OF_FOURTH: Final = frozenset({"code_by_agent", "code_reviewer_members", "code_reviews"})
+"""The attributes that nodes of earlier editions do not know. Such nodes reject rules that read them."""
 ENTITIES: Final[Mapping[str, Kind]] = {
     "Asset": "asset",
     "AuthorityClass": "authority class",

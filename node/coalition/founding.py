@@ -23,12 +23,14 @@ from comity.attestation.authority.epochs import (
 )
 from comity.attestation.authority.signing import ED25519, add_signature, key_id
 from comity.attestation.bundles.engine import ENGINES, engine_id, vectors_digest
+from comity.attestation.policy.rules import compile_rules
+from comity.attestation.policy.vocabulary import FACTS_OF_FOURTH
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry
 from comity.node.coalition.governance_files import NamedPolicy
 from comity.node.facts.bounds import in_words
-from comity.protocol.editions import BOUNDS, engine_for, excess
+from comity.protocol.editions import BOUNDS, Edition, engine_for, excess
 from comity.protocol.encoding import encode
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
@@ -121,6 +123,21 @@ def require_readable(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) 
         if found is not None:
             said = f"the policy {entry.name} is too large: {in_words(found)}"
             raise ConfigError(said if excess(entry.policy, max(BOUNDS)) else said + wider)
+        require_known_rules(entry.policy.rules, edition, f"the policy {entry.name}")
+
+
+def require_known_rules(rules: str, edition: Edition, place: str) -> None:
+    """Check that all nodes that judge by an edition can compile some rules.
+
+    Raises:
+        ConfigError: naming the first rule that needs a newer edition, and what to do.
+    """
+    for rule in compile_rules(rules).rules if edition < Edition.FOURTH else ():
+        for name in sorted(rule.facts & FACTS_OF_FOURTH):
+            raise ConfigError(
+                f"{place}: the rule {rule.id} reads context.{name}, which the coalition's rules of judging do not"
+                " have yet. When all nodes run this release, run `comity coalition upgrade`"
+            )
 
 
 def write_epoch(author: Author, body: Epoch, now: int, number: int) -> SignedRecord:

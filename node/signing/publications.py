@@ -10,16 +10,18 @@ from typing import Any, Final, Literal
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.attestation.bundles.engine import ENGINES
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.rules import compile_rules
 from comity.node.client.plain_values import plain
 from comity.node.clock import DAY_S
-from comity.node.coalition.founding import epoch_of
+from comity.node.coalition.founding import epoch_of, require_known_rules
 from comity.node.coalition.governance_files import read_rules
 from comity.node.coalition.view import policies_of, taxonomy_of
 from comity.node.home.owner_files import read_file
 from comity.node.signing.credentials import sequence_number
 from comity.node.signing.hand import BEFORE_S, Hand, now
+from comity.protocol.editions import engine_for
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.evidence import Hardware
@@ -92,12 +94,13 @@ def owner_rules_warnings(hand: Hand, rules: Path | None) -> list[str]:
     """Warnings about an owner's rules, checked against the taxonomy, policies and members in force.
 
     Raises:
-        ConfigError: the rules cannot be read, or the home belongs to no coalition.
+        ConfigError: the rules cannot be read or need a newer edition, or the home belongs to no coalition.
     """
     if rules is None:
         return []
     file = hand.coalition()
     newest = file.epochs[-1]
+    require_known_rules(read_rules(rules), engine_for(epoch_of(newest).engines, ENGINES)[1], str(rules))
     held = list(policies_of(file, newest).values())
     names = PolicyNames()
     if held:

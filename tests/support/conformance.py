@@ -26,9 +26,10 @@ from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.identifiers import sha256
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, TERMS_MAX
 from comity.protocol.outcome import Obligation
+from comity.protocol.reviews import AUTHORED, REVIEWED
 from next_epochs import successor
 from stories import COLUMNS, crossing, permit_of, released, share
-from world import BOARD, INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, World, policy_body
+from world import BOARD, CONTEXT, INSTITUTE, NORTH, RULES, SOUTH, START, YEAR, World, policy_body
 
 _DEMANDING = f"""
 @id("unchecked") @mode("defer") @reason("check_missing") @needs("approval(class=data-steward)")
@@ -49,6 +50,20 @@ when { resource.name like "*/plain/fresh" } unless { context.fresh };
 
 @id("replaced") @mode("restrict") @reason("pseudonyms") @obliges("pseudonym(class=quasi_identifier)")
 forbid(principal, action == Action::"materialize", resource is Asset) when { resource.name like "*/replaced" };
+"""
+OF_CODE = """
+@id("agents-code") @mode("defer") @reason("code_not_reviewed") @needs("code_review")
+forbid(principal, action == Action::"materialize", resource is Asset)
+when { resource.name like "*/plain/coded*" && context.code_by_agent }
+unless { context.code_reviewer_members.contains(principal.member) };
+
+@id("owners-review") @mode("defer") @reason("code_not_reviewed") @needs("code_review")
+forbid(principal, action == Action::"materialize", resource is Asset) when { resource.name like "*/plain/shared" }
+unless { context.code_reviewer_members.containsAll(context.input_owners) };
+
+@id("forge") @mode("defer") @reason("code_not_reviewed") @needs("code_review(class=agent)")
+forbid(principal, action == Action::"materialize", resource is Asset) when { resource.name like "*/plain/merged" }
+unless { context.code_reviews.contains("agent") };
 """
 
 UNBOUND = tuple(
@@ -83,7 +98,9 @@ class _Telling:
             policy = msgspec.structs.replace(policy, assets=(*CLASSED, *policy.assets))
             policy = msgspec.structs.replace(policy, rules=policy.rules + _OF_THE_THIRD)
         if edition >= Edition.FOURTH:
-            policy = msgspec.structs.replace(policy, assets=(*NAMED, *policy.assets))
+            policy = msgspec.structs.replace(
+                policy, assets=(*NAMED, *policy.assets), rules=policy.rules + OF_CODE
+            )
         self.world = World(policy=policy, edition=edition, publishers=(BOARD,) * (edition >= Edition.THIRD))
         if edition >= Edition.THIRD:
             self.world.tell(recognising(self.world[BOARD]))
@@ -118,6 +135,7 @@ def build(edition: Edition) -> Bundle:
         _descendants,
         *(() if edition is Edition.FIRST else (_unbound, _parents, _begun_together)),
         *((_followed, _crossed, _extracts, _replaced, tell_devices) if edition >= Edition.THIRD else ()),
+        *((_reviews,) if edition >= Edition.FOURTH else ()),
         _epochs,
     )
     for part in parts:
@@ -586,6 +604,37 @@ def _extracts(telling: _Telling) -> None:
 def _replaced(telling: _Telling) -> None:
     """An obligation for a class of columns."""
     telling.ask(telling.world[NORTH].intent("replaced", columns=("age", "inst", "time")))
+
+
+def _reviews(telling: _Telling) -> None:
+    """Authors and reviewers: a person, an agent, the agent's delegator, CI, and evidence of other code."""
+    world = telling.world
+    north = world[NORTH]
+    both = {"actions": ("approve", "materialize")}
+    world.tell(
+        north.credential("person/author", **both),
+        north.credential("person/reviewer", **both),
+        north.credential("agent/coder", kind="agent", under="person/author", delegations=0, **both),
+        north.credential("automation/ci", kind="automation", classes=("agent",), **both),
+    )
+    stories = {
+        "coded-by-nobody": (),
+        "coded-by-a-person": (("person/author", AUTHORED),),
+        "coded-by-both": (("person/author", AUTHORED), ("agent/coder", AUTHORED)),
+        "coded-and-reviewed": (("agent/coder", AUTHORED), ("person/reviewer", REVIEWED)),
+        "coded-for-the-reviewer": (("agent/coder", AUTHORED), ("person/author", REVIEWED)),
+        "coded-and-merged": (("automation/ci", REVIEWED),),
+        "merged": (("automation/ci", REVIEWED),),
+    }
+    groups = []
+    for name, said in stories.items():
+        source = sha256(name.encode())
+        groups.append(ItemClass(f"{NORTH}/plain/{name}", (Item(generation=1),), source=source))
+        north.holdings.admit([north.about_code(who, claim, source) for who, claim in said])
+    telling.ask(north.intent(groups=tuple(groups), run="reviews"))
+    measured = north.intent(groups=(groups[3], groups[6]), run="reviews-measured")
+    context = msgspec.structs.replace(CONTEXT, sources=(groups[3].source,))
+    telling.ask(measured, north.evidence(measured, context))
 
 
 def _epochs(telling: _Telling) -> None:

@@ -11,7 +11,14 @@ import sys
 from dataclasses import replace
 from typing import Any, Final
 
-from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyFault, PolicyRequest, evaluate
+from comity.attestation.policy.engine import (
+    CodeFacts,
+    ColumnFacts,
+    ContextFacts,
+    PolicyFault,
+    PolicyRequest,
+    evaluate,
+)
 from comity.attestation.policy.rules import compile_rules
 from comity.protocol.encoding import encode
 from comity.protocol.outcome import Outcome
@@ -149,8 +156,13 @@ def any_request(source: random.Random) -> PolicyRequest:
             reversible=flag(),
             external_effect=flag(),
             solo=flag(),
-            code_authors=_some(source, people),
-            code_reviewers=_some(source, people),
+            code=CodeFacts(
+                flag(),
+                _some(source, people),
+                _some(source, people),
+                _some(source, _MEMBERS),
+                _some(source, _NAMES),
+            ),
         ),
     )
 

@@ -68,6 +68,7 @@ from comity.protocol.governance import (
 )
 from comity.protocol.identifiers import sha256
 from comity.protocol.outcome import Cause
+from comity.protocol.reviews import OUTCOMES, parameters_of
 
 START = 1_800_000_000
 """The world's present, in whole seconds."""
@@ -353,6 +354,22 @@ class Organization:
             START,
             subject=(intent.id,),
             outcome="approved",
+        )
+
+    def about_code(
+        self,
+        who: str,
+        claim: str,
+        *sources: bytes,
+        assets: str = "*/**",
+        authors: Sequence[str] = (),
+        not_after: int = START + 3_600,
+    ) -> SignedRecord:
+        """A holder's statement that it has written or reviewed some code."""
+        body = Observation(NO_SALT, claim, not_after=not_after, parameters=parameters_of(assets, authors))
+        subject = tuple(sorted(sources))
+        return self.credentials[who][0].write(
+            "observation", body, START, subject=subject, outcome=OUTCOMES[claim]
         )
 
     def observe(self, subject: bytes, outcome: str, claim: str = "check", weight: int = 0) -> SignedRecord:

@@ -19,6 +19,7 @@ import policy_worlds
 from comity.attestation.policy import engine
 from comity.attestation.policy.engine import (
     COLUMN_GROUPS_MAX,
+    CodeFacts,
     ColumnFacts,
     ContextFacts,
     PolicyFault,
@@ -298,9 +299,10 @@ def test_rules_see_how_far_authority_was_delegated(depth: int) -> None:
         ({"input_checks": ("a/b:rows",)}, 'context.input_checks == ["a/b:rows"]'),
         ({"external_effect": True}, "context.external_effect && !context.reversible"),
         (
-            {"code_authors": ("spiffe://a.example/x",)},
+            {"code": CodeFacts(authors=("spiffe://a.example/x",))},
             "!context.code_reviewers.containsAny(context.code_authors)",
         ),
+        ({"code": CodeFacts(reviews=("health/steward",))}, 'context.code_reviews.contains("health")'),
     ],
 )
 def test_classes_stand_for_those_above_them(facts: dict[str, Any], condition: str) -> None:

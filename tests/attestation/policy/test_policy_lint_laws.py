@@ -65,6 +65,8 @@ SETS = {
     "context.input_owners": "member",
     "context.input_purposes": "purpose",
     "context.code_authors": "person",
+    "context.code_reviews": "class",
+    "context.code_reviewer_members": "member",
     "principal.delegators": "person",
 }
 TEXTS = {"principal.member": "member", "principal.kind": "kind", "context.purpose": "purpose"}

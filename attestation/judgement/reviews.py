@@ -1,0 +1,140 @@
+"""The authors and reviewers of an asset's code, from the statements that an ask relies on.
+
+A requester can leave statements out, and an agent need not sign. So code counts as an agent's unless a person of the
+writer has signed as its author, and each review names the authors that its signer knew.
+
+Spec: docs/spec/reviews.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from comity.attestation.authority.credentials import Chain, Relied, bound_problem, read_chain
+from comity.attestation.judgement.approvals import OWN_INTENT
+from comity.attestation.judgement.case import Governance
+from comity.attestation.policy.engine import CodeFacts
+from comity.protocol.execution import Intent, ItemClass, Observation
+from comity.protocol.identifiers import pattern_matches
+from comity.protocol.reviews import AUTHORED, OUTCOMES, authors_of, covers
+from comity.protocol.verified import AnyRecord, VerifiedRecord, only
+
+OWN_CODE: Final = "own_code"
+"""The reason why a review does not count if its signer is an author, or shares a subject or a key with one."""
+BY_AGENT: Final = "by_agent"
+"""The reason why a review does not count if an agent is in its signer's chain."""
+
+
+@dataclass(frozen=True, slots=True)
+class Signed:
+    """A statement about code that is in force, and the sound chain of its signer."""
+
+    record: VerifiedRecord[Observation]
+    chain: Chain
+
+    @property
+    def is_authorship(self) -> bool:
+        return self.record.body.claim == AUTHORED
+
+    @property
+    def by_person(self) -> bool:
+        return is_person(self.chain)
+
+
+@dataclass(frozen=True, slots=True)
+class Counted:
+    """The statements that count for the code of one asset. A review that is not by a person is the word of CI."""
+
+    writer: str
+    authorships: tuple[Signed, ...] = ()
+    reviews: tuple[Signed, ...] = ()
+
+    def facts(self) -> CodeFacts:
+        """The facts that rules read."""
+        persons = [each for each in self.reviews if each.by_person]
+        named = {author for each in self.reviews for author in authors_of(each.record.body)}
+        is_claimed = any(each.record.member == self.writer for each in self.authorships)
+        return CodeFacts(
+            by_agent=not (is_claimed and all(each.by_person for each in self.authorships)),
+            authors=tuple(sorted(named | {each.chain.subject for each in self.authorships})),
+            reviewers=tuple(sorted({each.chain.subject for each in persons})),
+            reviewer_members=tuple(sorted({each.record.member for each in persons})),
+            reviews=tuple(sorted({name for each in self.reviews for name in each.chain.classes})),
+        )
+
+
+def is_person(chain: Chain) -> bool:
+    """Whether all links of a chain are persons. An agent that may delegate could otherwise call a key a person."""
+    return all(link.body.subject_kind == "person" for link in chain.links)
+
+
+def is_statement(record: AnyRecord, t: int) -> bool:
+    """Whether a record is a statement about code that has not ended at t."""
+    body = record.body
+    return (
+        isinstance(body, Observation)
+        and body.claim in OUTCOMES
+        and record.header.outcome == OUTCOMES[body.claim]
+        and record.role == "subject"
+        and t < body.not_after
+    )
+
+
+def statements(relied: Relied, governance: Governance, t: int) -> list[Signed]:
+    """The statements among some records that are in force at t, in the order of their ids."""
+    found: list[Signed] = []
+    for record in only(Observation, map(relied.get, sorted(relied))):
+        if record.authority is not None and is_statement(record, t):
+            chain = read_chain(record.authority, relied, governance.epoch, governance.taxonomy, t)
+            if isinstance(chain, Chain):
+                found.append(Signed(record, chain))
+    return found
+
+
+def counted(
+    signed: Iterable[Signed], intent: VerifiedRecord[Intent], group: ItemClass, requester: Chain
+) -> Counted:
+    """The statements that count for one class of an intent. The caller checks that evidence has its source."""
+    about = [
+        each
+        for each in signed
+        if group.source in each.record.header.subject
+        and covers(each.record.body, group.asset)
+        and any(pattern_matches(pattern, group.asset) for pattern in each.chain.own.assets)
+    ]
+    reviews = (
+        each
+        for each in about
+        if not each.is_authorship
+        and review_problem(each.chain, about, requester) is None
+        and bound_problem(each.chain, "approve", group.asset, intent.header.realm, intent.body.purpose)
+        is None
+    )
+    return Counted(intent.member, tuple(each for each in about if each.is_authorship), tuple(reviews))
+
+
+def review_problem(reviewer: Chain, about: Sequence[Signed], requester: Chain | None) -> str | None:
+    """The reason why a holder cannot review some code, whatever its credential allows; None if it can.
+
+    Args:
+        about: the statements about the code. Only the reviews of a holder's own organization can name it as an author,
+            so that no partner can keep it from reviewing.
+    """
+    if any(link.body.subject_kind == "agent" for link in reviewer.links):
+        return BY_AGENT
+    if requester is not None and _overlap(reviewer, requester):
+        return OWN_INTENT
+    for each in about:
+        if each.is_authorship and _overlap(reviewer, each.chain):
+            return OWN_CODE
+        if each.record.member == reviewer.links[0].member and reviewer.subjects & authors_of(
+            each.record.body
+        ):
+            return OWN_CODE
+    return None
+
+
+def _overlap(one: Chain, other: Chain) -> bool:
+    return bool(one.subjects & other.subjects or one.keys & other.keys)

@@ -1,0 +1,182 @@
+"""Authors and reviewers of code, as voters derive them from signed statements."""
+
+import msgspec
+import pytest
+
+from comity.attestation.policy.lint import lint
+from comity.node.coalition.founding import require_known_rules
+from comity.protocol.editions import Edition
+from comity.protocol.errors import ConfigError
+from comity.protocol.execution import CodeReference, Item, ItemClass
+from comity.protocol.identifiers import sha256
+from comity.protocol.reviews import AUTHORED, REVIEWED
+from conformance import OF_CODE
+from stories import released, share
+from world import BOARD, CONTEXT, INSTITUTE, NORTH, RULES, SOUTH, START, World, policy_body
+
+SOURCE, OTHER = sha256(b"the code"), sha256(b"a changed line")
+BOTH = {"actions": ("approve", "materialize")}
+AUTHOR, REVIEWER, AGENT, CI = "person/author", "person/reviewer", "agent/coder", "automation/ci"
+
+
+class Story:
+    def __init__(self):
+        self.world = World(policy=policy_body(RULES + OF_CODE), edition=Edition.FOURTH)
+        self.writer = self.world[INSTITUTE]
+        self.runs = 0
+        issue = self.writer.credential
+        self.world.tell(
+            issue(AUTHOR, delegations=2, **BOTH),
+            issue(REVIEWER, **BOTH),
+            issue(AGENT, kind="agent", under=AUTHOR, **BOTH),
+            issue("person/invented", under=AGENT, delegations=0, **BOTH),
+            issue(CI, kind="automation", classes=("agent",), **BOTH),
+            issue("person/writer"),
+            issue("person/elsewhere", assets=(f"{INSTITUTE}/other",), **BOTH),
+        )
+
+    def say(self, who, claim, source=SOURCE, member=INSTITUTE, **more):
+        record = self.world[member].about_code(who, claim, source, **more)
+        self.writer.holdings.admit([record])
+        return record
+
+    def group(self, asset="coded", inputs=(), source=SOURCE):
+        return ItemClass(f"{INSTITUTE}/plain/{asset}", (Item(generation=1),), inputs=inputs, source=source)
+
+    def intent(self, asset="coded", inputs=(), source=SOURCE, **more):
+        self.runs += 1
+        group = self.group(asset, inputs, source)
+        return self.writer.intent(groups=(group,), run=str(self.runs), **more)
+
+    def judged(self, intent=None, *offered):
+        return self.world.decide(intent or self.intent(), offered).votes[BOARD].body
+
+    def mode(self, intent=None, *offered):
+        return self.judged(intent, *offered).judgements[0].outcome.mode
+
+    def partner(self, member, who="person/partner"):
+        self.world.tell(self.world[member].credential(who, assets=("*/**",), **BOTH))
+        return who
+
+
+@pytest.mark.parametrize(
+    ("said", "mode"),
+    [
+        ([], "defer"),
+        ([(AUTHOR, AUTHORED)], "execute"),
+        ([(AUTHOR, AUTHORED), (AGENT, AUTHORED)], "defer"),
+        ([(CI, AUTHORED)], "defer"),
+        ([("person/invented", AUTHORED)], "defer"),
+        ([("person/elsewhere", AUTHORED)], "defer"),
+        ([(REVIEWER, REVIEWED)], "execute"),
+        ([(AGENT, AUTHORED), (REVIEWER, REVIEWED)], "execute"),
+        ([(AGENT, AUTHORED), (AUTHOR, REVIEWED)], "defer"),
+        ([(AGENT, REVIEWED)], "defer"),
+        ([("person/invented", REVIEWED)], "defer"),
+        ([(CI, REVIEWED)], "defer"),
+        ([("person/writer", REVIEWED)], "defer"),
+        ([("person/elsewhere", REVIEWED)], "defer"),
+    ],
+)
+def test_code_of_an_agent_needs_the_review_of_another_person(said, mode):
+    story = Story()
+    for who, claim in said:
+        story.say(who, claim)
+    assert story.mode() == mode
+
+
+def test_a_review_covers_every_run_of_that_code_for_its_assets_until_it_ends():
+    story = Story()
+    story.say(REVIEWER, REVIEWED, not_after=START)
+    story.say(REVIEWER, REVIEWED, assets=f"{INSTITUTE}/plain/coded-too")
+    assert story.mode() == "defer"
+    story.say(REVIEWER, REVIEWED, not_after=START + 20)
+    assert (story.mode(), story.mode(), story.judged().expires) == ("execute", "execute", START + 20)
+    assert story.mode(story.intent(source=OTHER)) == story.mode(story.intent(source=None)) == "defer"
+
+
+def test_the_word_of_the_intent_counts_for_nothing():
+    story = Story()
+    named = (f"spiffe://{INSTITUTE}/{REVIEWER}",)
+    assert story.mode(story.intent(code=CodeReference(SOURCE, authors=named, reviewers=named))) == "defer"
+
+
+def test_a_withdrawal_counts_although_the_requester_does_not_hold_it():
+    story = Story()
+    review = story.say(REVIEWER, REVIEWED)
+    story.world.tell(review)
+    withdrawal = story.writer.revoke(review.id, story.writer.credentials[REVIEWER][0])
+    story.world.tell(withdrawal, only=[BOARD])
+    assert story.mode() == "defer"
+    story.world.tell(withdrawal)
+    story.say(REVIEWER, REVIEWED, not_after=START + 60)
+    assert story.mode() == "execute"
+
+
+def test_a_reviewer_is_neither_the_requester_nor_named_as_an_author():
+    story = Story()
+    story.say(REVIEWER, REVIEWED)
+    ticket = story.writer.ticket(REVIEWER, [f"{INSTITUTE}/**"])
+    intent = story.writer.intent(groups=(story.group(),), who=REVIEWER)
+    assert [need.code for need in story.judged(intent, ticket).judgements[0].outcome.needs] == ["code_review"]
+    named = [f"spiffe://{INSTITUTE}/{REVIEWER}"]
+    story.say(story.partner(NORTH), REVIEWED, member=NORTH, authors=named)
+    assert story.mode() == "execute"
+    story.say(CI, REVIEWED, authors=named)
+    assert story.mode() == "defer"
+
+
+def test_only_a_person_of_the_writer_says_that_no_agent_wrote_the_code():
+    story = Story()
+    story.say(story.partner(NORTH), AUTHORED, member=NORTH)
+    assert story.mode() == "defer"
+
+
+def test_each_owner_reviews_the_code_that_reads_its_data():
+    story = Story()
+    inputs = tuple(sorted(released(story.world, name).id for name in (NORTH, SOUTH)))
+    for name in (NORTH, SOUTH):
+        share(story.world, name, INSTITUTE)
+    story.say(story.partner(NORTH), REVIEWED, member=NORTH)
+    assert story.mode(story.intent("shared", inputs)) == "defer"
+    story.say(story.partner(SOUTH), REVIEWED, member=SOUTH)
+    assert story.mode(story.intent("shared", inputs)) == "execute"
+
+
+def test_policy_decides_whether_the_word_of_ci_counts():
+    story = Story()
+    assert story.mode(story.intent("merged")) == "defer"
+    story.say(CI, REVIEWED)
+    assert story.mode(story.intent("merged")) == "execute"
+
+
+@pytest.mark.parametrize(("measured", "mode"), [((SOURCE,), "execute"), ((OTHER,), "defer"), ((), "defer")])
+def test_from_tier_one_on_the_evidence_has_the_reviewed_code(measured, mode):
+    story = Story()
+    story.say(REVIEWER, REVIEWED)
+    intent = story.intent()
+    evidence = story.writer.evidence(intent, msgspec.structs.replace(CONTEXT, sources=measured))
+    assert story.mode(intent, evidence) == mode
+
+
+def test_a_coalition_of_an_earlier_edition_is_told_which_rule_needs_the_upgrade():
+    require_known_rules(RULES + OF_CODE, Edition.FOURTH, "policy")
+    with pytest.raises(ConfigError, match=r"agents-code reads context.code_by_agent.*coalition upgrade"):
+        require_known_rules(RULES + OF_CODE, Edition.THIRD, "policy")
+
+
+@pytest.mark.parametrize(
+    ("need", "condition", "warned"),
+    [
+        ("code_review", "context.code_reviewers.isEmpty()", []),
+        ("code_review", "context.code_by_agent", ["need_without_effect"]),
+        ("code_review(klass=agent)", "context.code_reviews.isEmpty()", ["need_without_effect"]),
+    ],
+)
+def test_lint_warns_of_a_need_that_no_review_meets(need, condition, warned):
+    rules = (
+        '@id("all") permit(principal, action, resource);\n'
+        f'@id("r") @mode("defer") @reason("r") @needs("{need}") forbid(principal, action, resource)'
+        f" when {{ {condition} }};"
+    )
+    assert [each.code for each in lint(rules)] == warned
