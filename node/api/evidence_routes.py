@@ -35,7 +35,9 @@ async def challenges(at: At, form: ChallengesForm) -> Response:
             ids, wrapped = [each.id for each in given], [each.body.wrapped for each in given]
         else:
             ids, wrapped = await recent_challenges(service), []
-        answers.append(Challenged(own.hex(), key, [each.hex() for each in ids], wrapped))
+        pursuit = await at.service.call(pursuit_of, core, own)
+        sources = sorted(each.hex() for each in evidence.sources_named(pursuit.intent.body.classes))
+        answers.append(Challenged(own.hex(), key, [each.hex() for each in ids], wrapped, sources))
     return json_answer(answers)
 
 
@@ -47,10 +49,11 @@ async def give(at: At, form: EvidenceForm) -> Response:
 
     def given() -> EvidenceAnswer:
         core = at.core.coalitions.holder(intent, at.core)
-        pursuit_of(core, intent)
+        named = evidence.sources_named(pursuit_of(core, intent).intent.body.classes)
+        sources = named.intersection(id_in_form(each, "sources") for each in form.sources)
         answered = [id_in_form(each, "challenges") for each in form.challenges]
         written = attestations.attestation(
-            core, intent, form.context, answered, form.context_key, form.quoted
+            core, intent, form.context, sources, answered, form.context_key, form.quoted
         )
         attestations.replace_evidence(core, intent, written, lapsed=filing.wants_asking(core, intent))
         return EvidenceAnswer(written.id.hex())

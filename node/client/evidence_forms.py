@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
@@ -28,8 +29,8 @@ class ContextForm:
     device: Literal["", "tpm2", "snp", "snp_vtpm", "tdx", "nitro"] = ""
     """The kind of evidence that the step will send to `/v1/evidence`. The first ask waits for it, at most 30 s."""
 
-    def measurement(self, *, with_lock: bool = True) -> ContextMeasurement:
-        """The measurement as a record has it.
+    def measurement(self, sources: Iterable[bytes] = (), *, with_lock: bool = True) -> ContextMeasurement:
+        """The measurement as a record has it, with the digests of the sources of the outputs.
 
         Raises:
             Refused: a digest is malformed.
@@ -45,6 +46,7 @@ class ContextForm:
             code_files=self.code_files,
             image=id_in_form(self.image, "context.image") if self.image else None,
             lock=id_in_form(self.lock, "context.lock") if self.lock and with_lock else None,
+            sources=tuple(sorted(set(sources))),
         )
 
 
@@ -68,6 +70,8 @@ class Challenged:
     challenges: list[str] = field(default_factory=list[str])
     wrapped: list[bytes] = field(default_factory=list[bytes])
     """The secrets for a TPM."""
+    sources: list[str] = field(default_factory=list[str])
+    """The digests of the sources that the intent names. The context binds those that it has measured itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +85,8 @@ class EvidenceForm:
     """The Ed25519 key with which the context signs its outputs."""
     quoted: bytes = b""
     """The encoded evidence of the device; empty for a software measurement."""
+    sources: list[str] = field(default_factory=list[str])
+    """The digests of the sources that the binding has."""
 
 
 @dataclass(frozen=True, slots=True)

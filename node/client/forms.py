@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
 from comity.node.client.evidence_forms import ContextForm as ContextForm  # noqa: PLC0414
+from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.column_classes import names_without
 from comity.protocol.ways import Way
@@ -25,6 +26,8 @@ StepOutcome: TypeAlias = Literal["execute", "restrict", "defer", "refuse", "held
 
 STARTED_TOGETHER_MAX: Final = 256
 """The number of further partitions in one start. They take the node some tenths of a second."""
+SOURCE_FILES_MAX: Final = 20_000
+"""The number of files in the sources of one step. Their paths and digests fill half of a request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +142,33 @@ class SourcesForm:
     """Lists of files: the digest of each file's content, by its path."""
     assets: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
     """For each asset, named as in its output, the positions of its lists."""
+
+    def digests(self, assets: Iterable[str]) -> dict[str, bytes]:
+        """The digests of the sources of some assets. Assets without lists are left out.
+
+        Raises:
+            Refused: `form_invalid`.
+        """
+        from comity.protocol.reviews import list_digest, source_digest
+
+        wanted = {name: self.assets[name] for name in assets if self.assets.get(name)}
+        used = {at for positions in wanted.values() for at in positions}
+        if not all(0 <= at < len(self.lists) for at in used):
+            raise Refused("form_invalid", "sources: an asset names a list that is not there", 422)
+        if sum(len(self.lists[at]) for at in used) > SOURCE_FILES_MAX:
+            raise Refused("form_invalid", f"sources: at most {SOURCE_FILES_MAX} files", 422)
+        listed = {
+            at: list_digest({path: id_in_form(each, "sources") for path, each in self.lists[at].items()})
+            for at in used
+        }
+        return {name: source_digest(listed[at] for at in positions) for name, positions in wanted.items()}
+
+    def only(self, assets: Iterable[str]) -> SourcesForm:
+        """The form for some of its assets."""
+        wanted = {name: self.assets[name] for name in assets if name in self.assets}
+        moved = {at: new for new, at in enumerate(sorted({at for each in wanted.values() for at in each}))}
+        positions = {name: [moved[at] for at in each] for name, each in wanted.items()}
+        return SourcesForm([self.lists[at] for at in moved], positions)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,14 @@ import uuid
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from comity.node.client.forms import ContextForm, ExplainAnswer, InputForm, OutputForm, StepAnswer
+from comity.node.client.forms import (
+    ContextForm,
+    ExplainAnswer,
+    InputForm,
+    OutputForm,
+    SourcesForm,
+    StepAnswer,
+)
 
 LAUNCHED_STEPS_MAX: Final = 256
 """The number of steps of one launch that the node asks for. The others ask when they begin."""
@@ -68,6 +75,7 @@ class LaunchForm:
     """Whether the launcher keeps the run while something is undecided. The node then remembers the run until it
     hears of its end."""
     wait_s: float = 0.0
+    sources: SourcesForm | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,13 +5,15 @@ Spec: docs/spec/evidence.md sections 2 and 4.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from comity.attestation.judgement.case import Grants
 from comity.attestation.machines.pursuit import Pursuit
 from comity.node.client.evidence_forms import ContextForm
 from comity.node.core.challenges import RENEW_S
 from comity.node.core.core import Core
 from comity.protocol.editions import Edition
-from comity.protocol.execution import ContextMeasurement
+from comity.protocol.execution import ContextMeasurement, ItemClass
 from comity.protocol.governance import OwnerPolicy
 
 
@@ -42,14 +44,19 @@ def rules_read_freshness(core: Core) -> bool:
     return any("fresh" in text for text in texts)
 
 
-def measurement_in(core: Core, context: ContextForm) -> ContextMeasurement:
-    return context.measurement(with_lock=appraises_devices(core))
+def measurement_in(core: Core, context: ContextForm, sources: Iterable[bytes]) -> ContextMeasurement:
+    return context.measurement(sources, with_lock=appraises_devices(core))
+
+
+def sources_named(classes: Iterable[ItemClass]) -> set[bytes]:
+    return {each.source for each in classes if each.source is not None}
 
 
 def is_of_another(core: Core, pursuit: Pursuit, context: ContextForm) -> bool:
     """Whether the evidence of an intent is not the software measurement of this context."""
     held = pursuit.evidence()
-    return held is None or (held.body.type, held.body.context) != ("software", measurement_in(core, context))
+    measured = measurement_in(core, context, sources_named(pursuit.intent.body.classes))
+    return held is None or (held.body.type, held.body.context) != ("software", measured)
 
 
 def is_aging(core: Core, pursuit: Pursuit) -> bool:

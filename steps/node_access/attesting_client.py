@@ -69,10 +69,11 @@ class AttestingClient(NodeClient):
     _context: ContextForm | None = None
     _device: Device | None = None
     _key: SigningKey | None = None
+    _form: StepForm | None = None
 
     def submit_step(self, form: StepForm) -> StepAnswer:
         """Raises: ConfigError: as `own_device`. NodeError: of the device or of the node."""
-        self._context, self._device = form.context, own_device()
+        self._form, self._context, self._device = form, form.context, own_device()
         if form.context is None or self._device is None:
             return super().submit_step(form)
         from nacl.signing import SigningKey
@@ -108,14 +109,18 @@ class AttestingClient(NodeClient):
     def _attest(self, intent: str, context: ContextForm) -> None:
         """Give evidence in each coalition that decides on the step."""
         device, key = self._device, bytes(self._key.verify_key) if self._key is not None else b""
+        given = self._form.sources if self._form is not None else None
+        own = {digest.hex() for digest in given.digests(given.assets).values()} if given else set[str]()
         try:
             asked = ChallengesForm(intent, *(device.identity() if device is not None else ()))
             for each in self._post("/v1/challenges", asked, list[Challenged]):
                 named, node_key = bytes.fromhex(each.intent), bytes.fromhex(each.node_key)
                 answered = [bytes.fromhex(challenge) for challenge in each.challenges]
-                binding = binding_of(named, node_key, key, context.measurement(), answered)
+                sources = sorted(own.intersection(each.sources))
+                measured = context.measurement(map(bytes.fromhex, sources))
+                binding = binding_of(named, node_key, key, measured, answered)
                 quoted = encode(device.quote(binding, each.wrapped)) if device is not None else b""
-                form = EvidenceForm(each.intent, context, each.challenges, key, quoted)
+                form = EvidenceForm(each.intent, context, each.challenges, key, quoted, sources)
                 self._post("/v1/evidence", form, EvidenceAnswer)
         except ConfigError as exc:
             raise DeviceFailedError(str(exc)) from exc

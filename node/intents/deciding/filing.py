@@ -20,7 +20,7 @@ from comity.node.client.forms import (
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.core.intent_state import IntentState, decode_state
-from comity.node.facts.evidence import has_device, is_aging, is_of_another
+from comity.node.facts.evidence import has_device, is_aging, is_of_another, sources_named
 from comity.node.facts.permit_use import doubtful, is_spoken_against
 from comity.node.intents.drafting.attestations import attestation, replace_evidence
 from comity.node.intents.drafting.drafts import RUN_CHARS, Draft, Share, case_of, run_of
@@ -53,7 +53,8 @@ def _measured_again(core: Core, intent: bytes, context: ContextForm | None) -> N
     will_ask = pursuit.standing != "permitted" or wants_asking(core, intent)
     # If it was never asked for, it may wait for the device of a process that has failed.
     if not pursuit.asks or is_of_another(core, pursuit, context) or (will_ask and is_aging(core, pursuit)):
-        replace_evidence(core, intent, attestation(core, intent, context))
+        sources = sources_named(pursuit.intent.body.classes)
+        replace_evidence(core, intent, attestation(core, intent, context, sources))
 
 
 def file_step(
@@ -171,8 +172,9 @@ def _begun_before(core: Core, drafted: Draft, form: StepForm) -> bytes | None:
 
 
 def _asked_by(intent: Any) -> tuple[object, ...]:
-    """The step of an intent, its code, its credential and its purpose."""
-    return intent.run.step, intent.code.digest, intent.credential, intent.purpose
+    """The step of an intent, its code and sources, its credential and its purpose."""
+    sources = sources_named(intent.classes)
+    return intent.run.step, intent.code.digest, sources, intent.credential, intent.purpose
 
 
 def _let_begin(core: Core, intent: bytes, run: str) -> None:

@@ -5,7 +5,7 @@ Spec: docs/spec/evidence.md sections 2 and 4.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.machines.requester_events import Attested
@@ -26,6 +26,7 @@ def attestation(
     core: Core,
     intent: bytes,
     context: ContextForm,
+    sources: Iterable[bytes],
     challenges: Sequence[bytes] | None = None,
     key: bytes = b"",
     quoted: bytes = b"",
@@ -38,7 +39,7 @@ def attestation(
     Raises:
         Refused: `form_invalid`, `evidence_unwritable`.
     """
-    now, author, measured = core.clock.now(), core.identity.author, measurement_in(core, context)
+    now, author, measured = core.clock.now(), core.identity.author, measurement_in(core, context, sources)
     if challenges is None:
         is_recent = is_challenged(core) and now - core.challenges.asked_at <= CHALLENGE_AGE_S_MAX
         challenges = core.challenges.ids if is_recent else ()

@@ -25,6 +25,7 @@ from comity.node.core.core import Core
 from comity.node.core.heads import generation_made, is_previewed, replaced, standing_heads
 from comity.node.facts.assets import asset_id, columns_listed, governance_in, named_here
 from comity.node.facts.bounds import require_bounds
+from comity.node.facts.evidence import sources_named
 from comity.node.facts.unnamed_runs import realm_under
 from comity.node.facts.versions import columns_outdated, require_up_to_date
 from comity.node.intents.drafting.attestations import attestation
@@ -259,7 +260,7 @@ def draft(core: Core, form: StepForm, defaults: Defaults, way: Way = "staged") -
         raise Refused("intent_unwritable", misfit(exc, body), 422) from exc
     offered = [ticket] if ticket is not None else []
     if form.context is not None:
-        offered.append(attestation(core, intent.id, form.context))
+        offered.append(attestation(core, intent.id, form.context, sources_named(classes)))
     return Draft(intent, tuple(offered), dedup, before)
 
 
@@ -284,11 +285,20 @@ def _run(core: Core, form: StepForm) -> RunReference:
     return RunReference(form.orchestrator[:255], run_of(form)[:RUN_CHARS], step[:255], job[:255])
 
 
+def sources_of(core: Core, form: StepForm) -> dict[str, bytes]:
+    """The digest of each output's source, by whole asset id. Records before the fourth edition cannot name any."""
+    if form.sources is None or core.holdings.edition < Edition.FOURTH:
+        return {}
+    digests = form.sources.digests(output.asset for output in form.outputs)
+    return {asset_id(core, name): digest for name, digest in digests.items()}
+
+
 def _classes(core: Core, form: StepForm, realm: str) -> tuple[ItemClass, ...]:
     """One class per output asset with equal declarations; its items are the partitions."""
     inputs = _inputs(core, form, realm)
     origins = _origins(core, form, inputs)
     crossings: Mapping[str, tuple[Crossing, ...]] = form.crossings if isinstance(form, Share) else {}
+    sources = sources_of(core, form)
     groups: dict[_Slot, list[Item]] = {}
     for output in form.outputs:
         asset = asset_id(core, output.asset)
@@ -306,6 +316,7 @@ def _classes(core: Core, form: StepForm, realm: str) -> tuple[ItemClass, ...]:
                 reversible=slot[3],
                 external_effect=slot[4],
                 crossings=crossings.get(slot[0], ()),
+                source=sources.get(slot[0]),
                 parents=tuple(
                     i
                     for i, each in enumerate(slots)

@@ -149,6 +149,7 @@ def step_form(form: LaunchForm, unit: LaunchedStep) -> StepForm:
         configuration=form.configuration,
         going=form.going,
         together=unit.together,
+        sources=form.sources,
     )
 
 
