@@ -149,6 +149,9 @@ def _measured(body: Form, edition: Edition, size: int) -> Iterator[Excess]:
                 yield from _of_columns(names, bounds)
             named = max((len(rule.column_classes) for rule in body.assets), default=0)
             yield Excess("column_classes", named, COLUMNS_MAX * (edition >= Edition.FOURTH))
+            yield Excess(
+                "each_version", any(r.each_version for r in body.releases), edition >= Edition.FOURTH
+            )
         case _:
             return
 

@@ -199,12 +199,19 @@ class Release(Form, frozen=True):
     """The members that may get copies of data of one class.
 
     `data_class` covers the classes within it, too. `recipients` are members, or `*` for every member. `approvals` are
-    classes of authority: somebody of each class has to approve first.
+    classes of authority: somebody of each class has to approve first. With `each_version` they approve each version by
+    itself. `critical` then names that field, so that a node which does not know it rejects the policy.
     """
 
     data_class: ClassName
     recipients: Annotated[tuple[Recipient, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
     approvals: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
+    each_version: bool = False
+    critical: tuple[ShortText, ...] = ()
+
+    def __post_init__(self) -> None:
+        if self.each_version and not self.approvals:
+            raise ValueError("each_version needs approvals: name the class of authority that approves")
 
 
 class Policy(Form, frozen=True):

@@ -116,10 +116,12 @@ def standing_version(holdings: Holdings, newest: bytes) -> bytes | None:
     made = holdings.get(newest, Actuation) if holdings.adverse_about({newest}) else None
     if made is None or "rolled_back" not in taken_back(holdings, made):
         return newest
-    return next((before.id for before in _before(holdings, made) if not taken_back(holdings, before)), None)
+    return next(
+        (before.id for before in versions_before(holdings, made) if not taken_back(holdings, before)), None
+    )
 
 
-def _before(holdings: Holdings, made: Made) -> Iterator[Made]:
+def versions_before(holdings: Holdings, made: Made) -> Iterator[Made]:
     """The earlier versions of the same realm that a version replaced, the newest first, if they are held.
 
     A chain by an older node may lead through previews. These are skipped, because production never replaces a preview.
@@ -187,7 +189,7 @@ def _can_be_put_back(holdings: Holdings, made: Made, now: int) -> bool:
     if made.header.realm in APART or permitted is None or not permitted.group.reversible:
         return False
     withheld = set(permitted.columns_withheld(holdings.get))
-    for before in _before(holdings, made):
+    for before in versions_before(holdings, made):
         if not taken_back(holdings, before):
             found = against(holdings, before, now)
             return found is not None and not found.codes and _is_held_to(before, made, withheld)

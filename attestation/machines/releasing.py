@@ -1,7 +1,8 @@
 """Whether a member may get a copy of a version now: by policy, by approvals, and by the word of the other owners.
 
-People and organizations agree by an observation with the claim `released_to`. It is about every version of an asset, so
-its subject is a digest of the asset's name, and it always has an end.
+People and organizations agree by an observation with the claim `released_to`. It always has an end. If it is about
+every version of an asset, its subject is a digest of the asset's name. If it is about one version, its subject is the
+actuation.
 
 Spec: docs/spec/policy.md section 8.
 """
@@ -27,8 +28,14 @@ from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 
 RELEASED_TO: Final = "released_to"
 """The claim of an agreement to copies (outcome `approved`), and of the record that a copy is made (`observed`)."""
+COPY_WAITS: Final = "copy_waits"
+"""The claim by which a writer says that its store keeps a version until people approve a copy (`observed`)."""
+COPY_DECLINED: Final = "copy_declined"
+"""The claim by which a person declines a copy of one version (`observed`). The parameter `reason` says why."""
 MEMBER: Final = "member"
 """The parameter that names the recipient, or `EVERYBODY`."""
+APPROVALS_NAMED_MAX: Final = 15
+"""Approvals that the record of a copy names. An observation has 16 parameters."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,12 +47,14 @@ class Lacking:
         approvals: the classes of authority of which nobody has approved.
         owners: the other owners of the data that have neither agreed nor released their say.
         needed: the classes of authority whose approvals policy asks for, given or not.
+        each_version: those of `needed` that have to approve the version itself.
     """
 
     withheld: tuple[str, ...] = ()
     approvals: tuple[str, ...] = ()
     owners: tuple[str, ...] = ()
     needed: tuple[str, ...] = ()
+    each_version: tuple[str, ...] = ()
 
     def __bool__(self) -> bool:
         return bool(self.withheld or self.approvals or self.owners)
@@ -62,9 +71,32 @@ def agreement(author: Author, asset: str, member: str, not_after: int, at: int) 
     return author.write("observation", body, at, subject=(subject_of(asset),), outcome="approved")
 
 
-def release(author: Author, made: AnyRecord, member: str, at: int) -> SignedRecord:
-    """Sign that a member, or `EVERYBODY`, gets a copy of a version."""
-    body = Observation(salt=NO_SALT, claim=RELEASED_TO, parameters={MEMBER: member})
+def version_agreement(
+    author: Author, version: bytes, digest: bytes, member: str, not_after: int, at: int
+) -> SignedRecord:
+    """Sign that a member, or `EVERYBODY`, may get a copy of one version, whose content has a digest, until a time."""
+    body = Observation(NO_SALT, RELEASED_TO, shown=digest, not_after=not_after, parameters={MEMBER: member})
+    return author.write("observation", body, at, subject=(version,), outcome="approved")
+
+
+def version_decline(author: Author, version: bytes, member: str, reason: str, at: int) -> SignedRecord:
+    """Sign that a member, or `EVERYBODY`, is to get no copy of one version."""
+    body = Observation(NO_SALT, COPY_DECLINED, parameters={MEMBER: member, "reason": reason})
+    return author.write("observation", body, at, subject=(version,), outcome="observed")
+
+
+def release(
+    author: Author, made: AnyRecord, member: str, at: int, *approvals: bytes, claim: str = RELEASED_TO
+) -> SignedRecord:
+    """Sign that a member, or `EVERYBODY`, gets a copy of a version; or, with `COPY_WAITS`, that the copy waits.
+
+    Args:
+        approvals: the approvals of the version itself on which the copy rests.
+    """
+    named = {
+        f"approval_{number}": each.hex() for number, each in enumerate(approvals[:APPROVALS_NAMED_MAX], 1)
+    }
+    body = Observation(salt=NO_SALT, claim=claim, parameters={MEMBER: member, **named})
     return author.write("observation", body, at, subject=(made.id,), outcome="observed")
 
 
@@ -74,6 +106,45 @@ def released(holdings: Holdings, made: AnyRecord, member: str) -> bytes | None:
         if each.member == made.member and each.header.outcome == "observed" and _is_for(each, member):
             return each.id
     return None
+
+
+def recipients_waited_for(holdings: Holdings, made: AnyRecord) -> list[str]:
+    """The members, or `EVERYBODY`, for which the writer's store has kept a version."""
+    said = (each for each in only(Observation, holdings.about(made.id)) if each.body.claim == COPY_WAITS)
+    own = (each for each in said if (each.member, each.role) == (made.member, made.role))
+    return sorted({str(each.body.parameters.get(MEMBER)) for each in own})
+
+
+def answers(
+    holdings: Holdings, governance: Governance, made: VerifiedRecord[Actuation], member: str, t: int
+) -> Iterator[tuple[VerifiedRecord[Observation], tuple[str, ...]]]:
+    """The approvals and declines of a copy of one version that stand at t, each with the classes that it counts for.
+
+    Only people of the writer's organization count. A decline does not end, and counts against `EVERYBODY` too.
+    """
+    for each in only(Observation, holdings.about(made.id)):
+        to = each.body.parameters.get(MEMBER)
+        if each.body.claim == COPY_DECLINED and (member == EVERYBODY or to in (member, EVERYBODY)):
+            stands, then = _stands(holdings, each, t), each.header.at
+        elif each.header.outcome == "approved" and _is_for(each, member):
+            stands, then = each.body.shown == made.body.content.digest and _holds(holdings, each, t), t
+        else:
+            continue
+        if stands and each.role == "subject":
+            yield each, classes_for_version(holdings, governance, each.authority, made, then)
+
+
+def classes_for_version(
+    holdings: Holdings,
+    governance: Governance,
+    credential: bytes | None,
+    made: VerifiedRecord[Actuation],
+    t: int,
+) -> tuple[str, ...]:
+    """The classes in which a credential may approve one version. Only people of the writer's organization may."""
+    links = chain_of(credential, holdings)
+    is_own = all((link.member, link.body.subject_kind) == (made.member, "person") for link in links)
+    return _classes(holdings, governance, credential, made, t) if is_own else ()
 
 
 def lacking(
@@ -90,7 +161,11 @@ def lacking(
         for each in agreements(holdings, holdings.about(subject_of(made.body.asset)), t)
         if _is_for(each, member)
     ]
-    approved = {name for each in heard for name in _classes(holdings, governance, each, made, t)}
+    people = (each.authority for each in heard if each.role == "subject")
+    approved = {name for each in people for name in _classes(holdings, governance, each, made, t)}
+    approved -= set(found.each_version)
+    for each, classes in answers(holdings, governance, made, member, t) if found.each_version else ():
+        approved.update(classes if each.body.claim == RELEASED_TO else ())
     agreed = {each.member for each in heard if _is_of_organization(governance, each)}
     transitions = _transitions(holdings, made.body.asset, state.purpose, t)
     agreed |= {each.member for each in transitions if each.body.type == "release"} | {made.member, member}
@@ -103,6 +178,7 @@ def lacking(
             if owner not in agreed and was_member(governance.epochs.values(), owner)
         ),
         needed=found.approvals,
+        each_version=found.each_version,
     )
 
 
@@ -145,14 +221,18 @@ def _is_of_organization(governance: Governance, record: AnyRecord) -> bool:
 
 
 def _classes(
-    holdings: Holdings, governance: Governance, record: AnyRecord, made: VerifiedRecord[Actuation], t: int
+    holdings: Holdings,
+    governance: Governance,
+    credential: bytes | None,
+    made: VerifiedRecord[Actuation],
+    t: int,
 ) -> tuple[str, ...]:
-    """The classes of authority for which a person has approved. Nobody approves copies of their own work."""
+    """The classes of authority for which a credential approves. Nobody approves copies of their own work."""
     state, intent = made.header.governance, holdings.get(made.body.intent, Intent)
-    if record.role != "subject" or record.authority is None or state is None or intent is None:
+    if credential is None or state is None or intent is None:
         return ()
-    links = {link.id: link for link in chain_of(record.authority, holdings)}
-    chain = read_chain(record.authority, links, governance.epoch, governance.taxonomy, t)
+    links = {link.id: link for link in chain_of(credential, holdings)}
+    chain = read_chain(credential, links, governance.epoch, governance.taxonomy, t)
     if not isinstance(chain, Chain):
         return ()
     requester = Chain(tuple(chain_of(intent.body.credential, holdings)))

@@ -22,10 +22,12 @@ class Releasable:
         withheld: the data classes that a policy does not release to the member. If there are none, the member may get
             the copy.
         approvals: the classes of authority whose approvals the copy needs.
+        each_version: those of `approvals` that have to approve the version itself.
     """
 
     withheld: tuple[str, ...] = ()
     approvals: tuple[str, ...] = ()
+    each_version: tuple[str, ...] = ()
 
 
 def releasable(policies: Iterable[Policy], state: GovernanceState, member: str) -> Releasable:
@@ -35,6 +37,7 @@ def releasable(policies: Iterable[Policy], state: GovernanceState, member: str) 
     """
     withheld: set[str] = set()
     approvals: set[str] = set()
+    each_version: set[str] = set()
     for policy in policies:
         for data_class in (state.data_classes or ("",)) if policy.releases else ():
             found = next((r for r in policy.releases if _fits(r, data_class, member)), None)
@@ -42,7 +45,8 @@ def releasable(policies: Iterable[Policy], state: GovernanceState, member: str) 
                 withheld.add(data_class)
             else:
                 approvals.update(found.approvals)
-    return Releasable(tuple(sorted(withheld)), tuple(sorted(approvals)))
+                each_version.update(found.approvals if found.each_version else ())
+    return Releasable(tuple(sorted(withheld)), tuple(sorted(approvals)), tuple(sorted(each_version)))
 
 
 def class_within(inner: str, outer: str) -> bool:

@@ -77,6 +77,9 @@ def _rule_files(records: Iterable[Stored]) -> Iterator[tuple[str, bytes]]:
                 # Reports of earlier releases are compared with this text, and their entries lack this key.
                 if not entry["column_classes"]:
                     del entry["column_classes"]
+            for entry in value["releases"] if each.header.kind == "policy" else ():
+                if not entry["each_version"]:
+                    del entry["each_version"], entry["critical"]
             value |= {"published_by": each.header.member} if each.header.kind == "owner_policy" else {}
             yield f"{name}.json", msgspec.json.format(msgspec.json.encode(value, order="sorted")) + b"\n"
 

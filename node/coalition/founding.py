@@ -121,7 +121,8 @@ def require_readable(policies: Sequence[NamedPolicy], engines: Iterable[bytes]) 
     for entry in policies:
         found = excess(entry.policy, edition)
         if found is not None:
-            said = f"the policy {entry.name} is too large: {in_words(found)}"
+            problem = "needs an upgrade" if found.what == "each_version" else "is too large"
+            said = f"the policy {entry.name} {problem}: {in_words(found)}"
             raise ConfigError(said if excess(entry.policy, max(BOUNDS)) else said + wider)
         require_known_rules(entry.policy.rules, edition, f"the policy {entry.name}")
 

@@ -114,6 +114,7 @@ columns = ["time", "status"]
 # data_class = "released"
 # recipients = ["*"]
 # approvals = ["data-protection-officer"]
+# each_version = true
 """
 
 RULES_TEMPLATE: Final = """\
@@ -219,11 +220,17 @@ class ReleaseEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         data_class: The class of the data, with the classes within it.
         recipients: The members that may get copies, or `["*"]` for all.
         approvals: The classes of authority that have to approve first.
+        each_version: Whether people of the writer's organization approve each version before it is copied. It needs
+            `approvals`, and the data have to be in Comity's store of files.
     """
 
     data_class: ClassName
     recipients: Annotated[tuple[Recipient, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
     approvals: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
+    each_version: bool = False
+
+    def __post_init__(self) -> None:
+        Release(self.data_class, self.recipients, self.approvals, self.each_version)
 
 
 class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -263,6 +270,7 @@ _WANTED: Final = {
     "column_classes": 'lists such as personal = ["email"], in an entry or below [column_classes.DATA_CLASS]',
     "columns": "a table of columns with their class (of an asset), or a list of names (of a purpose)",
     "data_class": "a class in lower case, e.g. health/released",
+    "each_version": "true or false",
     "issuers": "a list of members' domains",
     "name": "a name in lower case; of a purpose with letters, digits and underscores",
     "observers": "a list of members' domains",
@@ -435,6 +443,8 @@ def read_policy(path: Path) -> PolicySource:
                 data_class=e.data_class,
                 recipients=tuple(sorted(set(e.recipients))),
                 approvals=tuple(sorted(set(e.approvals))),
+                each_version=e.each_version,
+                critical=("each_version",) if e.each_version else (),
             )
             for e in read.releases
         ),

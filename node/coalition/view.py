@@ -189,6 +189,7 @@ def _policy(record: SignedRecord) -> Plain:
         ],
         "releases": [
             {"data_class": r.data_class, "recipients": list(r.recipients), "approvals": list(r.approvals)}
+            | ({"each_version": True} if r.each_version else {})
             for r in policy.releases
         ],
         "text": policy.rules,

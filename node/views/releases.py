@@ -11,6 +11,7 @@ from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
 from comity.node.core.heads import standing
 from comity.node.facts.entitlements import credential_of
+from comity.node.facts.results import Result, all_results
 from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.messages.copy_causes import copy_lacks
 from comity.node.store.head_names import filed_as
@@ -21,7 +22,7 @@ from comity.protocol.verified import VerifiedRecord
 
 if TYPE_CHECKING:
     from comity.node.client.answers import WaitingSummary
-    from comity.node.client.governance_answers import ReleaseEntry
+    from comity.node.client.governance_answers import ReleaseEntry, WaitingResult
     from comity.node.client.reason_answers import BridgeRefusal
 
 
@@ -31,6 +32,35 @@ def releases(core: Core) -> list[ReleaseEntry]:
     newest = _newest_versions(core, domains)
     rows = [*_approved(core, newest), *_waiting(core, newest)]
     return sorted(rows, key=lambda row: (row["asset"], row["to"], row["state"], row["until"]))
+
+
+def waiting_results(core: Core) -> list[WaitingResult]:
+    """The versions whose copies wait until a person of this organization approves them, the newest of a slot first."""
+    return [row for row in result_rows(all_results(core)) if row["state"] == "waiting" and row["classes"]]
+
+
+def result_rows(results: Iterable[Result]) -> list[WaitingResult]:
+    """The results that are not copied. Recipients of one version that lack the same share a row."""
+    rows: dict[object, WaitingResult] = {}
+    for each in results:
+        made, lacks = each.made, each.lacks
+        if each.state != "copied":
+            row: WaitingResult = {
+                "version": made.id.hex(),
+                "asset": made.body.asset,
+                "partition": made.body.partition,
+                "generation": made.body.generation,
+                "at": made.header.at,
+                "digest": made.body.content.digest.hex(),
+                "state": each.state,
+                "recipients": [],
+                "classes": list(lacks.approvals),
+                "owners": list(lacks.owners),
+                "reason": each.reason,
+                "last_approved": each.last_approved.id.hex() if each.last_approved is not None else "",
+            }
+            rows.setdefault((made.id, each.state, lacks), row)["recipients"].append(each.to)
+    return list(rows.values())
 
 
 def copies_waiting(core: Core) -> list[WaitingSummary]:
@@ -149,5 +179,5 @@ def _lacking(core: Core, newest: dict[str, VerifiedRecord[Actuation]]) -> Iterat
     for asset, made in newest.items():
         for member in governance.epoch.members if made.member == own else ():
             lacks = lacking(core.holdings, governance, made, member, core.clock.now())
-            if member != own and lacks and not lacks.withheld:
+            if member != own and lacks and not lacks.withheld and not lacks.each_version:
                 yield asset, member, lacks

@@ -220,7 +220,9 @@ def _recipients(release: Any) -> str:
 
 
 def _approvals(release: Any) -> str:
-    return ", ".join(release["approvals"]) or "-"
+    return (", ".join(release["approvals"]) or "-") + (
+        ", for each version" if "each_version" in release else ""
+    )
 
 
 # What a draft changes

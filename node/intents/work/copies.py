@@ -7,16 +7,22 @@ reads the notes (`node/maintenance/doctor_home.py`).
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import astuple
 
 import msgspec
 
-from comity.attestation.machines.releasing import Lacking, lacking, release, released
+from comity.attestation.machines.releasing import (
+    COPY_WAITS,
+    lacking,
+    recipients_waited_for,
+    release,
+    released,
+)
 from comity.node.client.forms import GovernanceForm, PublishedForm, TermForm
 from comity.node.client.governance_forms import EVERYBODY, ReleaseAnswer, ReleaseForm
 from comity.node.client.problems import Refused, not_found
 from comity.node.core.core import Core
 from comity.node.facts.assets import governance_in
+from comity.node.facts.results import lacking_for, together
 from comity.node.facts.unconfirmed import approvers_waiting, term_of
 from comity.node.home.copy_notes import Note
 from comity.node.home.home import Home
@@ -58,12 +64,17 @@ def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAns
     others = [each for each in members if each != core.identity.member] or [EVERYBODY]
     now = core.clock.now()
     found = {
-        member: _all(
+        member: together(
             lacking(each.holdings, governance_in(each), twin, member, now) for each, twin in records.items()
         )
         for member in (others if form.member == EVERYBODY else [form.member])
     }
     allowed = not any(found.values())
+    for each, twin in records.items() if form.copying else ():
+        lacks = together(lacking_for(each, twin, form.member).values())
+        is_new = form.member not in recipients_waited_for(each.holdings, twin)
+        if is_new and lacks.each_version and not lacks.withheld:
+            each.publish([release(each.identity.author, twin, form.member, now, claim=COPY_WAITS)], ())
     record = released(core.holdings, made, form.member)
     if record is None and allowed and form.copying:
         said = release(core.identity.author, made, form.member, now)
@@ -109,12 +120,6 @@ def _not_shared(asset: str, member: str, sharing: Sequence[Core]) -> TermForm:
         else f"no coalition with {whom} has decided on this version of {asset}: its policy has to cover it"
     )
     return TermForm("copy_not_shared", {"asset": asset, "member": member}, message=message)
-
-
-def _all(found: Iterable[Lacking]) -> Lacking:
-    """The reasons against a copy in all coalitions together."""
-    lists: Iterable[tuple[tuple[str, ...], ...]] = zip(*map(astuple, found), strict=True)
-    return Lacking(*(tuple(dict.fromkeys(name for some in each for name in some)) for each in lists))
 
 
 def published(core: Core, home: Home, actuation: bytes, form: PublishedForm) -> GovernanceForm:

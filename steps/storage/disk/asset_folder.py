@@ -7,6 +7,7 @@
     .next/<file>.<random>.lock, .part                                     while the writer runs (`locks`)
     .versions/<file>.<number>[.comity]                                    earlier versions, as many as configured
     .versions/<file>.<number>.back                                        an empty file: that version was rolled back
+    .results/<file>/<digest>                                              a version that waits, or was approved last
 
 No part of an asset's key begins with `partition=`, so a partition and an asset below never share a file. Long names of
 partitions are several parts of the path (`file_names`). In `.next` and `.versions`, a digest stands for a long name.
@@ -79,6 +80,8 @@ NEXT_FOLDER: Final = ".next"
 """Folder for staged versions, next to the file. No part of an asset's key begins with a dot."""
 VERSIONS_FOLDER: Final = ".versions"
 """Folder for earlier versions, next to the file. Their ascending numbers (hex) are their generations, if known."""
+RESULTS_FOLDER: Final = ".results"
+"""Folder for versions whose copies need an approval of each version, next to the file."""
 _ROLLED_BACK_ENDING: Final = ".back"
 APART_FOLDER: Final = ".apart"
 """Folder below the root for results that are not promoted, because they were made in another way."""
@@ -513,6 +516,17 @@ def _lies_at(path: Path, found: ReadFile | LargeFile) -> bool:
 def kept_versions(path: Path) -> list[Path]:
     """The versions before a file that are kept, the oldest first."""
     return named_after(path, VERSIONS_FOLDER)
+
+
+def results_folder(path: Path) -> Path:
+    """The folder with the versions of a file that wait for an approval, and the last approved one, by digest."""
+    return path.parent / RESULTS_FOLDER / short_name(path)
+
+
+def version_with(path: Path, digest: str) -> ReadFile | LargeFile | None:
+    """The version of an own file whose bytes have a digest (hex), wherever it is kept; None if it is gone."""
+    found = map(_readable, (results_folder(path) / digest, path, *reversed(kept_versions(path))))
+    return next((each for each in found if each is not None and each.digest == digest), None)
 
 
 def holds(path: Path, data: bytes) -> bool:

@@ -1,0 +1,234 @@
+"""Results: own versions whose copies need the approval of each version, and what has become of each copy.
+
+The records say all of it, so the state of a result is the same after a restart. Functions of the core.
+
+Spec: docs/spec/policy.md section 8.2.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import astuple, dataclass
+from itertools import chain, islice
+from typing import Final, Literal, TypeAlias
+
+from comity.attestation.machines.aftermath import against, taken_back, versions_before
+from comity.attestation.machines.releasing import (
+    COPY_DECLINED,
+    Lacking,
+    answers,
+    lacking,
+    recipients_waited_for,
+    released,
+)
+from comity.attestation.policy.releases import EVERYBODY, class_within
+from comity.node.core.core import Core
+from comity.node.core.heads import standing_heads
+from comity.node.facts.assets import asset_id, governance_in, named_here
+from comity.node.facts.entitlements import credential_of
+from comity.node.facts.versions import lineage_problem
+from comity.node.messages.escaping import named
+from comity.node.store.queries import heads_by_asset
+from comity.node.store.rows import Head
+from comity.protocol.execution import Actuation, Ask, Permit
+from comity.protocol.governance import OwnerPolicy, Policy
+from comity.protocol.value_obligations import LISTS
+from comity.protocol.verified import VerifiedRecord
+
+WAITING_MAX: Final = 16
+"""A version waits while it is one of so many newest of its partition: two weeks of nightly runs, on a bounded disk."""
+
+Made: TypeAlias = VerifiedRecord[Actuation]
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The copy of one version for one member, or for `EVERYBODY`.
+
+    Attributes:
+        reason: why it is declined or outdated.
+        last_approved: the newest version of the partition that was copied to this recipient.
+    """
+
+    made: Made
+    to: str
+    state: Literal["waiting", "approved", "copied", "declined", "outdated"]
+    lacks: Lacking
+    reason: str = ""
+    last_approved: Made | None = None
+
+
+def own_slots(core: Core) -> Iterator[Head]:
+    """The partitions of own assets of a class for which a policy has ever asked for the approval of each version."""
+    own, policies = core.holdings.epoch.members.get(core.identity.member), core.holdings.every(Policy)
+    classes = {r.data_class for each in policies for r in each.body.releases if r.each_version}
+    for domain in own.namespaces if own is not None and classes else ():
+        for heads in heads_by_asset(core.store, domain, core.coalition):
+            made = core.holdings.get(heads[-1].actuation, Actuation)
+            had = made.header.governance.data_classes if made is not None and made.header.governance else ()
+            has = (rule.data_class for each in core.policies if (rule := each.rule_for(heads[0].asset)))
+            yield from (
+                heads if any(class_within(name, each) for name in (*had, *has) for each in classes) else ()
+            )
+
+
+def all_results(core: Core) -> Iterator[Result]:
+    """The results of all partitions of own assets."""
+    for head in own_slots(core):
+        yield from results_in(core, head)
+
+
+def results_in(core: Core, head: Head) -> Iterator[Result]:
+    """For each recipient: the results of a partition, the newest first, back to the one that was copied last."""
+    lasts: dict[str, Made | None] = {}
+    for made in islice(_versions(core, head), WAITING_MAX):
+        for to in recipients_waited_for(core.holdings, made):
+            if to not in lasts and (last := lasts.setdefault(to, _last_copied(core, head, to))) is not None:
+                yield Result(last, to, "copied", Lacking(), last_approved=last)
+            if (last := lasts[to]) is None or last.body.generation < made.body.generation:
+                yield _uncopied(core, made, to, last)
+        if lasts and all(last and last.body.generation >= made.body.generation for last in lasts.values()):
+            return
+
+
+def result_of(core: Core, made: Made, to: str, *, again: bool = False) -> Result:
+    """The result of any own version.
+
+    Args:
+        again: whether a copy that was made is judged as if it were to be made now.
+    """
+    body = made.body
+    heads = core.store.heads(body.asset, body.partition, coalition=core.coalition)
+    head = heads[0] if heads else Head(core.coalition, body.asset, body.partition, body.generation, made.id)
+    last, is_copied = _last_copied(core, head, to), _is_copied(core, made, to)
+    if is_copied and not again:
+        return Result(made, to, "copied", Lacking(), last_approved=last)
+    if last is not None and last.body.generation > made.body.generation:
+        return Result(made, to, "outdated", Lacking(), "a newer version was copied", last)
+    if not is_copied and made.id not in (each.id for each in islice(_versions(core, head), WAITING_MAX)):
+        return Result(
+            made, to, "outdated", Lacking(), f"it is not among the {WAITING_MAX} newest versions", last
+        )
+    return _uncopied(core, made, to, last)
+
+
+def _versions(core: Core, head: Head) -> Iterator[Made]:
+    """The versions of a slot, the newest first."""
+    newest = core.holdings.get(head.actuation, Actuation)
+    return chain([newest], versions_before(core.holdings, newest)) if newest is not None else iter(())
+
+
+def _last_copied(core: Core, head: Head, to: str) -> Made | None:
+    """The newest version that was copied, and that its writer has not taken back."""
+    copied = (each for each in _versions(core, head) if _is_copied(core, each, to))
+    return next((each for each in copied if not taken_back(core.holdings, each)), None)
+
+
+def _is_copied(core: Core, made: Made, to: str) -> bool:
+    return any(
+        released(each.holdings, twin, to) for each, twin in ((core, made), *core.coalitions.twins(core, made))
+    )
+
+
+def _uncopied(core: Core, made: Made, to: str, last: Made | None) -> Result:
+    lacks = together(lacking_for(core, made, to).values())
+    for each, classes in answers(core.holdings, governance_in(core), made, to, core.clock.now()):
+        if each.body.claim == COPY_DECLINED and set(classes) & set(lacks.each_version):
+            who, why = (
+                getattr(credential_of(core, each), "subject", ""),
+                each.body.parameters.get("reason", ""),
+            )
+            return Result(made, to, "declined", lacks, f"{who} has declined it: {named(str(why))}", last)
+    changes = (_changed(*each) for each in ((core, made), *core.coalitions.twins(core, made)))
+    if reason := next(
+        filter(None, changes), "no release gives it to everybody who would get it" * bool(lacks.withheld)
+    ):
+        return Result(made, to, "outdated", lacks, reason, last)
+    return Result(made, to, "waiting" if lacks else "approved", lacks, last_approved=last)
+
+
+def lacking_for(core: Core, made: Made, to: str) -> dict[str, Lacking]:
+    """By member: what a copy for a recipient lacks in one coalition."""
+    others = [each for each in core.holdings.epoch.members if each != core.identity.member]
+    if to == EVERYBODY and not others:
+        partners = (each for each, _ in core.coalitions.twins(core, made))
+        others = [m for each in partners for m in each.holdings.epoch.members if m != core.identity.member]
+    return {
+        member: lacking(core.holdings, governance_in(core), made, member, core.clock.now())
+        for member in (others if to == EVERYBODY and others else [to])
+    }
+
+
+def together(found: Iterable[Lacking]) -> Lacking:
+    """All reasons against several copies."""
+    lists: Iterable[tuple[tuple[str, ...], ...]] = zip(*map(astuple, found), strict=True)
+    return Lacking(*(tuple(dict.fromkeys(name for some in each for name in some)) for each in lists))
+
+
+def _is_wrong(core: Core, made: Made) -> bool:
+    """Whether a version, or one that it was made from, was found wrong."""
+    found = against(core.holdings, made, core.clock.now())
+    return found is None or bool(found.codes) or found.marked
+
+
+def _changed(core: Core, made: Made) -> str:
+    """The change since its permit that outdates a version; empty if there is none."""
+    holdings, state = core.holdings, made.header.governance
+    permit = holdings.get(made.body.permit, Permit)
+    ask = holdings.get(permit.body.ask, Ask) if permit is not None else None
+    if permit is None or ask is None or state is None or _is_wrong(core, made) or lineage_problem(core, made):
+        return "it was found wrong, or data that it was made from"
+    if any(not restore.predates(made.record) for restore in core.restored.read()[-1:]):
+        return "this node was restored from a backup since, and may have forgotten a decline or a newer copy"
+    then, now = holdings.epochs[permit.body.epoch].body, holdings.epoch.body
+    if (set(then.policies), then.taxonomy) != (set(now.policies), now.taxonomy):
+        return f"the rules of {core.name} have changed since it was permitted"
+    read = (each.header.governance for each in holdings.get_all(made.body.inputs, Actuation))
+    asked = {owner for each in read if each is not None for owner in each.owners}
+    for rules in holdings.every(OwnerPolicy):
+        is_new = rules.member in asked or rules.header.at > permit.body.t
+        is_in_force = rules.member in state.owners and not holdings.state.successors(rules)
+        if is_new and is_in_force and rules.id not in ask.body.relied:
+            return f"the rules of the owner {rules.member} have changed since it was permitted"
+    return _list_changed(core, made, permit.body.t)
+
+
+def _list_changed(core: Core, made: Made, permitted: int) -> str:
+    """Name a list that has changed since it was applied to a version, or to data that the version was made from."""
+    names, unseen = _lists(made), {asset_id(core, name) for name in _lists(made)}
+    todo, seen = [made] if names else [], set[bytes]()
+    while todo:
+        reader = todo.pop()
+        for read in core.holdings.get_all(set(reader.body.inputs) - seen, Actuation):
+            seen.add(read.id)
+            todo += [read] if _lists(read) else []
+            if names & {read.body.asset, read.body.asset.partition("/")[2]}:
+                unseen.discard(asset_id(core, read.body.asset.partition("/")[2]))
+                if any(_differ(read, each) for each in _newest(core, read.body.asset)):
+                    name, table = named_here(core, read.body.asset), named_here(core, reader.body.asset)
+                    return f"the list {name} has changed since {table} was permitted"
+    # Only another coalition has the records that name these lists.
+    later = (
+        name for name in sorted(unseen) if any(each.header.at >= permitted for each in _newest(core, name))
+    )
+    return next(
+        (f"the list {named_here(core, name)} has changed since it was permitted" for name in later), ""
+    )
+
+
+def _lists(made: Made) -> set[str]:
+    restrictions = made.header.governance.restrictions if made.header.governance is not None else ()
+    return {str(each.parameters.get("list")) for each in restrictions if each.code in LISTS}
+
+
+def _newest(core: Core, asset: str) -> list[Made]:
+    heads = ((each, head) for each in core.coalitions.present() for head in standing_heads(each, asset, ""))
+    found = [
+        made for each, head in heads if (made := each.holdings.get(head.actuation, Actuation)) is not None
+    ]
+    return sorted(found, key=lambda made: made.body.generation)[-1:]
+
+
+def _differ(one: Made, other: Made) -> bool:
+    is_unbound = one.body.content.bound_by == "nothing" and one.body.generation != other.body.generation
+    return is_unbound or one.body.content.digest != other.body.content.digest
