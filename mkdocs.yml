@@ -101,6 +101,7 @@ nav:
           - spec/decision.md
           - spec/judgement.md
           - spec/credentials.md
+          - spec/reviews.md
           - spec/policy.md
           - spec/evidence.md
           - spec/hardware.md

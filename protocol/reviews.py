@@ -13,6 +13,7 @@ from typing import Final
 
 from comity.protocol.encoding import encode
 from comity.protocol.execution import Observation
+from comity.protocol.extracts import source_of
 from comity.protocol.identifiers import pattern_matches, sha256
 from comity.protocol.outcome import Parameter
 
@@ -50,9 +51,14 @@ def assets_of(statement: Observation) -> str:
     return str(statement.parameters.get(_ASSETS, ""))
 
 
+def names_of(asset: str) -> tuple[str, ...]:
+    """The names by which statements and credentials can cover an asset. An extract also has that of its table."""
+    return (asset, table) if (table := source_of(asset)) else (asset,)
+
+
 def covers(statement: Observation, asset: str) -> bool:
     pattern = assets_of(statement)
-    return bool(pattern) and pattern_matches(pattern, asset)
+    return bool(pattern) and any(pattern_matches(pattern, name) for name in names_of(asset))
 
 
 def authors_of(review: Observation) -> frozenset[str]:

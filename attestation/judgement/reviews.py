@@ -18,7 +18,7 @@ from comity.attestation.judgement.case import Governance
 from comity.attestation.policy.engine import CodeFacts
 from comity.protocol.execution import Intent, ItemClass, Observation
 from comity.protocol.identifiers import pattern_matches
-from comity.protocol.reviews import AUTHORED, OUTCOMES, authors_of, covers
+from comity.protocol.reviews import AUTHORED, OUTCOMES, authors_of, covers, names_of
 from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 
 OWN_CODE: Final = "own_code"
@@ -97,20 +97,20 @@ def counted(
     signed: Iterable[Signed], intent: VerifiedRecord[Intent], group: ItemClass, requester: Chain
 ) -> Counted:
     """The statements that count for one class of an intent. The caller checks that evidence has its source."""
+    names, realm, purpose = names_of(group.asset), intent.header.realm, intent.body.purpose
     about = [
         each
         for each in signed
         if group.source in each.record.header.subject
         and covers(each.record.body, group.asset)
-        and any(pattern_matches(pattern, group.asset) for pattern in each.chain.own.assets)
+        and any(pattern_matches(pattern, name) for pattern in each.chain.own.assets for name in names)
     ]
     reviews = (
         each
         for each in about
         if not each.is_authorship
         and review_problem(each.chain, about, requester) is None
-        and bound_problem(each.chain, "approve", group.asset, intent.header.realm, intent.body.purpose)
-        is None
+        and any(bound_problem(each.chain, "approve", name, realm, purpose) is None for name in names)
     )
     return Counted(intent.member, tuple(each for each in about if each.is_authorship), tuple(reviews))
 

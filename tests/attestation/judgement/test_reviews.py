@@ -116,7 +116,7 @@ def test_a_withdrawal_counts_although_the_requester_does_not_hold_it():
 def test_a_reviewer_is_neither_the_requester_nor_named_as_an_author():
     story = Story()
     story.say(REVIEWER, REVIEWED)
-    ticket = story.writer.ticket(REVIEWER, [f"{INSTITUTE}/**"])
+    ticket = story.writer.ticket(REVIEWER, ["**"])
     intent = story.writer.intent(groups=(story.group(),), who=REVIEWER)
     assert [need.code for need in story.judged(intent, ticket).judgements[0].outcome.needs] == ["code_review"]
     named = [f"spiffe://{INSTITUTE}/{REVIEWER}"]
