@@ -128,6 +128,7 @@ class PermittedCall:
                 and len(each.versions) > len(request.versions)
             )
             and now < each.at + ASK_AGE_S_MAX
+            and (each.statement == request.statement or not any(map(self._has_reviews, (each, request))))
         ]
         self.outdated.extend(
             each.intents[0]
@@ -138,6 +139,11 @@ class PermittedCall:
             each for each in found if all(each.versions.get(k) == v for k, v in request.versions.items())
         )
         return sorted(having, key=lambda each: len(each.versions))
+
+    def _has_reviews(self, request: AgentRequest) -> bool:
+        """Whether somebody has signed as reviewer or author of a statement. Its permit then serves no other text."""
+        source = request.statement.source() if request.statement is not None else b""
+        return any(core.holdings.about(source) for core in self.service.core.coalitions)
 
     def _reopened(
         self, earlier: AgentRequest, tables: list[Table], context: ContextForm | None

@@ -5,6 +5,7 @@ Functions of the core.
 
 from __future__ import annotations
 
+import hmac
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
@@ -22,6 +23,7 @@ from comity.node.client.forms import (
     InputForm,
     OutputForm,
     PermittedOutput,
+    SourcesForm,
     StepForm,
 )
 from comity.node.client.problems import Refused
@@ -30,13 +32,15 @@ from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
 from comity.node.facts.answers import obligation_for_bridge
 from comity.node.facts.assets import asset_id, governance_in, governs, named_here
+from comity.node.home.data_keys import derived_key, make_secret
+from comity.node.home.home import Home
 from comity.node.intents.drafting.deciders import Version, newest_version
 from comity.node.store.agent_requests import AgentRequest
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import assets_below
 from comity.protocol.editions import Edition
 from comity.protocol.execution import Actuation, Intent
-from comity.protocol.extracts import ORCHESTRATOR, extract_of, source_of
+from comity.protocol.extracts import ORCHESTRATOR, Statement, extract_of, source_of
 from comity.protocol.identifiers import PRODUCTION, AssetId, member_of, sha256
 from comity.protocol.limits import INPUTS_MAX
 from comity.protocol.outcome import Obligation, union
@@ -194,8 +198,15 @@ def sql_name(core: Core, asset: str) -> str:
     return '"' + named_here(core, asset).replace('"', '""') + '"'
 
 
+def statement_of(home: Home, text: str) -> Statement:
+    """A text with its salt. The salt follows from the text and a secret, so a review holds for each later request."""
+    make_secret(home)
+    return Statement(hmac.digest(derived_key(home, "statement"), text.encode(), "sha256"), text)
+
+
 def step_of(request: AgentRequest, tables: Sequence[Table], context: ContextForm | None) -> StepForm:
     """A step of a request that reads some tables, without outputs. Its code is the statement."""
+    files = request.statement.files() if request.statement is not None else {}
     return StepForm(
         orchestrator=ORCHESTRATOR,
         run=request.id,
@@ -209,7 +220,13 @@ def step_of(request: AgentRequest, tables: Sequence[Table], context: ContextForm
         ticket=request.tickets,
         context=context,
         together=True,
+        sources=SourcesForm([{name: each.hex() for name, each in files.items()}]) if files else None,
     )
+
+
+def _making(step: StepForm, outputs: list[OutputForm]) -> StepForm:
+    sources = step.sources and replace(step.sources, assets={each.asset: [0] for each in outputs})
+    return replace(step, outputs=outputs, sources=sources)
 
 
 def extract_step(step: StepForm, tables: Sequence[Table], member: str) -> StepForm:
@@ -228,14 +245,14 @@ def extract_step(step: StepForm, tables: Sequence[Table], member: str) -> StepFo
         )
         for table in tables
     ]
-    return replace(step, outputs=outputs)
+    return _making(step, outputs)
 
 
 def result_step(step: StepForm, asset: str, notes: Sequence[ColumnNoteForm] | None) -> StepForm:
     """The step that makes an asset of a result. `notes` has each column with its sources, if they are known."""
     columns = [note.name for note in notes] if notes is not None else None
     output = OutputForm(asset, "", columns, PARQUET, reversible=True, column_notes=list(notes or ()))
-    return replace(step, step="make", outputs=[output])
+    return _making(replace(step, step="make"), [output])
 
 
 def asset_to_make(agent: Agent, name: str) -> str:

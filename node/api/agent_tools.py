@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -15,7 +14,7 @@ import trio
 from comity.node.agents import tables as catalogue
 from comity.node.agents import telling
 from comity.node.agents.delegations import agent_of, agent_under
-from comity.node.agents.permits import OF_STATEMENT, OPENINGS_MAX, OutdatedError, PermittedCall
+from comity.node.agents.permits import OF_STATEMENT, OutdatedError, PermittedCall
 from comity.node.agents.tables import TABLES_MAX, Table
 from comity.node.api import step_requests
 from comity.node.api.context import RequestContext, brought
@@ -32,9 +31,9 @@ from comity.node.intents.deciding.meet import distinct
 from comity.node.messages.misfits import misfit
 from comity.node.store.agent_requests import AgentRequest
 from comity.protocol.execution import Intent
-from comity.protocol.extracts import Statement, extract_of
+from comity.protocol.extracts import extract_of
 from comity.protocol.identifiers import member_of
-from comity.protocol.limits import INPUTS_MAX, SALT_BYTES
+from comity.protocol.limits import INPUTS_MAX
 
 SLOTS_ASKED_MAX: Final = 16
 """`explain` asks partners for newer versions of at most so many partitions. A query asks for all."""
@@ -216,6 +215,7 @@ class _Call(PermittedCall):
         parsed, _, tables = await self._parsed(wanted.sql)
 
         def explained() -> ToolAnswer:
+            self.request.statement = catalogue.statement_of(self.at.surroundings.home, wanted.sql)
             agent, said, shown = self.agent, list[tuple[ExplainAnswer, list[str]]](), list[Any]()
             if tables:
                 answer, shown = self._shown(tables, parsed.context)
@@ -288,14 +288,11 @@ class _Call(PermittedCall):
     # Working
 
     async def query(self, wanted: forms.Query | forms.Make) -> ToolAnswer:
-        request, requests = self.request, requests_of(self.at.core)
+        request = self.request
         self._for_purpose(wanted.purpose)
 
         def counted() -> None:
-            # With the same salt, a statement that is asked for again finds the intent that waits.
-            earlier = (each.statement for each in requests.opening(request.agent, OPENINGS_MAX))
-            same = next((each for each in earlier if each is not None and each.text == wanted.sql), None)
-            request.statement = same or Statement(secrets.token_bytes(SALT_BYTES), wanted.sql)
+            request.statement = catalogue.statement_of(self.at.surroundings.home, wanted.sql)
             request.tickets = self.tickets
             self.agent.count(request)
 

@@ -218,7 +218,7 @@ def statement_for_peer(core: Core, intent: bytes) -> Statement | None:
     if pursuit is None or requests is None:
         return None
     body = pursuit.intent.body
-    request = requests.with_statement(body.code.digest)
+    request = requests.get(body.run.run)
     is_asked = any(need.code == "approval" for need in pursuit.needs)
     is_approved = any(each.header.outcome == "approved" for each in core.holdings.about(intent))
     known = {made.body.asset for made in core.holdings.get_all(body.inputs(), Actuation)}
