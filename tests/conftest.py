@@ -18,6 +18,7 @@ from hypothesis import settings
 
 ROOT = Path(__file__).resolve().parents[1]
 ALL_SLOW = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.slow\b", re.MULTILINE)
+THOROUGH = os.environ.get("COMITY_THOROUGH") == "1"
 CHEAP = ("tests/attestation/", "tests/protocol/", "tests/spec/")
 _cases = defaultdict[str, Iterator[int]](itertools.count)
 
@@ -81,6 +82,11 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.xdist_group(f"{item.path.parent.name}.{item.path.stem}"))
 
 
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    for mark in item.iter_markers("thorough") if not THOROUGH else ():
+        pytest.skip(f"{mark.args[0]}: set COMITY_THOROUGH=1")
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Start with slow groups and other slow tests, and end with cheap files, so that no worker waits at the end."""
 
@@ -105,7 +111,7 @@ def pytest_collection_finish() -> None:
 @pytest.fixture(scope="session")
 def thorough() -> bool:
     """Whether to run every case of the large matrices, with COMITY_THOROUGH=1. Otherwise a choice is run."""
-    return os.environ.get("COMITY_THOROUGH") == "1"
+    return THOROUGH
 
 
 @pytest.fixture(scope="session")

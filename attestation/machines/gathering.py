@@ -186,7 +186,9 @@ def _about_code(intent: VerifiedRecord[Intent], holdings: Holdings, t: int) -> l
     said: dict[tuple[object, ...], set[str]] = {}
     for record in sorted(held.values(), key=lambda r: (r.body.claim != AUTHORED, -r.body.not_after, r.id)):
         same = said.setdefault((record.authority, record.body.claim, authors_of(record.body)), set())
-        if not covered[record.id] <= same and not _names_against(record, intent, holdings, t):
+        if covered[record.id] <= same or holdings.sets_aside(record.id):
+            continue
+        if not _names_against(record, intent, holdings, t):
             same |= covered[record.id]
             found.append(record)
     return found

@@ -150,11 +150,8 @@ def test_everything_that_the_whole_story_claims_is_observed(served: ServedDemo) 
     ],
 )
 @pytest.mark.slow
-def test_an_interrupted_demo_leaves_nothing(
-    options: list[str], reached: str, place: Path, *, thorough: bool
-) -> None:
-    if options and not thorough:
-        pytest.skip("the whole story is interrupted with COMITY_THOROUGH=1")
+@pytest.mark.thorough("test_processes ends the processes of the demo")
+def test_an_interrupted_demo_leaves_nothing(options: list[str], reached: str, place: Path) -> None:
     with subprocess.Popen(
         [SCRIPTS / "demo", *options, "--keep", place],
         stdout=subprocess.PIPE,

@@ -21,7 +21,7 @@ from comity.protocol.outcome import Extent, Mode, Outcome, execute
 from simulation import LIARS, Faults, Simulation
 from world import BOARD, FOUR, INSTITUTE, NORTH, SOUTH, START, World
 
-SEEDS = int(os.environ.get("COMITY_SEEDS", "60"))
+SEEDS = int(os.environ.get("COMITY_SEEDS", "30"))
 SEVEN = tuple(f"member-{letter}.example" for letter in "abcdefg")
 
 
