@@ -90,6 +90,8 @@ def _who(agent: Agent, need: TermForm, assets: Sequence[str]) -> list[str]:
         return sorted(people)[:PEOPLE_MAX] or [
             f"nobody yet: an organization has to give somebody the class {wanted}"
         ]
+    if reviewers := need.parameters.get("reviewers"):
+        return str(reviewers).split(",")
     page = page_for(need.code, "need")
     return [
         str(need.parameters.get("member") or (page.who if page is not None else "the operator of your node"))

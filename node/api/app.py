@@ -22,6 +22,7 @@ from comity.node.api import (
     agent_routes,
     audit_routes,
     bridge_routes,
+    code_routes,
     evidence_routes,
     governance_routes,
     launch_routes,
@@ -50,7 +51,9 @@ _OPERATIONS: Final = (
     *subject_routes.reader_routes.listed,
     *reader_routes.routes.listed,
     *governance_routes.trials.listed,
+    *code_routes.routes.listed,
     *operator_routes.routes.listed,
+    *code_routes.operator_routes.listed,
     *governance_routes.proposals.listed,
     *reader_routes.metrics_routes.listed,
 )

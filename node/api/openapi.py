@@ -60,6 +60,7 @@ _TYPES: Final = tuple(
         "value_forms",
         "evidence_forms",
         "subject_forms",
+        "code_forms",
     )
 )
 """The modules with the types of requests and answers."""

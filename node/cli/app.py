@@ -12,7 +12,7 @@ import typer
 
 from comity import __version__
 from comity.node.cli.authority import agent, credential, key, key_sharing, mcp
-from comity.node.cli.decisions import approve, cause, decision, intent, ticket, waiting, why
+from comity.node.cli.decisions import approve, cause, code, decision, intent, ticket, waiting, why
 from comity.node.cli.membership import coalition, coalition_changes, coalition_invite, coalition_proposals
 from comity.node.cli.operating import (
     config,
@@ -84,6 +84,7 @@ for module in (
     adopt,
     waiting,
     approve,
+    code,
     ticket,
     dev,
     exec_command,

@@ -78,6 +78,7 @@ if TYPE_CHECKING:
         NodeStatus,
         WaitingIntent,
     )
+    from comity.node.client.code_forms import CodeForm, CodeLook, CodeStatement
     from comity.node.client.governance_answers import (
         Coalition,
         CredentialEntry,
@@ -358,6 +359,14 @@ class NodeClient:
     def intent(self, intent: str) -> IntentDetails:
         """One intent, by its id."""
         return self._json(f"/v1/intents/{_quoted(intent)}")
+
+    def code(self, form: CodeForm, *, keep: bool = False) -> list[CodeLook]:
+        """The authors and reviews of some code. With `keep`, which is for operators, the node keeps its lists."""
+        return self._json("/v1/code/files" if keep else "/v1/code", form)
+
+    def code_statements(self) -> list[CodeStatement]:
+        """The newest statements about code."""
+        return self._json("/v1/code/statements")
 
     def decisions(self) -> list[DecisionSummary]:
         """The first page of the decisions."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any, Literal, NotRequired, TypedDict
 
 from comity.node.client.answers import DecisionDetails, IntentDetails, Term, WaitingSummary
+from comity.node.client.code_forms import CodeStatement
 from comity.node.client.engine_types import Enforced
 from comity.node.client.version_answers import AuthorityMark, WrongVersionDetails
 
@@ -436,6 +437,8 @@ class JudgedClass(JudgementWithoutAdverse):
     """The weight that the policies want, in parts per million."""
     input_checks: list[str]
     """The checks that the inputs passed."""
+    statements: list[CodeStatement]
+    """The statements about authors and reviews of the code that counted, each with its present state."""
     policies: list[AppliedPolicy]
     """The outcome of each policy."""
     inputs: list[JudgedInput]

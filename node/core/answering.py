@@ -13,6 +13,7 @@ from comity.attestation.machines.voter import AskArrived
 from comity.node.client.problems import Refused
 from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX, Brought, are_dear
 from comity.node.core.challenges import challenge_for
+from comity.node.core.code_notes import offer_lacking
 from comity.node.core.core import Core
 from comity.node.core.cosigning import answer_cosign
 from comity.node.core.heads import standing
@@ -48,6 +49,7 @@ from comity.protocol.frames import (
 from comity.protocol.identifiers import PRODUCTION
 from comity.protocol.limits import PAGE_BYTES_MAX, PAGE_RECORDS_MAX, VOTED_MAX
 from comity.protocol.records import decode_body
+from comity.protocol.reviews import CODE_REVIEW
 from comity.protocol.ways import APART
 
 AT_ONCE_MAX: Final = 256
@@ -126,7 +128,10 @@ def _vote(core: Core, request: AskFrame, peer: str, *, admitted: bool) -> Answer
     if core.restored.read() and _rests_on_approval_set_aside(core, ask, attached):
         return DeclineFrame(code="restore_unconfirmed")
     said = core.judge(AskArrived(ask, attached, peer))
-    return VoteFrame(vote=said.encoded()) if isinstance(said, SignedRecord) else said
+    if not isinstance(said, SignedRecord):
+        return said
+    offer_lacking(core, said, attached)
+    return VoteFrame(vote=said.encoded())
 
 
 def _rests_on_approval_set_aside(core: Core, ask: SignedRecord, attached: Iterable[SignedRecord]) -> bool:
@@ -213,13 +218,13 @@ def head_records(core: Core, asset: str, partition: str, realm: str = PRODUCTION
 
 
 def statement_for_peer(core: Core, intent: bytes) -> Statement | None:
-    """The statement of an own intent, if people were asked to approve it and the coalition knows all of its tables."""
+    """The statement of an own intent, if people were asked to judge it and the coalition knows all of its tables."""
     pursuit, requests = core.requester.pursuit(intent), core.coalitions.agent_requests
     if pursuit is None or requests is None:
         return None
     body = pursuit.intent.body
     request = requests.get(body.run.run)
-    is_asked = any(need.code == "approval" for need in pursuit.needs)
+    is_asked = any(need.code in ("approval", CODE_REVIEW) for need in pursuit.needs)
     is_approved = any(each.header.outcome == "approved" for each in core.holdings.about(intent))
     known = {made.body.asset for made in core.holdings.get_all(body.inputs(), Actuation)}
     if request is None or not (is_asked or is_approved) or not known.issuperset(request.versions):

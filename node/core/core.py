@@ -43,6 +43,7 @@ from comity.node.core.aftermath import aftermath_to_publish
 from comity.node.core.batches import admit_unharmed
 from comity.node.core.choosing import Choosing
 from comity.node.core.coalitions import BaseCore
+from comity.node.core.code_notes import file_statement, offer_statements, statements_for
 from comity.node.core.crossed import crossed_into, key_of
 from comity.node.core.heads import heads_among
 from comity.node.core.identity import Identity
@@ -75,6 +76,7 @@ from comity.protocol.frames import (
     decode_answer,
 )
 from comity.protocol.kinds import kinds_with
+from comity.protocol.limits import RELIED_MAX
 from comity.protocol.records import decode_body
 from comity.protocol.relied import lineage_of
 from comity.protocol.verified import AnyRecord, is_a
@@ -415,6 +417,7 @@ class Core(BaseCore):
         A later process finds the records in the store by these keys.
         """
         for record in records:
+            file_statement(self, record)
             slot = slot_of(record)
             if slot is not None and is_a(record, Actuation):
                 self.store.file_under(slot_subject(self.coalition, *slot), record.id)
@@ -532,6 +535,7 @@ class Core(BaseCore):
         self.request(TimePassed())
 
     def members_up(self, members: tuple[str, ...]) -> None:
+        offer_statements(self, statements_for(self, "", RELIED_MAX, self.identity.member), members)
         self.request(NewsArrived(members))
 
     def request(self, event: Event) -> None:

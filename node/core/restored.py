@@ -18,6 +18,7 @@ import msgspec
 
 from comity.attestation.judgement.adverse import takes_back
 from comity.attestation.judgement.reporting_rights import credentials_above
+from comity.attestation.judgement.reviews import is_statement
 from comity.attestation.machines.gathering import chain_of
 from comity.node.core.coalitions import BaseCore
 from comity.node.store.notes import CarriedOver
@@ -204,7 +205,27 @@ class Restored:
 
     def _sets_aside(self, credential: bytes) -> bool:
         return bool(self.read()) and (
-            self.waiting_link(credential) is not None or any(map(self.state_of, self._chain(credential)))
+            self.waiting_link(credential) is not None
+            or any(map(self.state_of, self._chain(credential)))
+            or self._may_be_withdrawn(credential)
+        )
+
+    def _may_be_withdrawn(self, record_id: bytes) -> bool:
+        """Whether a record is a statement about code from before a restore, whose withdrawal no partner could keep.
+
+        The word of an agent that it wrote some code stays, because it only asks for more.
+        """
+        holdings = self._core.holdings
+        record = holdings.get(record_id)
+        if record is None or not is_statement(record, 0):
+            return False
+        if any(link.body.subject_kind == "agent" for link in self._chain(record.authority or b"")):
+            return False
+        epochs = holdings.epochs.values()
+        return any(
+            record.header.at <= restore.at
+            and [len(each.members) for each in epochs if each.body.started <= restore.at][-1:] == [1]
+            for restore in self.read()
         )
 
     def _chain(self, credential: bytes) -> list[VerifiedRecord[Credential]]:

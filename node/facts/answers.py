@@ -25,6 +25,7 @@ from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_by
 from comity.node.core.intent_state import decode_state
 from comity.node.facts.causes_shown import causes_shown
+from comity.node.facts.code import ASSETS_TOLD_MAX, needs_told
 from comity.node.facts.declined import declined, declined_causes
 from comity.node.facts.evidence import is_aging
 from comity.node.facts.unconfirmed import approvers_waiting, term_of
@@ -122,7 +123,7 @@ def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: b
     return StepAnswer(
         outcome=outcome,
         causes=causes,
-        needs=needs,
+        needs=needs_told(core, pursuit.intent, needs),
         left_out=left_out,
         attest=is_aging(core, pursuit),
         **common,
@@ -152,7 +153,10 @@ def _left_out(core: Core, pursuit: Pursuit, claims: Iterable[Claim]) -> list[Lef
             outcomes = outcomes_on(index, pursuit.votes.values()).values()
             needs = union(*(outcome.needs for outcome in outcomes))
             said = causes_shown(core, causes_in(outcomes), mode_without_claim(outcomes).value)
-            left.append(LeftOut(group.asset, said, [need_form(need) for need in needs]))
+            told = [need_form(need) for need in needs]
+            if len(left) < ASSETS_TOLD_MAX:
+                told = needs_told(core, pursuit.intent, told, asset=group.asset)
+            left.append(LeftOut(group.asset, said, told))
     return left
 
 

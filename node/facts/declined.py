@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Final
 
 from comity.attestation.judgement.approvals import DECLINED
 from comity.node.client.forms import TermForm
+from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
 from comity.node.facts.causes_shown import with_modes
+from comity.node.facts.code import needs_told
 from comity.node.facts.entitlements import author_of, classes_held, why_not_counted, words_on
 from comity.node.facts.standings import is_open, partner_view
 from comity.node.messages.escaping import named
@@ -100,7 +102,8 @@ def partner_told(core: Core, intent: VerifiedRecord[Intent]) -> KnownOfIntent:
     known = partner_view(core, intent)
     rows = declined(core, intent, classes_wanted(known["needs"]))
     causes = [*known["causes"], *with_modes(core, declined_causes(rows))]
-    return {**known, "causes": causes, "declined": rows}
+    needs = needs_told(core, intent, (TermForm(**each) for each in known["needs"]))
+    return {**known, "causes": causes, "needs": list(map(plain_term, needs)), "declined": rows}
 
 
 def classes_wanted(needs: Iterable[Term]) -> frozenset[str]:

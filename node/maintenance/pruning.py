@@ -6,6 +6,7 @@ These records stay:
 - all governance records: authority, policies, and every record that counts against another;
 - every actuation, because a slot is filled only once;
 - every record of a copy that a partner got;
+- statements about code that have not ended;
 - every change of control, and the id of each record in the log;
 - launch tickets, and intents under a ticket that can still be used.
 
@@ -33,6 +34,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.execution import Actuation, LaunchTicket, Observation
 from comity.protocol.kinds import kinds_with
 from comity.protocol.records import DecodedRecord, decoded
+from comity.protocol.reviews import OUTCOMES
 
 SOUND_KEPT: Final = 2
 """Versions of each slot that stay. If the standing version is rolled back later, the one before it takes its place."""
@@ -101,7 +103,7 @@ def plan(store: PrunedStore, before: int, told: Told = lambda _text, _done: None
             row in newest
             or header.kind in _STAY
             or (header.kind == "intent" and _may_launch(store, record, now))
-            or (header.kind == "observation" and _is_of_copies(record))
+            or (header.kind == "observation" and _still_counts(record, now))
         ):
             continue
         found.rows.append(row)
@@ -172,9 +174,12 @@ def _may_launch(store: PrunedStore, intent: SignedRecord, now: int) -> bool:
     return any(ticket is not None and ticket.body.not_after >= now for ticket in tickets)
 
 
-def _is_of_copies(observation: SignedRecord) -> bool:
+def _still_counts(observation: SignedRecord, now: int) -> bool:
+    """Whether an observation is about copies, or is a statement about code that has not ended."""
     said = decoded(observation, Observation)
-    return said is not None and said.body.claim == RELEASED_TO
+    return said is not None and (
+        said.body.claim == RELEASED_TO or (said.body.claim in OUTCOMES and now < said.body.not_after)
+    )
 
 
 def _asset_of(actuation: SignedRecord) -> str:

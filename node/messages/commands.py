@@ -22,15 +22,15 @@ NEED_COALITION: Final = _listed(
 )
 """Commands that may have to be told which coalition is meant. Commands that act in all coalitions are not listed."""
 LOOKING: Final = _listed(
-    """audit, usage, uses, waiting, why, withheld, agent list, agent show, coalition list, coalition proposals,
-    coalition roots, coalition show, credential list, credential revocations, decision list, decision show,
-    intent explain, intent list, intent show, lineage export, lineage show, node doctor, node status, observe report,
-    policy test, record show, release list, transition list, verification list, worker list"""
+    """audit, usage, uses, waiting, why, withheld, agent list, agent show, code list, code show, coalition list,
+    coalition proposals, coalition roots, coalition show, credential list, credential revocations, decision list,
+    decision show, intent explain, intent list, intent show, lineage export, lineage show, node doctor, node status,
+    observe report, policy test, record show, release list, transition list, verification list, worker list"""
 )
 """Commands that only read. If there is no home, they use the local node of the current folder."""
 ACTING: Final = (NEED_COALITION - LOOKING) | _listed(
     """approve, ticket, agent narrow, agent resume, agent suspend, credential revoke, intent withdraw,
-    verification publish"""
+    verification publish, code author, code review, code withdraw"""
 )
 """Commands that have to be told the home of a local node."""
 

@@ -46,6 +46,8 @@ NOT_COUNTED: Final = {
     "withdrawn": "it was withdrawn, or the credential under which it was given was revoked",
 }
 """The reasons why an approval or another record does not count, by code."""
+_REVIEWER: Final = (" of {member}", " who holds {class}")
+"""A rule may say either, both or neither of these about a review."""
 
 
 def cause_sentence(code: str, parameters: Parameters) -> str:
@@ -71,7 +73,9 @@ def _about(parameters: Parameters) -> str:
 def need_sentence(code: str, parameters: Parameters) -> str:
     """Return the sentence of a need, which says what is missing. Empty in the same cases as `cause_sentence`."""
     page = page_for(code, "need")
-    return _filled(page.sentence, parameters) if page else ""
+    whose = [_filled(each, parameters) for each in _REVIEWER if code == "code_review"]
+    by = " by somebody" * any(whose) + "".join(whose)
+    return _filled(page.sentence, parameters) + by if page else ""
 
 
 def obligation_sentence(code: str, parameters: Parameters) -> str:

@@ -171,3 +171,21 @@ class Cosigned(TableRow, frozen=True):
     size: int
     at: int
     note: bytes
+
+
+class KeptSource(TableRow, frozen=True):
+    """Code of an asset that a step or a reviewer has named (`core/code_notes.py`). `lists` has digests, in JSON."""
+
+    table = "sources"
+    asset: str
+    source: bytes
+    at: int
+    lists: str
+
+
+class FileList(TableRow, frozen=True):
+    """The digests of some files by their paths, in JSON."""
+
+    table = "file_lists"
+    digest: str
+    files: bytes

@@ -46,6 +46,9 @@ _ORPHANS: Final = tuple(
 """Rows about records that are gone, in a range of keys."""
 _ORPHANED_OUTPUTS: Final = "DELETE FROM outputs WHERE row NOT IN (SELECT row FROM records)"
 """`versions` needs no such statement, because every actuation stays."""
+_UNUSED_LISTS: Final = (
+    "DELETE FROM file_lists WHERE digest NOT IN (SELECT value FROM sources, json_each(lists))"
+)
 _LEAVES: Final = """
 SELECT count(*), coalesce(max(position) + 1, 0) FROM leaves CROSS JOIN records USING (id)
 WHERE +row IN (SELECT value FROM json_each(?))
@@ -157,6 +160,7 @@ class PrunedStore:
         """Remove what the store keeps about records that are gone."""
         with self._translated:
             self._connection.execute(_ORPHANED_OUTPUTS)
+            self._connection.execute(_UNUSED_LISTS)
         for first in range(_BYTES):
             last = bytes([first + 1]) if first + 1 < _BYTES else b"\xff" * 64
             for statement in _ORPHANS:

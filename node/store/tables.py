@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-SCHEMA: Final = 6
+SCHEMA: Final = 7
 """Version of the tables. A store with a higher version was written by a newer program, and is not opened."""
 HEADS_BY_REALM: Final = 3
 """The first version whose heads are kept by realm (`upgrade`)."""
@@ -190,6 +190,9 @@ CREATE TABLE cosigned (
     node VARCHAR, origin VARCHAR, size BIGINT, at BIGINT, note BLOB,
     PRIMARY KEY (node, origin)
 )""",
+    7: """
+CREATE TABLE sources (asset VARCHAR, source BLOB, at BIGINT, lists VARCHAR, PRIMARY KEY (asset, source));
+CREATE TABLE file_lists (digest VARCHAR PRIMARY KEY, files BLOB)""",
 }
 """The tables, by the schema version that introduced them. A statement ends with a semicolon at the end of a line."""
 

@@ -32,7 +32,7 @@ FRESH_S: Final = 1.0
 """Seconds for which one reading answers every request. So frequent scraping costs the node one reading a second."""
 NEEDS: Final = frozenset(
     {"approval", "consent", "corroboration", "credential", "epoch", "launch_ticket", "membership", "record"}
-    | {"tier", "transition"}
+    | {"code_review", "tier", "transition"}
 )
 """The needs that are counted separately. A policy's own words are counted as `other`."""
 _SUFFIXES: Final = ("", "-wal", "-shm")

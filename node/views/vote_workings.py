@@ -28,6 +28,7 @@ from comity.attestation.machines.voter import vote_body
 from comity.node.client.plain_values import plain, plain_term
 from comity.node.client.problems import Refused, not_found
 from comity.node.core.core import Core
+from comity.node.facts.code import statement_row
 from comity.node.facts.standings import newest_decision
 from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.node.views.intent_evidence import lines_shown
@@ -390,6 +391,9 @@ def _class(
         "weight": _weight(before or working),
         "weight_min": max((b.policy.weight_min for b in case.governance.bundles), default=0),
         "input_checks": list(working.input_checks),
+        "statements": [
+            statement_row(core, r) for r in only(Observation, map(counted.get, working.statements))
+        ],
         "policies": [_policy(core, case, counted, said, group) for said in working.bundles],
         "inputs": [_input(case, counted, i) for i in _inputs_of(group)],
         "transitions": _transitions(case, counted, group),

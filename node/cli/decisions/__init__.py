@@ -1,1 +1,1 @@
-"""Decisions and their reasons: `comity intent`, `decision`, `why`, `cause`, `waiting`, `approve` and `ticket`."""
+"""Decisions, and why: `comity intent`, `decision`, `why`, `cause`, `waiting`, `approve`, `code` and `ticket`."""

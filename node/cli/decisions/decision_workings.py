@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.cli.terminal.output import Console
-from comity.node.cli.terminal.words import counted, short, slot_of, term, when
+from comity.node.cli.terminal.words import counted, short, slot_of, statement_said, term, when
 
 if TYPE_CHECKING:
     from comity.node.client.reason_answers import (
@@ -159,6 +159,11 @@ def _say_adverse(out: Console, said: WorkingAdverse) -> None:
         out.print("  Nothing counts against it.")
 
 
+def _say_code(out: Console, said: JudgedClass) -> None:
+    for each in said.get("statements", ()):
+        out.print(f"    Its code is {statement_said(each)} ({short(each['record'])}).")
+
+
 def _say_class(out: Console, said: JudgedClass) -> None:
     items = "" if said["items"] == 1 else f" ({said['items']} partitions)"
     out.print(f"  {said['asset']}{items} {_outcome(said['outcome'])}.")
@@ -170,6 +175,7 @@ def _say_class(out: Console, said: JudgedClass) -> None:
             out.print(f"    because {term(cause)}")
     for need in said["outcome"]["needs"]:
         out.print(f"    It needs {term(need)}.")
+    _say_code(out, said)
     _say_weight(out, said["weight"], said["weight_min"])
     if said["input_checks"]:
         out.print(f"    Its inputs passed these checks: {', '.join(said['input_checks'])}.")

@@ -351,7 +351,8 @@ def say_waiting(out: Console, rows: list[WaitingIntent], member: str) -> None:
     if not rows:
         out.print("Nothing waits.")
     for each in rows:
-        whose = "" if each["member"] == member else f"  of {each['member']}, for your people's approval"
+        wanted = "review" if {need["code"] for need in each["needs"]} == {"code_review"} else "approval"
+        whose = "" if each["member"] == member else f"  of {each['member']}, for your people's {wanted}"
         waits = f"{standing_in_list(each)} since {when(each['at'])}"
         out.print(f"{versions_of(each['assets'])}: {waits}{whose}")
         # A step that could not be asked for yet has no intent. People find it by its run.
@@ -377,7 +378,7 @@ def say_waiting(out: Console, rows: list[WaitingIntent], member: str) -> None:
         for need in each["needs"]:
             # The sentence about a copy has its own verb, and the command.
             out.print(f"  {'' if need['code'].startswith('copy_') else 'needs '}{term(need)}")
-            if need["deed"]:
+            if need["deed"] not in need["message"]:
                 out.print(f"    {need['deed']}")
         if each["goes_on_by_itself"]:
             out.print("  continues by itself")

@@ -8,6 +8,7 @@ from comity.node.messages.escaping import named, visible
 
 if TYPE_CHECKING:
     from comity.node.client.answers import Term
+    from comity.node.client.code_forms import CodeStatement
 
 
 def counted(number: int, noun: str) -> str:
@@ -50,3 +51,10 @@ def term(said: Term) -> str:
     from comity.node.messages.sentences import spelled
 
     return spelled(TermForm(said["code"], said["parameters"], said["rule"], said["message"]))
+
+
+def statement_said(row: CodeStatement) -> str:
+    """Return what a statement says about code. The word of CI is never shown as a person's review."""
+    if row["claim"] == "reviewed" and row["kind"] == "automation":
+        return f"reviewed at the forge as {named(row['revision'])}, says CI ({row['by']})"
+    return f"{'written' if row['claim'] == 'authored' else 'reviewed'} by {row['by']}"

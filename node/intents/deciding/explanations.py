@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -41,6 +42,7 @@ from comity.node.core.heads import standing_heads
 from comity.node.facts.answers import PERMITTED, claimed_outputs, reason_of
 from comity.node.facts.assets import asset_id
 from comity.node.facts.causes_shown import causes_shown
+from comity.node.facts.code import needs_told
 from comity.node.facts.evidence import foreseen
 from comity.node.intents.deciding.meet import distinct, met_outputs
 from comity.node.intents.drafting.authorities import Defaults, defaults_in, realm_foreseen
@@ -276,13 +278,14 @@ def _answer(core: Core, case: Case, explanation: Explanation, reachable: frozens
     reach = reach_of(core, judgement, reachable)
     outcome = reach.outcome or outcome_of(judgement)
     causes = causes_shown(core, union(*(each.causes for each in outcomes)), outcome)
-    needs = [need_form(need) for need in union(*(outcome.needs for outcome in outcomes))]
+    told = partial(needs_told, core, case.intent, judgements=judgement.classes)
+    needs = told(map(need_form, union(*(outcome.needs for outcome in outcomes))))
     return ExplainAnswer(
         outcome=outcome,
         outputs=_permitted(case, judgement),
         causes=[*causes, *reach.causes],
         needs=[*needs, *reach.needs],
-        lifts=[[need_form(need) for need in lift] for lift in explanation.lifts],
+        lifts=[told(map(need_form, lift)) for lift in explanation.lifts],
         lifted=[
             _permitted(case, judge(replace(case, granted=both(case.granted, supposing(lift)))))
             for lift in explanation.lifts

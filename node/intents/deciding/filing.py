@@ -18,8 +18,10 @@ from comity.node.client.forms import (
     WithdrawalAnswer,
 )
 from comity.node.client.problems import Refused
+from comity.node.core.code_notes import keep_sources
 from comity.node.core.core import Core
 from comity.node.core.intent_state import IntentState, decode_state
+from comity.node.facts.assets import asset_id
 from comity.node.facts.evidence import has_device, is_aging, is_of_another, sources_named
 from comity.node.facts.permit_use import doubtful, is_spoken_against
 from comity.node.intents.drafting.attestations import attestation, replace_evidence
@@ -27,6 +29,7 @@ from comity.node.intents.drafting.drafts import RUN_CHARS, Draft, Share, case_of
 from comity.node.intents.drafting.ways import Chosen
 from comity.node.store.rows import IntentRow, RunRow
 from comity.protocol.execution import Intent, Permit, Start
+from comity.protocol.extracts import ORCHESTRATOR
 from comity.protocol.governance import Revocation
 from comity.protocol.records import decode_body
 from comity.protocol.verified import AnyRecord, VerifiedRecord
@@ -93,6 +96,10 @@ def file_step(
     # In one batch: a row is useless without its intent, and nobody would pursue an intent without its row.
     with core.store.batch():
         core.store.save_intent(row)
+        if form.sources is not None and form.orchestrator != ORCHESTRATOR:
+            keep_sources(
+                core, form.sources, {each.asset: asset_id(core, each.asset) for each in form.outputs}
+            )
         core.file(
             drafted.intent, drafted.offered, together=form.together, attests=has_device(core, form.context)
         )

@@ -194,7 +194,7 @@ def _choice(ways: tuple[Way, ...], outcomes: dict[Way, WayTried]) -> Way:
 
 
 def _foreseen(core: Core, way: Way, drafted: Draft, granted: Grants) -> WayTried:
-    """Predict this node's own vote on one way. If the way lacks only a person's approval, the outcome is `confirm`."""
+    """Predict this node's own vote on one way. If the way lacks only a person's word, the outcome is `confirm`."""
     judgement = judge(replace(case_of(core, drafted), granted=granted))
     if isinstance(judgement, Fault):
         return WayTried(way, "defer", causes=[TermForm(judgement.code, message=judgement.detail)])
@@ -202,7 +202,7 @@ def _foreseen(core: Core, way: Way, drafted: Draft, granted: Grants) -> WayTried
     needs = union(*(outcome.needs for outcome in outcomes))
     said: WayOutcome = outcome_of(judgement)
     causes = causes_shown(core, union(*(outcome.causes for outcome in outcomes)), said)
-    if said == "defer" and needs and all(need.code == "approval" for need in needs):
+    if said == "defer" and needs and all(need.code in ("approval", "code_review") for need in needs):
         said = "confirm"
     return WayTried(way, said, causes=causes, needs=[need_form(need) for need in needs])
 

@@ -1,0 +1,365 @@
+"""The authors and reviews of an asset's code, the files that changed since its last review, and who can review it.
+
+Functions of the core. The answers are what this node's own vote would say now, if the evidence has the source.
+
+Spec: docs/spec/reviews.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Final
+
+from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
+from comity.attestation.judgement.approvals import OWN_INTENT
+from comity.attestation.judgement.reviews import (
+    BY_AGENT,
+    OWN_CODE,
+    Counted,
+    Signed,
+    is_person,
+    review_problem,
+)
+from comity.attestation.machines.gathering import chain_of
+from comity.node.client.code_forms import AssetCode, CodeChanges, CodeStatement
+from comity.node.client.forms import ParameterForm, TermForm
+from comity.node.client.problems import first_of
+from comity.node.core.code_notes import Lists, files_in, lists_kept, statements_about, statements_for
+from comity.node.core.core import Core
+from comity.node.facts.assets import governance_in, named_here
+from comity.node.facts.entitlements import author_of, classes_held
+from comity.node.facts.revocations import state_of
+from comity.node.facts.standings import own_vote
+from comity.node.messages.escaping import named
+from comity.node.messages.sentences import cause_sentence, deed_for
+from comity.node.messages.terms import need_form
+from comity.node.store.notes import KeptSource
+from comity.protocol.execution import ClassJudgement, Intent, ItemClass, Observation
+from comity.protocol.extracts import ORCHESTRATOR
+from comity.protocol.governance import Credential
+from comity.protocol.identifiers import pattern_matches
+from comity.protocol.reviews import AUTHORED, CODE_REVIEW, REVIEWED, assets_of, covers, names_of
+from comity.protocol.spelling import assets_as_written
+from comity.protocol.toml_values import date_of
+from comity.protocol.verified import VerifiedRecord
+
+PATHS_MAX: Final = 10
+"""Paths of one kind of change that are named. More do not fit into a sentence."""
+ASSETS_TOLD_MAX: Final = 3
+"""Assets whose changes a need names. A held run gets its answer anew every second."""
+EARLIER_MAX: Final = 16
+"""Statements that name exactly one asset, and that are read to find its last review."""
+
+_PROBLEMS: Final = {
+    BY_AGENT: "an agent cannot review code",
+    OWN_CODE: "the reviewer is an author of this code, or shares a delegation or a key with an author",
+    OWN_INTENT: "the reviewer is the requester, or shares a delegation or a key with the requester",
+}
+_CHANGES: Final = ("changed", "added", "removed")
+
+
+def chain_now(core: Core, credential: bytes | None) -> Chain | str:
+    """The chain of a credential, or the reason why nothing counts under it now."""
+    links, governance = chain_of(credential, core.holdings), governance_in(core)
+    if state := next(filter(None, (state_of(core, link) for link in links)), ""):
+        return f"the credential is {state}"
+    if core.holdings.sets_aside(credential or b""):
+        return (
+            f"the credential is from before a restore, which is not confirmed yet ({core.restored.command})"
+        )
+    relied = {link.id: link for link in links}
+    found = read_chain(credential or b"", relied, governance.epoch, governance.taxonomy, core.clock.now())
+    return found if isinstance(found, Chain) else cause_sentence(found.cause.code, found.cause.parameters)
+
+
+def _standing(core: Core, record: VerifiedRecord[Observation]) -> tuple[str, Chain | str]:
+    """The state of a statement for any asset, with the chain of its signer or the reason why it does not count."""
+    if state_of(core, record):
+        return "withdrawn", "it was withdrawn"
+    if core.holdings.sets_aside(record.id):
+        return "does not count", "it is from before a restore, which may have lost its withdrawal"
+    if core.clock.now() >= record.body.not_after:
+        return "ended", f"it ended {date_of(record.body.not_after)}"
+    chain = chain_now(core, record.authority)
+    return "counts" if isinstance(chain, Chain) else "does not count", chain
+
+
+def statement_row(core: Core, record: VerifiedRecord[Observation], problem: str = "") -> CodeStatement:
+    """A statement for people. `problem` is the reason why it does not count for one asset."""
+    state, chain = _standing(core, record)
+    kinds = {link.body.subject_kind for link in chain_of(record.authority, core.holdings)}
+    return {
+        "record": record.id.hex(),
+        "claim": record.body.claim,
+        **author_of(core, record),
+        "kind": "agent" if "agent" in kinds else "person" if kinds == {"person"} else "automation",
+        "not_after": record.body.not_after,
+        "assets": assets_of(record.body),
+        "digests": [each.hex() for each in record.header.subject],
+        "revision": str(record.body.parameters.get("revision", "")),
+        "state": "does not count" if problem else state,
+        "why": chain if isinstance(chain, str) else problem,
+    }
+
+
+def meets(core: Core, member: str, classes: Iterable[str], need: TermForm, *, by_person: bool) -> bool:
+    """Whether a review is of the class and of the member that a need names. CI speaks for no member."""
+    wanted = need.parameters
+    return ("class" not in wanted or wanted["class"] in classes_held(core, classes)) and (
+        "member" not in wanted or (by_person and wanted["member"] == member)
+    )
+
+
+def changes_in(core: Core, old: Lists | None, new: Lists | None) -> CodeChanges | None:
+    """The paths in which two sources differ; None if the lists of one are unknown."""
+    if old is None or new is None:
+        return None
+    before, now = files_in(core, old, new), files_in(core, new, old)
+    changed = sorted(path for path in before.keys() & now.keys() if before[path] != now[path])
+    added, removed = sorted(now.keys() - before.keys()), sorted(before.keys() - now.keys())
+    more = sum(len(each[PATHS_MAX:]) for each in (changed, added, removed))
+    return CodeChanges(
+        changed=changed[:PATHS_MAX], added=added[:PATHS_MAX], removed=removed[:PATHS_MAX], more=more
+    )
+
+
+def changes_between(core: Core, asset: str, old: bytes, new: bytes) -> CodeChanges | None:
+    """As `changes_in`, for two sources of an asset by their digests."""
+    return changes_in(core, lists_kept(core, asset, old), lists_kept(core, asset, new))
+
+
+def changes_said(changes: CodeChanges) -> str:
+    """Changes in words, such as `changed a.py; added b.py`."""
+    said = [f"{kind} {', '.join(map(named, changes[kind]))}" for kind in _CHANGES if changes[kind]]
+    return "; ".join(said) + (f"; {changes['more']} more files differ" if changes["more"] else "")
+
+
+def _review_said(row: CodeStatement) -> str:
+    by = f"that CI ({row['by']}) reported" if row["kind"] == "automation" else f"by {row['by']}"
+    return f"the review {by} at {date_of(row['at'])}"
+
+
+@dataclass(frozen=True)
+class Code:
+    """The code of one asset.
+
+    Attributes:
+        intent: a request that names the code. Without one, any requester, environment and purpose are supposed.
+        given: the lists of a checkout, which the node may not have kept.
+    """
+
+    core: Core
+    asset: str
+    source: bytes | None
+    intent: VerifiedRecord[Intent] | None = None
+    given: Lists | None = None
+
+    @cached_property
+    def lists(self) -> Lists | None:
+        return self.given or lists_kept(self.core, self.asset, self.source or b"")
+
+    @cached_property
+    def held(self) -> list[VerifiedRecord[Observation]]:
+        found = statements_about(self.core, self.source) if self.source is not None else []
+        return [each for each in found if covers(each.body, self.asset)]
+
+    @cached_property
+    def signed(self) -> list[Signed]:
+        """The statements that are in force, under credentials that cover the asset."""
+        chains = ((each, _standing(self.core, each)[1]) for each in self.held)
+        return [
+            Signed(each, chain) for each, chain in chains if isinstance(chain, Chain) and self._covers(chain)
+        ]
+
+    @cached_property
+    def _requester(self) -> Chain | None:
+        links = chain_of(self.intent.body.credential, self.core.holdings) if self.intent is not None else []
+        return Chain(tuple(links)) if links else None
+
+    def _covers(self, chain: Chain) -> bool:
+        return any(pattern_matches(each, name) for each in chain.own.assets for name in names_of(self.asset))
+
+    def problem(self, chain: Chain, claim: str = REVIEWED) -> str:
+        """The reason why a statement under a chain does not count for this code; empty if it counts."""
+        own, intent = chain.own, self.intent
+        if not self._covers(chain):
+            return f"the credential of {own.subject} does not cover {assets_as_written(self.asset)}"
+        if claim == AUTHORED:
+            return ""
+        if why := review_problem(chain, self.signed, self._requester):
+            return _PROBLEMS[why]
+        realm = intent.header.realm if intent is not None else own.realms[0]
+        purpose = intent.body.purpose if intent is not None else next(iter(own.purposes), "")
+        found = [bound_problem(chain, "approve", name, realm, purpose) for name in names_of(self.asset)]
+        return (
+            cause_sentence(found[0].cause.code, found[0].cause.parameters) if found[0] and all(found) else ""
+        )
+
+    def helps(self, chain: Chain, need: TermForm) -> bool:
+        """Whether a review under a chain would count, and meet a need."""
+        fits = meets(self.core, chain.links[0].member, chain.classes, need, by_person=is_person(chain))
+        return fits and not self.problem(chain)
+
+    def _fits(self, row: CodeStatement, need: TermForm | None) -> bool:
+        by_person = row["kind"] == "person"
+        return row["claim"] == REVIEWED and (
+            need is None or meets(self.core, row["member"], row["classes"], need, by_person=by_person)
+        )
+
+    def _earlier(self, need: TermForm | None) -> tuple[CodeStatement | None, CodeChanges | None]:
+        """The last review of other code of the asset that counts or has ended, and the changes since."""
+        core = self.core
+        if self.intent is not None and self.intent.body.run.orchestrator == ORCHESTRATOR:
+            return None, None
+        kept = {each.source: each.at for each in core.store.every(KeptSource, self.asset)}
+        found = [each for source in kept for each in statements_about(core, source)]
+        found += statements_for(core, self.asset, EARLIER_MAX)
+        found.sort(key=lambda r: (r.header.at, max(kept.get(s, 0) for s in r.header.subject)), reverse=True)
+        for record in found:
+            sources = record.header.subject
+            if self.source in sources or not covers(record.body, self.asset):
+                continue
+            olds = [Code(core, self.asset, each) for each in sources if each in kept]
+            chain = _standing(core, record)[1]
+            old = olds[0] if olds else Code(core, self.asset, sources[0])
+            row = statement_row(core, record, old.problem(chain) if isinstance(chain, Chain) else "")
+            if row["state"] in ("counts", "ended") and self._fits(row, need):
+                known = filter(None, (changes_in(core, each.lists, self.lists) for each in olds))
+                return row, min(known, key=lambda each: len(changes_said(each)), default=None)
+        return None, None
+
+    def shown(self, need: TermForm | None = None) -> AssetCode:
+        """The code for people. With a need, the sentence and the last review are about reviews that meet it."""
+        chains = {each.id: _standing(self.core, each)[1] for each in self.held}
+        problems = {
+            each.id: self.problem(chain, each.body.claim)
+            if isinstance(chain := chains[each.id], Chain)
+            else ""
+            for each in self.held
+        }
+        rows = [statement_row(self.core, each, problems[each.id]) for each in self.held]
+        valid = [each for each in self.signed if not problems[each.record.id]]
+        authorships = tuple(each for each in valid if each.is_authorship)
+        writer = self.core.holdings.epoch.writer_of(self.asset) or ""
+        facts = Counted(writer, authorships, tuple(each for each in valid if not each.is_authorship)).facts()
+        earlier, changes = self._earlier(need) if self.source is not None else (None, None)
+        reviews = sorted(
+            (row for row in rows if self._fits(row, need)), key=lambda row: row["state"] != "counts"
+        )
+        return {
+            "asset": self.asset,
+            "digest": (self.source or b"").hex(),
+            "authors": list(facts.authors),
+            "by_agent": facts.by_agent,
+            "reviewers": list(facts.reviewers),
+            "statements": rows,
+            "earlier": earlier,
+            "changes": changes,
+            "said": self._said(next(iter(reviews), None), earlier, changes, need),
+        }
+
+    def _said(
+        self,
+        review: CodeStatement | None,
+        earlier: CodeStatement | None,
+        changes: CodeChanges | None,
+        need: TermForm | None,
+    ) -> str:
+        if self.source is None:
+            return "the request names no code digest, so no review counts for it"
+        if review is not None:
+            ending = (
+                f"does not count: {review['why']}"
+                if review["why"]
+                else f"lasts until {date_of(review['not_after'])}"
+            )
+            return f"{_review_said(review)} {ending}"
+        if earlier is None:
+            return f"this node knows no {'such ' if need and need.parameters else ''}review"
+        if changes is None:
+            return f"{_review_said(earlier)} is of other code, and this node cannot compare the files"
+        return f"since {_review_said(earlier)}: {changes_said(changes)}"
+
+
+def code_of_intent(core: Core, intent: VerifiedRecord[Intent]) -> list[AssetCode]:
+    """The code of each output of an intent."""
+    sources = {group.asset: group.source for group in intent.body.classes}
+    return [Code(core, asset, source, intent).shown() for asset, source in sources.items()]
+
+
+def reviews_lacking(
+    core: Core, intent: VerifiedRecord[Intent], judgements: Sequence[ClassJudgement] = ()
+) -> list[tuple[ItemClass, TermForm]]:
+    """The classes of an intent that need a review, each with that need: by some judgements, or by the own vote."""
+    vote = None if judgements else own_vote(core, intent.id)
+    judged = zip(intent.body.classes, vote.body.judgements if vote is not None else judgements, strict=False)
+    needs = ((group, need) for group, each in judged for need in each.outcome.needs)
+    return [(group, need_form(need)) for group, need in needs if need.code == CODE_REVIEW]
+
+
+def review_helps(core: Core, intent: VerifiedRecord[Intent], credential: bytes) -> bool:
+    """Whether a review under a credential would meet a need of an intent."""
+    chain = chain_now(core, credential)
+    return isinstance(chain, Chain) and any(
+        group.source is not None and Code(core, group.asset, group.source, intent).helps(chain, need)
+        for group, need in reviews_lacking(core, intent)
+    )
+
+
+def needs_told(
+    core: Core,
+    intent: VerifiedRecord[Intent],
+    needs: Iterable[TermForm],
+    judgements: Sequence[ClassJudgement] = (),
+    asset: str = "",
+) -> list[TermForm]:
+    """The same needs. The need of a review also says what has changed, who can review, and by which command.
+
+    Args:
+        judgements: those of a dry run, whose intent is not filed.
+        asset: the only output that the needs are about.
+    """
+    return [
+        _told(core, intent, each, judgements, asset) if each.code == CODE_REVIEW else each for each in needs
+    ]
+
+
+def _told(
+    core: Core,
+    intent: VerifiedRecord[Intent],
+    need: TermForm,
+    judgements: Sequence[ClassJudgement],
+    only: str,
+) -> TermForm:
+    lacking = [group for group in intent.body.classes if group.asset == only]
+    lacking = lacking or [group for group, each in reviews_lacking(core, intent, judgements) if each == need]
+    sources = {group.asset: group.source for group in lacking or intent.body.classes}
+    codes = [Code(core, asset, source, intent) for asset, source in sources.items()][:ASSETS_TOLD_MAX]
+    if all(each.source is None for each in codes):
+        why = (
+            "a dry run does not know the code: `comity code show ASSET`"
+            if judgements
+            else codes[0].shown()["said"]
+        )
+        return replace(need, message=f"{need.message} ({why})")
+    shown = [each.shown(need) for each in codes]
+    said = [f"{named_here(core, each['asset'])}: {each['said']}" for each in shown]
+    said += [f"{len(sources) - len(codes)} more assets"] * (len(sources) > len(codes))
+    held = (each for each in core.holdings.every(Credential) if "approve" in each.body.actions)
+    chains = (chain for each in held if isinstance(chain := chain_now(core, each.id), Chain))
+    able = (each for each in chains if is_person(each) or "class" in need.parameters)
+    people = sorted({each.subject for each in able if any(code.helps(each, need) for code in codes)})
+    is_named = judgements or (len(sources) == 1 and intent.body.run.orchestrator != ORCHESTRATOR)
+    parameters: dict[str, ParameterForm] = {
+        **need.parameters,
+        "review": assets_as_written(codes[0].asset) if is_named else intent.id.hex()[:16],
+        "reviewers": ",".join(people[:PATHS_MAX]),
+    }
+    for kind in _CHANGES:
+        if paths := {path for each in shown if each["changes"] for path in each["changes"][kind]}:
+            parameters[kind] = ",".join(sorted(paths))
+    told = replace(need, parameters=parameters)
+    who = f"{first_of(people)} can review" if people else "nobody has a credential to review it yet"
+    return replace(told, message=f"{need.message} ({'. '.join(said)}); {who}: `{deed_for(told, '')}`")

@@ -1,0 +1,375 @@
+"""Finds the code that a command names, asks the node about it, and signs or withdraws statements about it.
+
+A signature covers only digests that were computed here: from a checkout, or from the SQL that is shown.
+
+Spec: docs/spec/reviews.md.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Literal, cast
+
+from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.node.client import NodeError, SourcesForm
+from comity.node.client.code_forms import CodeForm, CodeLook
+from comity.node.clock import DAY_S
+from comity.node.signing.asking import shown_intent, withdrawal
+from comity.node.signing.counterparts import credentials_for_run, hands_of, holder_under
+from comity.node.signing.hand import Hand, body_of, credential_body, is_id, is_prefix, now, whole_subject
+from comity.protocol.envelope import SignedRecord
+from comity.protocol.errors import ConfigError
+from comity.protocol.execution import Observation
+from comity.protocol.extracts import ORCHESTRATOR, Statement
+from comity.protocol.identifiers import member_of
+from comity.protocol.limits import SUBJECTS_MAX
+from comity.protocol.outcome import Parameter
+from comity.protocol.reviews import AUTHORS_MAX, OUTCOMES, REVIEWED, assets_of, parameters_of
+from comity.protocol.spelling import asset_spelled, assets_as_written, whole_pattern
+
+if TYPE_CHECKING:
+    from comity.node.client.answers import IntentDetails
+
+_ANYBODY: Final = "checkout.invalid"
+"""Stands for the member if there is no node directory."""
+
+
+@dataclass(frozen=True, slots=True)
+class Chosen:
+    """The words of a command that name code."""
+
+    names: list[str]
+    checkout: Path
+    files: list[Path]
+
+
+@dataclass(frozen=True, slots=True)
+class Signing:
+    """The words of a command that signs. `forge` has the parameters of CI's word."""
+
+    claim: Literal["reviewed", "authored"]
+    key: Path
+    credential: str
+    days: int
+    authors: tuple[str, ...] = ()
+    forge: dict[str, Parameter] = field(default_factory=dict[str, Parameter])
+    out: Path | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Piece:
+    """One source of one asset.
+
+    Attributes:
+        pattern: the assets for which a statement is to hold.
+        look: the node's answer. Without a node it has only the asset, the digest and the files.
+        asked: the intent, if the code is an agent's SQL.
+        coalition: the name of the coalition, if the home has several.
+    """
+
+    pattern: str
+    digest: bytes
+    lists: list[dict[str, str]]
+    look: CodeLook
+    asked: IntentDetails | None = None
+    coalition: str = ""
+
+
+@dataclass(slots=True)
+class Plan:
+    """The code to sign in each coalition, with its home and its signer."""
+
+    parts: list[tuple[Hand, Author, list[Piece]]] = field(
+        default_factory=list[tuple[Hand, Author, list[Piece]]]
+    )
+    notes: list[str] = field(default_factory=list[str])
+
+    @property
+    def pieces(self) -> list[Piece]:
+        return [piece for _, _, pieces in self.parts for piece in pieces]
+
+
+def forge_word(authors: Sequence[str], reviewers: Sequence[str], revision: str) -> dict[str, Parameter]:
+    """The parameters by which CI says what its forge recorded. Names are personal data, so they are only counted.
+
+    Raises:
+        ConfigError: a part is missing, or no reviewer differs from the authors.
+    """
+    if not (authors or reviewers or revision):
+        return {}
+    wrote, read = ({each.strip().casefold() for each in names} - {""} for names in (authors, reviewers))
+    if not wrote or re.fullmatch(r"[0-9a-f]{7,64}", revision) is None:
+        raise ConfigError(
+            "CI has to give --forge-author NAME, and --revision with the commit in 7 to 64 hex digits"
+        )
+    if not read - wrote:
+        raise ConfigError("nothing was signed, because no --forge-reviewer differs from the authors")
+    return {"revision": revision, "forge_authors": len(wrote), "forge_reviewers": len(read - wrote)}
+
+
+def _has_home(hand: Hand) -> bool:
+    return hand.is_named or hand.home.config.exists()
+
+
+def _intent_named(hand: Hand, names: Sequence[str]) -> tuple[Hand, IntentDetails] | None:
+    """The intent that the only name stands for, with the home for its coalition. `decade` may also be an asset."""
+    if len(names) == 1 and _has_home(hand) and (is_id(names[0]) or is_prefix(names[0])):
+        if names[0].isalpha() and not any(each["kind"] == "intent" for each in hand.reader().ids(names[0])):
+            return None
+        record = hand.record(names[0], "intent")
+        within = hand.within(record.header.coalition)
+        return within, shown_intent(within.reader().intent(record.id.hex()), record)
+    return None
+
+
+def _in_checkout(hand: Hand, chosen: Chosen, member: str) -> list[Piece]:
+    """The sources that a checkout has for each name.
+
+    Raises:
+        ConfigError: a name is no pattern, or no code makes such an asset.
+    """
+    from comity.steps.evidence.checkout import sources_in
+
+    domains = hand.domains() if _has_home(hand) else frozenset[str]()
+    patterns = [
+        whole_pattern("**" if each == "*" else each, member=member, domains=domains) for each in chosen.names
+    ]
+    pieces: list[Piece] = []
+    for pattern in dict.fromkeys(patterns):
+        writer, _, path = pattern.partition("/")
+        if writer == "*":
+            raise ConfigError(f"{pattern}: name the member, because a checkout has the code of one member")
+        for found in sources_in(chosen.checkout, [assets_as_written(path)], chosen.files):
+            digest = found.digest
+            for name in found.assets if "*" in path and found.assets else (path,):
+                asset = f"{writer}/{name if '*' in name else asset_spelled(name)}".removeprefix(
+                    f"{_ANYBODY}/"
+                )
+                look = {"asset": asset, "digest": digest.hex(), "files": list(found.files)}
+                pieces.append(Piece(pattern, digest, found.lists, cast("CodeLook", look)))
+    return pieces
+
+
+def _asked(hand: Hand, pieces: Sequence[Piece], form: CodeForm, *, keep: bool = False) -> list[Piece]:
+    """The pieces of a checkout with the node's answers, in portions that leave the node time for other work."""
+    client = hand.operator() if keep else hand.reader()
+    coalition = hand.coalition().name if hand.home.has_several else ""
+    answered: list[Piece] = []
+    for some in _portions(pieces):
+        lists = {tuple(each.items()): each for piece in some for each in piece.lists}
+        places = {key: place for place, key in enumerate(lists)}
+        assets = {
+            f"{piece.look['asset']} {number}": [places[tuple(each.items())] for each in piece.lists]
+            for number, piece in enumerate(some)
+        }
+        looks = client.code(replace(form, sources=SourcesForm(list(lists.values()), assets)), keep=keep)
+        for piece, look in zip(some, looks, strict=True):
+            answered.append(replace(piece, look=look, coalition=coalition))
+    # A checkout may have several candidates for an asset. A waiting request says which of them runs.
+    awaited = {each.look["asset"] for each in answered if each.look["is_awaited"]}
+    return [each for each in answered if each.look["is_awaited"] or each.look["asset"] not in awaited]
+
+
+def _portions(items: Sequence[Any]) -> Iterator[Sequence[Any]]:
+    return (items[first : first + SUBJECTS_MAX] for first in range(0, len(items), SUBJECTS_MAX))
+
+
+def _of_intent(hand: Hand, asked: IntentDetails, form: CodeForm) -> list[Piece]:
+    """The code that an intent names. Only an agent's SQL, as it is shown, gives a digest to sign."""
+    given, is_sql = asked.get("statement"), asked["body"]["run"]["orchestrator"] == ORCHESTRATOR
+    digest = Statement(bytes.fromhex(given["salt"]), given["text"]).source() if given is not None else b""
+    looks = hand.reader().code(replace(form, intent=asked["intent"]))
+    # An agent's table takes two requests, for its extracts and for itself. One review covers both.
+    pattern = f"{asked['member']}/**"
+    return [
+        Piece(pattern, digest, [], look, asked if is_sql and not n else None) for n, look in enumerate(looks)
+    ]
+
+
+def _hands(hand: Hand) -> list[Hand]:
+    return [hand] if hand.asks or hand.home.undecided is None else hands_of(hand)
+
+
+def pieces_shown(hand: Hand, chosen: Chosen) -> list[Piece]:
+    """The code that some names stand for, in each coalition that decides on it."""
+    if (named := _intent_named(hand, chosen.names)) is not None:
+        return _of_intent(*named, CodeForm())
+    pieces = _in_checkout(hand, chosen, hand.config().member if _has_home(hand) else _ANYBODY)
+    with suppress(NodeError):
+        if _has_home(hand):
+            known = [_asked(each, pieces, CodeForm()) for each in _hands(hand)]
+            return [each for some in known for each in some if each.look["is_decided_here"]] or known[0]
+    return pieces
+
+
+def plan_of(hand: Hand, chosen: Chosen, signing: Signing) -> Plan:
+    """The code to sign. With `--out` and without a node directory, nothing but the credential is checked.
+
+    Raises:
+        ConfigError: the statement would not count.
+    """
+    is_offline = signing.out is not None and not _has_home(hand)
+    held = (
+        [hand.credential(signing.credential)] if is_offline else credentials_for_run(hand, signing.credential)
+    )
+    _require_kind(held[0], signing)
+    holder, plan = hand.holder(signing.key, held[0]), Plan()
+    named, hands = _intent_named(hand, chosen.names), _hands(hand)
+    asked = (
+        named[1] if named is not None and named[1]["body"]["run"]["orchestrator"] == ORCHESTRATOR else None
+    )
+    if named is not None and asked is not None:
+        hands, pieces = [named[0]], []
+    else:
+        if named is not None:
+            assets = dict.fromkeys(group["asset"] for group in named[1]["body"]["classes"])
+            chosen = replace(chosen, names=list(map(assets_as_written, assets)))
+        pieces = _in_checkout(hand, chosen, holder.member)
+    if is_offline:
+        return Plan([(hand, holder, pieces)])
+    refused: list[str] = []
+    for each in hands:
+        own = next((one for one in held if one.header.coalition == each.coalition_id()), None)
+        form = CodeForm(credential=own.id.hex() if own is not None else "", claim=signing.claim)
+        found = _of_intent(each, asked, form) if asked is not None else _asked(each, pieces, form)
+        # A coalition must not learn the names of assets that it has no say on.
+        found = [one for one in found if one.look["is_decided_here"] or not hand.home.has_several]
+        lacks = "" if own else f"the holder has no credential in the coalition {each.coalition().name}"
+        problems = [lacks or _problem(one, holder, held[0], signing) for one in found]
+        refused += [f"{one.look['asset']}: {why}" for one, why in zip(found, problems, strict=True) if why]
+        if own is not None and (usable := [one for one, why in zip(found, problems, strict=True) if not why]):
+            plan.parts.append((each, holder_under(holder, own), usable))
+    exact = {each.pattern for each in pieces if "*" not in each.pattern and named is None}
+    if not plan.parts or exact - {each.pattern for each in plan.pieces}:
+        why = "; ".join(refused[:8]) or "no coalition of this node decides on these assets"
+        raise ConfigError(f"nothing was signed, because it would not count. {why}")
+    plan.notes = [f"left out is {each}" for each in refused]
+    return plan
+
+
+def _require_kind(credential: SignedRecord, signing: Signing) -> None:
+    body = credential_body(credential)
+    is_ci, is_review = body.subject_kind == "automation", signing.claim == REVIEWED
+    if is_review and body.subject_kind == "agent":
+        raise ConfigError(f"{body.subject} is an agent, and an agent cannot review code: a person has to")
+    if is_ci and not signing.forge:
+        raise ConfigError(
+            f"{body.subject} is automation, which can only say what a forge recorded: use `comity code review` with"
+            " --forge-author, --forge-reviewer and --revision"
+        )
+    if signing.forge and not is_ci:
+        raise ConfigError(f"only automation can say what a forge recorded, and {body.subject} is a person")
+    if is_review and "approve" not in body.actions:
+        raise ConfigError(
+            f"the credential of {body.subject} does not allow reviews: issue one with --action approve"
+        )
+
+
+def _problem(piece: Piece, holder: Author, credential: SignedRecord, signing: Signing) -> str:
+    """The reason why a statement about a piece would not count; empty if it would."""
+    if piece.digest.hex() != piece.look["digest"] or not piece.digest:
+        return "the requester's node does not give the SQL that the request names"
+    if credential_body(credential).subject in _authors_named(holder, signing):
+        return "--author names the reviewer, and an author cannot review"
+    return piece.look["problem"]
+
+
+def _authors_named(holder: Author, signing: Signing) -> set[str]:
+    members = (member_of(each) if each.startswith("spiffe://") else holder.member for each in signing.authors)
+    return set(map(whole_subject, members, signing.authors))
+
+
+def sign(plan: Plan, signing: Signing) -> tuple[list[dict[str, Any]], list[str]]:
+    """Sign and deliver the statements of a plan. Returns what was done, and the reasons why it does not help.
+
+    Raises:
+        ConfigError: the code has too many authors, or `--out` would have to write several records.
+    """
+    at, out = now(), signing.out
+    signed = [
+        (hand, each) for hand, holder, pieces in plan.parts for each in _records(holder, pieces, signing, at)
+    ]
+    if out is not None and len(signed) > 1:
+        raise ConfigError(f"this takes {len(signed)} records, and --out writes only one: name fewer assets")
+    done: list[dict[str, Any]] = []
+    for hand, record in signed:
+        body = body_of(record, Observation, "a statement")
+        said = {"assets": assets_of(body), "not_after": body.not_after}
+        done.append(hand.deliver(record, out, publish=out is None) | said)
+    problems = [
+        each.look["note"] for each in plan.pieces if each.look.get("note") and signing.claim == REVIEWED
+    ]
+    records = {each["record"] for each in done}
+    for hand, _, pieces in plan.parts if out is None else ():
+        for piece in _asked(hand, [each for each in pieces if each.lists], CodeForm(), keep=True):
+            problems += [
+                row["why"] for row in piece.look["statements"] if row["record"] in records and row["why"]
+            ]
+    return done, list(dict.fromkeys(problems))
+
+
+def _records(holder: Author, pieces: Sequence[Piece], signing: Signing, at: int) -> Iterator[SignedRecord]:
+    """A record for each pattern and each set of authors, because a review names only the authors of its code."""
+    groups: dict[tuple[str, frozenset[str]], set[bytes]] = {}
+    for piece in pieces:
+        rows = piece.look.get("statements", ())
+        authors = {row["by"] for row in rows if row["claim"] != REVIEWED and row["state"] == "counts"}
+        authors = authors | _authors_named(holder, signing) if signing.claim == REVIEWED else set[str]()
+        if len(authors) > AUTHORS_MAX:
+            raise ConfigError(
+                f"{piece.look['asset']} has {len(authors)} authors, and a review names {AUTHORS_MAX}"
+            )
+        groups.setdefault((piece.pattern, frozenset(authors)), set()).add(piece.digest)
+    for (pattern, named), digests in groups.items():
+        parameters = parameters_of(pattern, sorted(named)) | signing.forge
+        body = Observation(NO_SALT, signing.claim, not_after=at + signing.days * DAY_S, parameters=parameters)
+        for some in _portions(sorted(digests)):
+            yield holder.write("observation", body, at, subject=tuple(some), outcome=OUTCOMES[signing.claim])
+
+
+def take_back(
+    hand: Hand, named: str, key: Path, credential: str, out: Path | None
+) -> tuple[list[dict[str, Any]], list[str]]:
+    """Withdraw a statement and those that were signed with it. Also returns the key's other statements on that code.
+
+    Raises:
+        ConfigError: the record is no statement of this key that is left to withdraw.
+    """
+    record, held = hand.record(named, "observation"), credentials_for_run(hand, credential)
+    body, holder, header = (
+        body_of(record, Observation, "a statement"),
+        hand.holder(key, held[0]),
+        record.header,
+    )
+    if body.claim not in OUTCOMES or header.key != holder.signer.key_id:
+        raise ConfigError(
+            f"{named} is not a statement about code that this key has signed: see comity code list"
+        )
+    digests, left = {each.hex() for each in header.subject}, list[str]()
+    signed: list[tuple[Hand, SignedRecord, Sequence[str]]] = []
+    for each in _hands(hand):
+        rows = each.reader().code_statements()
+        mine = [row for row in rows if (row["key"], row["claim"]) == (header.key.hex(), body.claim)]
+        same = {
+            row["record"]: row for row in mine if (row["at"], row["assets"]) == (header.at, assets_of(body))
+        }
+        under = {one: row["credential"] for one, row in same.items() if row["state"] != "withdrawn"}
+        if each.coalition_id() == header.coalition and record.id.hex() not in same:
+            under[record.id.hex()] = (header.authority or b"").hex()
+        others = (row for row in mine if row["record"] not in same and row["state"] == "counts")
+        left += [row["record"] for row in others if not digests.isdisjoint(row["digests"])]
+        for some in _portions(list(under)):
+            own = next((one for one in held if one.header.coalition == each.coalition_id()), None)
+            signer = holder_under(holder, own or each.credential(under[some[0]]))
+            signed.append((each, withdrawal(signer, *some), some))
+    if not signed:
+        raise ConfigError(f"{named} was withdrawn already")
+    if out is not None and len(signed) > 1:
+        raise ConfigError(
+            f"there are {len(signed)} records to withdraw, and --out writes only one: leave it out"
+        )
+    return [at.deliver(one, out, publish=out is None) | {"withdrawn": ids} for at, one, ids in signed], left

@@ -1,0 +1,106 @@
+"""The code of a checkout or of an intent, for somebody who looks at it or is about to sign. Functions of the core."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from comity.attestation.authority.credentials import Chain
+from comity.node.client.code_forms import CodeForm, CodeLook, CodeStatement
+from comity.node.client.forms import TermForm
+from comity.node.client.problems import Refused, id_in_form
+from comity.node.core.code_notes import files_in, keep_sources, lists_given, lists_kept, statements_for
+from comity.node.core.core import Core
+from comity.node.facts.assets import asset_id, governance_in
+from comity.node.facts.code import Code, chain_now, changes_in, changes_said, reviews_lacking, statement_row
+from comity.node.facts.standings import is_open
+from comity.protocol.editions import Edition
+from comity.protocol.execution import Intent
+from comity.protocol.reviews import REVIEWED
+from comity.protocol.verified import VerifiedRecord
+
+REQUESTS_MAX: Final = 8
+"""The newest requests for an asset that are compared with a checkout: production, and a few previews."""
+STATEMENTS_LISTED_MAX: Final = 1_000
+"""Statements in a list, the newest. With 64 digests each, they are a third of the longest answer."""
+
+_Waiting = tuple[VerifiedRecord[Intent], bytes, TermForm]
+
+
+def _assets(core: Core, form: CodeForm) -> dict[str, str]:
+    """The whole id for each name in the form's sources."""
+    return {name: asset_id(core, name.partition(" ")[0]) for name in form.sources.assets}
+
+
+def keep_code(core: Core, form: CodeForm) -> list[CodeLook]:
+    """Keep the lists of a checkout, and answer as `look_at_code` does."""
+    found = look_at_code(core, form)
+    keep_sources(core, form.sources, _assets(core, form))
+    return found
+
+
+def look_at_code(core: Core, form: CodeForm) -> list[CodeLook]:
+    """The code of each asset of a form, in its order.
+
+    Raises:
+        Refused: `form_invalid`, `not_found`, `governance_missing`.
+    """
+    assets = _assets(core, form)
+    digests, lists = form.sources.digests(assets), lists_given(form.sources)
+    codes = [Code(core, asset, digests.get(name), given=lists[name]) for name, asset in assets.items()]
+    if form.intent:
+        intent = core.holdings.get(id_in_form(form.intent, "intent"), Intent)
+        if intent is None:
+            raise Refused("not_found", f"this node holds no intent {form.intent[:16]}", 404)
+        sources = {group.asset: group.source for group in intent.body.classes}
+        codes += [Code(core, asset, source, intent) for asset, source in sources.items()]
+    chain = chain_now(core, id_in_form(form.credential, "credential")) if form.credential else ""
+    if form.credential and core.holdings.edition < Edition.FOURTH:
+        chain = (
+            f"the coalition {core.name} judges by an edition without reviews: run `comity coalition upgrade`"
+        )
+    lacking: dict[bytes, dict[str, list[_Waiting]]] = {}
+    return [_look(each, chain, form.claim, lacking) for each in codes]
+
+
+def _look(
+    code: Code, chain: Chain | str, claim: str, lacking: dict[bytes, dict[str, list[_Waiting]]]
+) -> CodeLook:
+    """Args: lacking: the outputs that wait for a review, by intent and asset. It is filled here."""
+    core, asset = code.core, code.asset
+    asked = core.store.asking(core.coalition, asset=asset, limit=REQUESTS_MAX)
+    for intent in core.holdings.get_all((each for each in asked if each not in lacking), Intent):
+        of_intent = lacking[intent.id] = {}
+        for group, need in reviews_lacking(core, intent) if is_open(core, intent) else ():
+            of_intent.setdefault(group.asset, []).append((intent, group.source or b"", need))
+    waiting = [each for intent in asked for each in lacking.get(intent, {}).get(asset, ())]
+    same = [
+        (Code(core, asset, source, intent), need) for intent, source, need in waiting if source == code.source
+    ]
+    problem = chain if isinstance(chain, str) else code.problem(chain, claim)
+    if isinstance(chain, Chain) and claim == REVIEWED and same and not problem:
+        asking, need = same[0]
+        if not any(each.helps(chain, wanted) for each, wanted in same):
+            problem = asking.problem(chain) or f"the request waits for {need.message}, and this is not one"
+    note = ""
+    if waiting and not same and code.intent is None:
+        intent, source, _ = waiting[0]
+        changes = changes_in(core, lists_kept(core, asset, source), code.lists)
+        how = f"The checkout has {changes_said(changes)}" if changes else "This node does not know its files"
+        note = (
+            f"the request {intent.id.hex()[:16]} waits with another code digest, {source.hex()[:16]}. {how}"
+        )
+    governance = governance_in(core)
+    is_covered = governance.governs(asset) and core.holdings.epoch.writer_of(asset) is not None
+    return {
+        **code.shown(same[0][1] if same else None),
+        "files": sorted(files_in(core, code.lists)) if code.lists is not None else None,
+        "is_decided_here": bool(asked) or is_covered,
+        "is_awaited": bool(same),
+        "problem": problem,
+        "note": note,
+    }
+
+
+def statements_listed(core: Core) -> list[CodeStatement]:
+    """The newest statements about code."""
+    return [statement_row(core, each) for each in statements_for(core, "", STATEMENTS_LISTED_MAX)]

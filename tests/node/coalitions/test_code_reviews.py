@@ -1,0 +1,206 @@
+"""`comity code` with whole nodes: reviewed code runs often, and other code waits and says why."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agents import Holder, agent, officer
+from comity.node.client import NodeError, SourcesForm, StartForm, StepAnswer
+from comity.node.core import code_notes
+from comity.node.home.home import Home
+from comity.node.signing import code
+from comity.node.signing.hand import now
+from comity.steps.evidence.checkout import sources_in
+from command_line import comity
+from older_stores import sql
+from studies import INSTITUTE, NORTH, Member, Studies, clinic_and_institute, eventually, on
+
+NEEDS = '@mode("defer") @reason("code_not_reviewed") @needs("code_review{}")'
+AT_HOME = on(
+    "letters",
+    NEEDS.format(""),
+    "!context.code_by_agent || context.code_reviewer_members.contains(principal.member)",
+) + on("released", NEEDS.format("(class=officer)"), 'context.code_reviews.contains("officer")')
+BY_OWNER = on(
+    "pooled", NEEDS.format(f"(member={NORTH})"), f'context.code_reviewer_members.contains("{NORTH}")'
+)
+
+
+class Checkout:
+    """A project with one asset, which imports a module."""
+
+    def __init__(self, folder: Path, asset: str) -> None:
+        self.folder, self.asset = folder, asset
+        folder.mkdir()
+        (folder / "pyproject.toml").write_text('[project]\nname = "work"\n')
+        made = f"import dagster as dg\nimport wording\n\n@dg.asset\ndef {asset}():\n    return wording.TEXT\n"
+        (folder / "assets.py").write_text(made)
+        self.change("first")
+
+    def change(self, text: str) -> None:
+        (self.folder / "wording.py").write_text(f"TEXT = {text!r}\n")
+
+    def run(self, member: Member) -> StepAnswer:
+        """The answer to a step with this code, once the members have voted."""
+        (found,) = sources_in(self.folder, [self.asset])
+        sources = SourcesForm(found.lists, {self.asset: list(range(len(found.lists)))})
+        intent = member.step(self.asset, sources=sources, wait_s=0.0).intent
+        return eventually(lambda: (said := member.bridge.step(intent)).causes + said.outputs and said)
+
+    def sign(self, holder: Holder, verb: str, *words: object, status: int = 0) -> Any:
+        whose = ("--key", holder.key, "--credential", holder.credential, "--yes")
+        return holder.member.comity("code", verb, *words, "--checkout", self.folder, *whose, status=status)
+
+    def refusal(self, holder: Holder, *words: object) -> str:
+        return self.sign(holder, "review", *words, status=2)["error"]["message"]
+
+
+def withdraw(holder: Holder, record: str, status: int = 0) -> Any:
+    whose = ("--key", holder.key, "--credential", holder.credential)
+    return holder.member.comity("code", "withdraw", record[:12], *whose, status=status)
+
+
+def permitted(member: Member, waiting: StepAnswer) -> StepAnswer:
+    said = member.bridge.step(waiting.intent, 20.0)
+    assert said.outcome == "execute", said
+    return said
+
+
+def wanted(said: StepAnswer) -> str:
+    assert said.outcome == "defer", said
+    return " ".join(need.message for need in said.needs)
+
+
+def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
+    here: Studies, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    north = here.member(NORTH)
+    here.found("home", [north], 'rules = "policy.cedar"\n' + _POLICY, AT_HOME)
+    work, coder = Checkout(here.place / "work", "letters"), agent(north, "--asset", "**")
+    first = work.run(north)
+    assert "(letters: this node knows no review); nobody has a credential" in wanted(first)
+    ann, bo = officer(north), officer(north)
+    work.sign(coder, "author", "letters")
+    work.sign(bo, "author", "letters")
+    assert "an agent cannot review" in work.refusal(coder, "letters")
+    assert "is an author of this code" in work.refusal(bo, "letters")
+    assert "does not cover" in work.refusal(
+        Holder.new(north, "person").issue("--action", "approve", "--asset", "x"), "*"
+    )
+    assert f"{ann.name} can review: `comity code review {NORTH}/letters --key" in wanted(work.run(north))
+    assert bo.name not in north.says("waiting")
+    work.sign(ann, "review", first.intent[:16])
+    north.work(permitted(north, first))
+    (here.place / "work/unrelated.py").write_text("X = 1\n")
+    second = work.run(north)
+    north.work(second)
+    assert f"reviewed by spiffe://{NORTH}/{ann.name}" in north.says(
+        "decision", "show", second.intent, "--working"
+    )
+    (shown,) = north.comity("code", "show", second.intent)
+    assert (len(shown["authors"]), shown["by_agent"], "wording.py" in shown["files"]) == (2, True, True)
+
+    work.change("second")
+    changed = work.run(north)
+    assert changed.needs[0].parameters["changed"] == "wording.py"
+    for said in (wanted(changed), north.says("waiting"), north.says("why", "letters", status=None)):
+        assert f"since the review by spiffe://{NORTH}/{ann.name} at " in said
+        assert ": changed wording.py)" in said
+    work.change("third")
+    other = work.sign(ann, "review", "letters", status=1)
+    assert f"{changed.intent[:16]} waits with another code digest" in other["problem"]
+    assert "changed wording.py" in other["problem"]
+    work.change("second")
+    (review,) = work.sign(ann, "review", "*")["statements"]
+    permitted(north, changed)
+    backup = here.place / "backup"
+    north.comity("node", "backup", backup)
+    assert "that this key has signed" in withdraw(bo, review["record"], 2)["error"]["message"]
+    withdraw(ann, review["record"])
+    with pytest.raises(NodeError, match="speaks against it"):
+        north.bridge.start(StartForm(changed.intent, "letters"))
+    assert "it was withdrawn" in eventually(lambda: (said := work.run(north)).needs and wanted(said))
+
+    north.stop()
+    key = (north.home / "keys/organization.pem").replace(here.place / "organization.pem")
+    shutil.rmtree(north.home)
+    comity("node", "restore", backup, north.home, "--organization-key", key)
+    restored = now()
+    here.start(north)
+    north.comity("node", "restore", "--confirm")
+    assert "it is from before a restore" in wanted(work.run(north))
+
+    monkeypatch.setattr(code, "DAY_S", 0)
+    work.change("fourth")
+    eventually(lambda: now() > restored)
+    work.sign(ann, "review", "letters", status=1)
+    assert "does not count: it ended" in wanted(work.run(north))
+
+    monkeypatch.setattr(code_notes, "SOURCES_KEPT_MAX", 4)
+    for text in ("fifth", "sixth"):
+        work.change(text)
+        assert ": changed wording.py)" in wanted(work.run(north))
+    north.stop()
+    store = Home(north.home).store
+    (before,) = sql(store, "SELECT count(*) FROM file_lists")
+    north.comity("node", "prune", "--older-than", 365, "--yes")
+    assert sql(store, "SELECT count(*) FROM sources") == [(4,)]
+    assert sql(store, "SELECT count(*) FROM file_lists") < [before]
+
+
+_POLICY = '[[assets]]\npattern = "*/**"\ndata_class = "internal"\n[[purposes]]\nname = "study"\n'
+
+
+def test_a_partner_reviews_at_its_own_node_and_ci_speaks_for_its_forge(here: Studies) -> None:
+    north, institute = clinic_and_institute(here, AT_HOME, BY_OWNER)
+    theirs = Checkout(here.place / "theirs", "pooled")
+    ann, local = officer(north, "--coalition", "study"), officer(institute)
+    institute.stop()
+    ours = Checkout(here.place / "ours", "pooled")
+    (early,) = ours.sign(ann, "review", f"{INSTITUTE}/pooled")["statements"]
+    here.start(institute)
+    eventually(lambda: [row for row in institute.comity("code", "list") if row["record"] == early["record"]])
+    here.until_all(institute, "study")
+    institute.work(theirs.run(institute))
+
+    theirs.change("second")
+    waiting = theirs.run(institute)
+    assert f"a review of the code by somebody of {NORTH} (pooled: since" in wanted(waiting)
+    assert "and this is not one" in theirs.refusal(local, "pooled")
+    ours.change("second")
+    (shown,) = north.comity("code", "show", f"{INSTITUTE}/pooled", "--checkout", ours.folder)
+    assert (shown["is_awaited"], shown["changes"]["changed"]) == (True, ["wording.py"])
+    ours.sign(ann, "review", f"{INSTITUTE}/pooled")
+    permitted(institute, waiting)
+
+    work, ci = Checkout(here.place / "work", "released"), Holder.new(north, "automation")
+    for coalition in ("study", "home"):
+        ci.issue("--class", "officer", "--action", "approve", "--asset", "**", "--coalition", coalition)
+    forge = ("released", "--revision", "abc1234", "--forge-author", "Ada Byron", "--forge-reviewer")
+    assert "differs from the authors" in work.refusal(ci, *forge, "ada byron")
+    assert "only say what a forge recorded" in work.refusal(ci, "released")
+    signed = work.sign(ci, "review", *forge, "Bo Diddley")["statements"]
+    assert len(signed) == 2
+    assert not any(
+        b"Ada" in each.encoded() or b"Diddley" in each.encoded()
+        for each in north.records("home", "observation")
+    )
+    north.work(work.run(north))
+    said = north.says("code", "show", "released", "--checkout", work.folder)
+    assert ("says CI" in said, "reviewed by" in said) == (True, False)
+    assert len(withdraw(ci, signed[0]["record"])["withdrawn"]) == 2
+    assert "it was withdrawn" in wanted(work.run(north))
+
+
+def test_a_checkout_has_a_digest_without_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    work = Checkout(tmp_path / "work", "letters")
+    (shown,) = comity("code", "show", "letters", "--checkout", work.folder, "--json").json
+    assert (shown["asset"], shown["digest"]) == (
+        "letters",
+        sources_in(work.folder, ["letters"])[0].digest.hex(),
+    )
