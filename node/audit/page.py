@@ -31,6 +31,14 @@ _LOOKED: Final = (
     "<h2>Completeness</h2><p>The node numbers the records that it signs, and has looked for gaps since the"
 )
 _POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
+_ON_PHONES: Final = """\
+@media screen and (max-width: 40rem) {
+  body, th, td { overflow-wrap: anywhere; }
+  time, .word { white-space: normal; }
+  .wide > * > tr, .wide > * > tr > * { display: block; }
+}
+"""
+"""The style that only pages with a verdict have."""
 
 
 class Audit(Statement, kw_only=True):
@@ -122,7 +130,7 @@ def page_of(audit: Audit, tally: Tally, verdict: Verdict | None) -> bytes:
         '<!doctype html><html lang="en"><head><meta charset="utf-8">',
         f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">',
         '<meta name="viewport" content="width=device-width, initial-scale=1">',
-        f"<title>{title}</title><style>\n{style}</style></head><body><h1>{title}</h1>",
+        f"<title>{title}</title><style>\n{style}{_ON_PHONES if verdict else ''}</style></head><body><h1>{title}</h1>",
         f'<p class="by">Signed by {_text(audit.member)} at {_time(date_of(audit.made))}, in the coalition',
         f"<i>{_text(audit.coalition)}</i>. All times are UTC.</p>",
         f"<p>The report has the requests and copies {begin} to {_time(date_of(question.before - 1))}.</p>",

@@ -42,6 +42,7 @@ from comity.node.page.ancestors import ancestors
 from comity.node.page.decision_days import DecisionDays
 from comity.node.page.events import EventStream
 from comity.node.page.logins import Logins
+from comity.node.page.overview import Overview
 from comity.node.page.sessions import Session, Sessions
 from comity.node.store.rows import DAY_S
 from comity.node.views import agents as agent_views
@@ -125,6 +126,7 @@ class Page:
     provider: Provider | None = None
     address: str = ""
     _logins: Logins | None = None
+    _overview: Overview = field(default_factory=Overview)
     _applications: dict[str, Starlette] = field(default_factory=dict[str, Starlette])
 
     def link(self, role: PageRole) -> str:
@@ -162,6 +164,17 @@ class Page:
             finally:
                 self.address = ""
 
+    def _first(self) -> Operations:
+        """Return the route of the first page, which is the same in all coalitions."""
+        router = Operations(prefix="/api")
+
+        @router.get("/overview")
+        async def overview() -> Response:
+            every = [(each.service, each.seen()) for each in self.coalitions.values()]
+            return json_answer(await self._overview.shown(every))
+
+        return router
+
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass a request to the routes of the coalition that it names, or else to those of the first one."""
         named = dict(scope["headers"]).get(COALITION.lower().encode(), b"").decode("latin-1")
@@ -176,7 +189,7 @@ class Page:
             shown = self.coalitions[named]
             people = _people(shown.service, shown.watch, self.sessions)
             files = _files(has_provider=self._logins is not None)
-            groups = (_entrance(self.sessions, self._logins), _shown(shown), people, files)
+            groups = (_entrance(self.sessions, self._logins), self._first(), _shown(shown), people, files)
             self._applications[named] = application([each for group in groups for each in group.listed])
         await self._applications[named](scope, receive, send)
 

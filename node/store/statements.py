@@ -49,6 +49,8 @@ SELECT count(*) FROM (
     SELECT id FROM records WHERE kind = :kind AND at >= :since AND (at, id) < (:at, :id) LIMIT :limit
 ) AS counted
 """
+# The plus sign makes SQLite read the index alone.
+PLACES: Final = "SELECT row FROM records WHERE kind = :kind AND at >= :since AND +row > :after"
 DECISIONS_BY_DAY: Final = """
 SELECT at / :day_s AS day, kind, count(*) FROM records
 WHERE kind IN ('permit', 'refusal') AND at >= :begin AND at < :end GROUP BY day, kind

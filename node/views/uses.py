@@ -93,10 +93,10 @@ def _named(core: Core, name: str) -> Generator[None, None, _Named]:
 
 
 def _versions(core: Core, asset: str) -> Iterator[list[Filed]]:
-    return _in_portions(partial(core.store.versions, core.coalition, asset))
+    return in_portions(partial(core.store.versions, core.coalition, asset))
 
 
-def _in_portions(query: Callable[[int, int], list[Filed]]) -> Iterator[list[Filed]]:
+def in_portions(query: Callable[[int, int], list[Filed]]) -> Iterator[list[Filed]]:
     """All answers to a query of the store that takes a place and a limit."""
     after = 0
     while page := query(after, PORTION):
@@ -108,7 +108,7 @@ def _in_portions(query: Callable[[int, int], list[Filed]]) -> Iterator[list[File
 
 def _copies(core: Core, version: bytes) -> Iterator[tuple[int, str]]:
     """The copies that partners got of a version, each with its time and the partner."""
-    for row in chain.from_iterable(_in_portions(partial(core.store.filed, version))):
+    for row in chain.from_iterable(in_portions(partial(core.store.filed, version))):
         body = row.read(Observation) if row.kind == "observation" else None
         if body is not None and body.claim == RELEASED_TO and row.has_outcome("observed"):
             yield row.at, str(body.parameters.get(MEMBER, ""))
@@ -225,7 +225,7 @@ class _Found:
         wanted = self._named.wanted or self._versions
         for number, row in enumerate(open_requests):
             asked = row.read(Intent)
-            if asked is not None and _may_have_run(self._core, row):
+            if asked is not None and may_have_run(self._core, row):
                 for group in asked.classes:
                     if not _inputs(group).isdisjoint(wanted):
                         self._count(
@@ -291,7 +291,7 @@ def _partner(member: str) -> str:
     return "every member" if member == EVERYBODY else member
 
 
-def _may_have_run(core: Core, request: Filed) -> bool:
+def may_have_run(core: Core, request: Filed) -> bool:
     """Whether a step without a result here may have read its inputs.
 
     An own step has begun then. For a partner's step there is a permit, or this organization has voted for it, and no
@@ -376,7 +376,7 @@ def _descendants(core: Core, known: dict[bytes, str]) -> Iterator[list[_Descenda
         steps += 1
         further: list[tuple[Core, bytes, str]] = []
         for number, (holder, used, source) in enumerate(nearest):
-            for row in chain.from_iterable(_in_portions(partial(holder.store.made_from, used))):
+            for row in chain.from_iterable(in_portions(partial(holder.store.made_from, used))):
                 made = row.read(Actuation)
                 if made is None:
                     continue

@@ -57,7 +57,7 @@ class OfficersBrowser:
 
         def at(page: Page) -> str:
             page.goto(link)
-            page.locator("h1", has_text="Waiting").wait_for()
+            page.locator("h1", has_text="Overview").wait_for()
             page.locator("nav a", has_text="Your key").click()
             page.locator("#make").click()
             return page.locator("#companion").inner_text()

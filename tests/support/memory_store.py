@@ -258,6 +258,10 @@ class MemoryStore:
         found = self.of_kind(kind, before=before, limit=len(self._records))
         return min(limit, sum(record.header.at >= since for record in found))
 
+    def places(self, kind: str, since: int, after: int) -> list[int]:
+        found = (self._places[each.id] for each in self.of_kind(kind, since=since, limit=len(self._records)))
+        return sorted(place for place in found if place > after)
+
     def erase_body(self, record: bytes) -> bool:
         with self.batch(durable=True):
             held = self._records.get(record)

@@ -68,11 +68,14 @@ async def ask_for_pooled(north: RunningHouse, **changes: Any) -> StepAnswer:
 
 
 async def enter(screen: Screen, house: RunningHouse, role: Any = "operator") -> str:
-    """Come in by a link. Answers with the page's address."""
+    """Come in by a link, and open *Waiting*. Answers with the page's address."""
     made = await house.ask(lambda client: client.page_link(), role)
     link = str(made["link"])
     await screen.do(lambda page: page.goto(link))
-    await screen.do(lambda page: page.locator("h1", has_text="Waiting").wait_for())
+    # A tab that has the page already loads it again.
+    await screen.do(lambda page: page.wait_for_url(lambda url: "#code=" not in url))
+    await screen.do(lambda page: page.locator("nav a[aria-current]").wait_for())
+    await screen.do(lambda page: go(page, "Waiting"))
     return link.partition("#")[0]
 
 

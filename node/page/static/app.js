@@ -8,6 +8,7 @@ import { key as keyView } from "./key.js";
 import { heldKey } from "./keys.js";
 import { lineage } from "./lineage.js";
 import { comeBack, hasProvider, isBack, logIn, mayRenew, putAside, stopRenewing, takeUp } from "./login.js";
+import { overview } from "./overview.js";
 import { choose, enter, get, hasSession, leave } from "./server.js";
 import { followTogether } from "./tabs.js";
 import { uses } from "./uses.js";
@@ -56,9 +57,9 @@ let mayLeave = !isBack; // a login that gave no working session is not repeated 
 function route() {
   const [, view = "", rest = ""] = /^#\/([a-z]+)(?:\/(.*))?$/s.exec(location.hash) || [];
   try {
-    return { view: view || "waiting", rest: decodeURIComponent(rest) };
+    return { view: view || "overview", rest: decodeURIComponent(rest) };
   } catch {
-    return { view: "waiting", rest: "" };
+    return { view: "overview", rest: "" };
   }
 }
 
@@ -70,6 +71,7 @@ async function load({ view, rest }) {
     late = mine.said;
     return show();
   };
+  if (view === "overview") return overview(key);
   if (view === "waiting") return waiting(key);
   if (view === "decided") return decided();
   if (view === "agents") return agents(rest);
@@ -282,6 +284,7 @@ async function begin() {
     // A person of whom one answer is wanted reads that request first.
     const yours = rows.filter((row) => row.may);
     if (!location.hash && yours.length === 1) history.replaceState(null, "", `#/intent/${yours[0].intent}`);
+    if (!location.hash && yours.length > 1) history.replaceState(null, "", "#/waiting");
   } catch (error) {
     if (error.code === "session_ended") {
       ended();

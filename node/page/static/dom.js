@@ -63,7 +63,7 @@ export function replace(parent, ...children) {
   const place = losesFocus ? twins().indexOf(focused) : -1;
   const caret = focused?.selectionStart;
   const open = new Set(Array.from(parent.querySelectorAll("details[open]"), (each) => each.id));
-  const scrolled = Array.from(parent.querySelectorAll(".wide[id]"), (each) => [each.id, each.scrollLeft]);
+  const scrolled = Array.from(parent.querySelectorAll("[role=region][id]"), (each) => [each.id, each.scrollLeft]);
   const fresh = document.createDocumentFragment();
   fill(fresh, children);
   for (const each of fresh.querySelectorAll("details")) if (each.id && open.has(each.id)) each.open = true;
@@ -72,8 +72,9 @@ export function replace(parent, ...children) {
   if (!losesFocus) return;
   // A button is only found by its id: another button in its place could sign something else.
   const again = focused.id ? document.getElementById(focused.id) : focused.localName !== "button" && twins()[place];
-  if (again) again.focus({ preventScroll: true });
-  if (document.activeElement !== again) document.getElementById("title")?.focus({ preventScroll: true });
+  const stays = again && parent.contains(again);
+  if (stays) again.focus({ preventScroll: true });
+  if (!stays || document.activeElement !== again) document.getElementById("title")?.focus({ preventScroll: true });
   else if (typeof caret === "number") again.setSelectionRange?.(caret, caret);
 }
 

@@ -64,13 +64,13 @@ function figure(assets) {
   const drawing = shape(
     "svg",
     // The list says the same in words.
-    { width, height, viewBox: `0 0 ${width} ${height}`, role: "img", "aria-label": "Drawing: the list below says the same" },
+    { width, height, viewBox: `0 0 ${width} ${height}`, "aria-hidden": "true" },
     arrows,
     assets.map((each) => box(each, places.get(each.asset))),
   );
-  const wide = el("div", { class: "wide", id: "drawing", tabindex: "0", role: "region", "aria-label": "Drawing of the lineage" }, drawing);
-  // The data set itself is at the right end.
-  requestAnimationFrame(() => { wide.scrollLeft = wide.scrollWidth; });
+  const wide = el("div", { class: "wide", id: "drawing", tabindex: "0", role: "region", "aria-label": "Drawing of the lineage. The list below says the same." }, drawing);
+  // The data set itself is at the right end. A drawing that is shown again keeps its place.
+  if (!document.getElementById("drawing")) requestAnimationFrame(() => { wide.scrollLeft = wide.scrollWidth; });
   return wide;
 }
 

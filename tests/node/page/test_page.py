@@ -550,7 +550,7 @@ async def test_a_link_works_once(place: Path, at: Browsers) -> None:
         async with pair(place) as houses:
             made = await houses[SOUTH].ask(lambda client: client.page_link(), "reader")
             await first.do(lambda page: page.goto(made["link"]))
-            await first.do(lambda page: page.locator("h1", has_text="Waiting").wait_for())
+            await first.do(lambda page: page.locator("h1", has_text="Overview").wait_for())
             # The code is no more in the address, nor in the history.
             assert await first.do(lambda page: page.evaluate("location.href.includes('code')")) is False
             await second.do(lambda page: page.goto(made["link"]))
@@ -568,7 +568,7 @@ async def test_a_used_link_ends_no_session(place: Path, at: Browsers) -> None:
 
             def follow(page: Page) -> None:
                 page.goto(made["link"])
-                page.locator("h1", has_text="Waiting").wait_for()
+                page.locator("h1", has_text="Overview").wait_for()
 
             await screen.do(follow)
             await screen.at(second, follow)
@@ -584,7 +584,7 @@ async def test_the_end_of_a_session_leaves_a_newer_one(
     def come_in(page: Page, link: str) -> None:
         with page.expect_response("**/api/login"):
             page.goto(link)
-        page.locator("h1", has_text="Waiting").wait_for()
+        page.locator("h1", has_text="Overview").wait_for()
 
     with at.screen() as screen:
         async with pair(place) as houses:
@@ -598,7 +598,7 @@ async def test_the_end_of_a_session_leaves_a_newer_one(
             await screen.at(second, lambda page: come_in(page, links[1]))
             # The stream of the session that ended says so with the next news.
             await ask_for_pooled(houses[NORTH])
-            await screen.do(lambda page: page.locator("main", has_text="pooled").wait_for())
+            await screen.do(lambda page: page.locator("main", has_text="1 step").wait_for())
             await screen.do(lambda page: go(page, "Your key"))
             await screen.at(second, lambda page: page.locator("#leave").click())
             await screen.do(lambda page: page.locator("h1", has_text="No session").wait_for())

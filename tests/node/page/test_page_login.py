@@ -374,7 +374,7 @@ async def test_an_officer_logs_in_approves_and_is_disabled(
                     page.goto(ORIGIN)
                     page.locator("#login").click()
                     page.locator("#anna").click()
-                    page.locator("h1", has_text="Waiting").wait_for()
+                    page.locator("h1", has_text="Overview").wait_for()
 
                 def begin_to_decline(page: Page) -> None:
                     look_at(page, asked.intent)
@@ -405,7 +405,7 @@ async def test_an_officer_logs_in_approves_and_is_disabled(
 
                 link = (await north.ask(lambda client: client.page_link(), "operator"))["link"]
                 await screen.do(lambda page: page.goto(link))
-                await screen.do(lambda page: page.locator("h1", has_text="Waiting").wait_for())
+                await screen.do(lambda page: page.locator("h1", has_text="Overview").wait_for())
     logins = [(each["issuer"], each["subject"]) for each in lines if each["event"] == "page_login"]
     assert logins == [(issuer, "anna")] * 2
     assert SECRET not in str(lines)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from base64 import b64decode
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,8 @@ from playwright.sync_api import Page
 from api_calls import equip, make, released, step, submit
 from browser import Browsers, Screen
 from comity.node.client import InputForm, OutputForm
+from comity.node.client.governance_forms import ReleaseForm
+from comity.protocol.sidecar import decode_sidecar
 from page_visits import approve, ask_for_pooled, enter, four, go, look_at, officer
 from world import NORTH, SOUTH
 
@@ -108,6 +111,14 @@ async def test_the_pictures(place: Path, at: Browsers, album: Album) -> None:
             await screen.do(lambda page: page.locator("#drawing").wait_for())
             await take(screen, album, "page-lineage", **WIDE)
             await enter(screen, houses[NORTH])
+            letters = OutputForm("plain/letters", columns=["name", "email", "text"], external_effect=True)
+            await make(
+                houses[NORTH], await submit(houses[NORTH], step("plain/letters", outputs=[letters])), b"l"
+            )
+            copy = ReleaseForm(decode_sidecar(b64decode(read.sidecar)).actuation.hex(), SOUTH, copying=True)
+            await houses[NORTH].ask(lambda client: client.releasable(copy))
+            await screen.do(lambda page: go(page, "Overview"))
+            await take(screen, album, "page-overview", **WIDE)
             await screen.do(lambda page: go(page, "Decided"))
             await take(screen, album, "page-decided", **WIDE)
             await screen.do(lambda page: page.locator("main h2 a", has_text="forbidden").click())

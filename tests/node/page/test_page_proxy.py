@@ -18,7 +18,7 @@ from command_line import comity
 from houses import found, inhabited
 from machine_tools import ROOT
 from nginx import nginx
-from page_visits import approve, ask_for_pooled, look_at, officer, with_page
+from page_visits import approve, ask_for_pooled, go, look_at, officer, with_page
 from ports import free_ports
 from proxies import certificate_for, proxy, through
 from world import NORTH
@@ -67,6 +67,7 @@ async def test_an_officer_approves_through_nginx(place: Path, at: Browsers) -> N
 
                 def entered(page: Page) -> bool:
                     page.goto(link)
+                    go(page, "Waiting")
                     page.locator("text=Nothing waits.").wait_for()
                     return bool(page.evaluate("isSecureContext"))
 

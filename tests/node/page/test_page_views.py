@@ -13,6 +13,7 @@ import trio
 from msgspec.structs import replace
 from playwright.sync_api import Page
 
+from accessibility import PHONES, faults
 from api_calls import CODE, WAYS_FOR_CARE, found_wrong, make, released, step, submit, submit_record
 from browser import Browsers
 from comity.attestation.judgement.case import Case, Judgement
@@ -257,7 +258,7 @@ async def test_what_was_found_wrong_is_told_with_what_to_do(place: Path, at: Bro
 
             def waiting(page: Page) -> str:
                 page.locator(".badge", has_text="rolled back").wait_for()
-                assert page.evaluate(CONTRAST) == []
+                assert faults(page, PHONES[1:]) == []
                 return page.locator("main").inner_text()
 
             said = await screen.do(waiting)
@@ -270,7 +271,7 @@ async def test_what_was_found_wrong_is_told_with_what_to_do(place: Path, at: Bro
                 page.locator("main h3 a", has_text="plain/a").click()
                 page.locator("summary", has_text="done as").wait_for(state="attached")
                 unfold(page)
-                assert page.evaluate(CONTRAST) == []
+                assert faults(page, PHONES[1:]) == []
                 wide = page.evaluate("[document.documentElement.scrollWidth, innerWidth]")
                 assert wide[0] <= wide[1], wide
                 return page.locator("main").inner_text()
@@ -286,7 +287,7 @@ async def test_what_was_found_wrong_is_told_with_what_to_do(place: Path, at: Bro
             def marked(page: Page) -> str:
                 page.evaluate("location.hash = '#/why/plain/b'")
                 page.locator("li", has_text="its input was invalidated later").first.wait_for()
-                assert page.evaluate(CONTRAST) == []
+                assert faults(page, PHONES[1:]) == []
                 return page.locator("main").inner_text()
 
             assert "the version stays valid" in await screen.do(marked)
@@ -461,79 +462,3 @@ async def test_two_tabs_show_the_same(place: Path, at: Browsers) -> None:
             await screen.do(lambda page: page.locator("h1", has_text="No session").wait_for())
             # The browser itself notes each answer of 401: the first tab may have asked for something at that moment.
             assert [each for each in screen.errors if "status of 401" not in each] == []
-
-
-# Seeing
-
-
-CONTRAST = """() => {
-  const canvas = document.createElement("canvas").getContext("2d", { willReadFrequently: true });
-  const rgba = (colour) => {
-    canvas.clearRect(0, 0, 1, 1);
-    canvas.fillStyle = colour;
-    canvas.fillRect(0, 0, 1, 1);
-    return canvas.getImageData(0, 0, 1, 1).data;
-  };
-  const light = (colour) => {
-    const [r, g, b] = Array.from(colour.slice(0, 3), (each) => {
-      const part = each / 255;
-      return part <= 0.04045 ? part / 12.92 : ((part + 0.055) / 1.055) ** 2.4;
-    });
-    return 0.2126 * r + 0.7152 * g + 0.0722 * b;
-  };
-  const ground = (element) => {
-    for (let each = element; each; each = each.parentElement) {
-      const colour = rgba(getComputedStyle(each).backgroundColor);
-      if (colour[3] === 255) return colour;
-    }
-    return rgba("white");
-  };
-  const low = [];
-  for (const element of document.querySelectorAll("body *")) {
-    const own = Array.from(element.childNodes).some((each) => each.nodeType === 3 && each.data.trim());
-    if (!own || !element.checkVisibility()) continue;
-    const [a, b] = [light(rgba(getComputedStyle(element).color)), light(ground(element))];
-    const contrast = (Math.max(a, b) + 0.05) / (Math.min(a, b) + 0.05);
-    if (contrast < 4.5) low.push(`${element.className || element.tagName} ${contrast.toFixed(2)}`);
-  }
-  return low;
-}"""
-LABELS = """() => Array.from(document.querySelectorAll("input, select"))
-  .filter((each) => !each.labels.length && !each.ariaLabel).map((each) => each.id)"""
-
-
-async def test_it_is_readable_on_a_phone(place: Path, at: Browsers) -> None:
-    """360 pixels wide nothing is cut off; every text has the contrast of WCAG AA, and every field its label."""
-    grounds = {"light": "rgb(246, 247, 249)", "dark": "rgb(16, 21, 26)"}
-    with at.screen(viewport={"width": 360, "height": 740}) as screen:
-        async with pair(place) as houses:
-            asked = await ask_for_pooled(houses[NORTH])
-            await submit(houses[NORTH], step("forbidden/" + "long-name-" * 10 + "x", run="run-2"))
-            await enter(screen, houses[NORTH])
-
-            def look(page: Page) -> None:
-                unfold(page)
-                wide = page.evaluate("[document.documentElement.scrollWidth, innerWidth]")
-                assert wide[0] <= wide[1], (page.url, wide)
-                assert page.evaluate(LABELS) == [], page.url
-                for scheme, ground in grounds.items():
-                    page.emulate_media(color_scheme=scheme)
-                    assert page.evaluate(CONTRAST) == [], (page.url, scheme)
-                    assert (
-                        page.evaluate("getComputedStyle(document.documentElement).backgroundColor") == ground
-                    )
-
-            for view in ("Your key", "Waiting", "Decided", "Connected", "Why"):
-                await screen.do(partial(go, view=view))
-                await screen.do(look)
-            await officer(screen, houses[NORTH], place)
-            await screen.do(look)
-            await screen.do(lambda page: look_at(page, asked.intent))
-            await screen.do(look)
-            await screen.do(lambda page: page.locator("#approve").click())
-            await screen.do(lambda page: page.locator("#sign").wait_for())
-            await screen.do(look)
-            await screen.do(lambda page: go(page, "Decided"))
-            await screen.do(lambda page: page.locator("main h2 a", has_text="forbidden").click())
-            await screen.do(lambda page: page.locator("text=Read the request").wait_for())
-            await screen.do(look)

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
+from accessibility import faults
 from audited import month
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
@@ -29,6 +30,7 @@ async def test_a_report_is_one_file_that_fits_a_page_and_runs_nothing(
         assert page.locator("table").last.locator("tbody tr").count() == 14
         assert "<script>no</script>" in page.inner_text("body")
         assert page.pdf().startswith(b"%PDF")
+        assert faults(page) == []
         page.goto((plain / "report.html").as_uri())
         for name, top in (("totals", 0), ("decisions", page.locator("h2").last.bounding_box()["y"] - 10)):
             file = pictures / f"audit-{name}.png"

@@ -205,6 +205,9 @@ def test_the_records_of_a_kind_are_read_and_counted_before_a_record(store: Store
     before = (newest[1].header.at, newest[1].id)
     for since, limit, count in ((0, 100, 7), (1_001, 100, 4), (0, 5, 5)):
         assert store.count("permit", since=since, before=before, limit=limit) == count
+    places = store.places("permit", 1_001, 0)
+    assert [row.id for row in store.at_places(places)] == ids(records[3:])
+    assert store.places("permit", 0, places[0]) == places[1:]
 
 
 @pytest.mark.parametrize("kind", ["policy", "vote"])

@@ -1,0 +1,163 @@
+"""The first page: the organization's assets, what has left it, what was refused, and the problems of its node.
+
+It covers all coalitions of the node. The records are read in portions, so that votes do not wait.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+import trio
+
+from comity.attestation.judgement.following import labels_of, listing, packed
+from comity.node.api.context import in_turns
+from comity.node.coalition.personal_names import personal_columns
+from comity.node.core.core import Core
+from comity.node.core.heads import standing
+from comity.node.core.peers import Seen
+from comity.node.core.service import Service
+from comity.node.facts.fair_shares import fair_share
+from comity.node.facts.unnamed_runs import usual_realm
+from comity.node.store.head_names import filed_as
+from comity.node.store.queries import heads_by_asset
+from comity.node.store.rows import DAY_S, filed_of
+from comity.node.views import node_state
+from comity.node.views.credential_ends import NOTICE_S, credential_ends
+from comity.node.views.listings import LISTED_MAX, newest_stored
+from comity.node.views.outflow import Exit, Outflow
+from comity.protocol.column_classes import PLAIN
+from comity.protocol.execution import Actuation
+from comity.protocol.extracts import source_of
+from comity.protocol.spelling import column_as_written
+from comity.protocol.toml_values import date_of
+from comity.protocol.verified import is_decision
+
+DAYS: Final = 30
+"""The days that the page looks back. The uses of each asset, and a report, go further."""
+REFUSALS_MAX: Final = 5
+"""The refusals that are named. *Decided* lists more."""
+ASSETS_AT_ONCE: Final = 20
+"""The number of assets to read before other work gets its turn: about a hundredth of a second."""
+ASSETS_PER_SECOND: Final = 100
+"""An answer is given again for one second for each so many assets. So open pages take little of a large node's time."""
+
+
+class Overview:
+    """Makes the answers for the first page, one at a time."""
+
+    def __init__(self) -> None:
+        self._outflows = defaultdict[bytes, Outflow](Outflow)
+        self._lock = trio.Lock()
+        self._last: dict[str, Any] = {}
+        self._good_until = -float("inf")
+
+    async def shown(self, coalitions: Sequence[tuple[Service, Mapping[str, Seen]]]) -> dict[str, Any]:
+        """The answer. Each coalition comes with what its transport has seen of other nodes."""
+        asked, first = trio.current_time(), coalitions[0][0]
+        async with self._lock:
+            if asked >= self._good_until:
+                began = trio.current_time()
+                self._last = await in_turns(first, self.read(first.core))
+                self._good_until = began + self._last["assets_count"] // ASSETS_PER_SECOND
+        problems = [
+            each
+            for service, seen in coalitions
+            for each in await service.call(partial(_problems, service.core, service.connected(), seen))
+        ]
+        return self._last | {"problems": list(dict.fromkeys(problems))}
+
+    def read(self, first: Core) -> Iterator[dict[str, Any] | None]:
+        """Yield None between two portions of the records, and then the answer without the problems."""
+        now = first.clock.now()
+        since, assets, left = now - DAYS * DAY_S, dict[str, Any](), dict[Exit, int]()
+        refused, refusals = list[Any](), 0
+        for core in first.coalitions:
+            yield from _add_assets(core, assets)
+            for way, at in (yield from self._outflows[core.coalition].since(core, since)).items():
+                left[way] = max(at, left.get(way, 0))
+            refusals += len(core.store.places("refusal", since, 0))
+            yield None
+            refused += _refused(core, since)
+        rows = sorted(assets.values(), key=lambda row: (not row["classed"], not row["guessed"], row["asset"]))
+        exits = sorted(left, key=lambda way: (-left[way], way))
+        listed = set(fair_share(exits, lambda way: way.to, LISTED_MAX))
+        yield {
+            "member": first.identity.member,
+            "days": DAYS,
+            "assets": rows[:LISTED_MAX],
+            "assets_count": len(rows),
+            "classes": Counter(name for row in rows for name in row["classes"]).most_common(),
+            "left": [way._asdict() | {"at": left[way]} for way in exits if way in listed],
+            "left_count": len(exits),
+            "refused": sorted(refused, key=lambda row: -row["t"])[:REFUSALS_MAX],
+            "refused_count": refusals,
+            "audit_mode": first.observed().patterns,
+        }
+
+
+def _add_assets(core: Core, rows: dict[str, Any]) -> Generator[None, None, None]:
+    """Add the classes of the newest version of each own asset. If it has partitions, the last one counts."""
+    governance, own = core.holdings.governance(), core.holdings.epoch.members.get(core.identity.member)
+    domains = [filed_as(each, usual_realm(core)) for each in (own.namespaces if own else ())]
+    every = (heads for domain in domains for heads in heads_by_asset(core.store, domain, core.coalition))
+    for number, heads in enumerate(every):
+        stands = next(filter(None, (standing(core.holdings, head) for head in reversed(heads))), None)
+        for record in core.store.get([stands.actuation] if stands else ()):
+            made, state = filed_of(record, 0).read(Actuation), record.header.governance
+            if governance is None or made is None or state is None or source_of(made.asset):
+                continue
+            entries = (*state.column_classes, *packed(governance, listing(governance, made.asset)))
+            labels = labels_of(governance, entries, made.content.columns, made.asset)
+            # Another coalition may have classed it already.
+            row = rows.setdefault(made.asset, {"asset": made.asset, "classes": [], "classed": {}})
+            row["classes"] = sorted({*row["classes"], *state.data_classes})
+            names = {column_as_written(name): {each[0] for each in labels[name]} - {PLAIN} for name in labels}
+            for name in filter(names.get, names):
+                row["classed"][name] = sorted({*row["classed"].get(name, ()), *names[name]})
+            row["guessed"] = [
+                each for each in personal_columns(made.asset, names) if each not in row["classed"]
+            ]
+            row["columns"] = len(names)
+        if number % ASSETS_AT_ONCE == 0 or len(heads) > LISTED_MAX:
+            yield
+
+
+def _refused(core: Core, since: int) -> Iterable[Any]:
+    """The newest refusals, each with its causes."""
+    for stored in newest_stored(core, ("refusal",), REFUSALS_MAX):
+        if stored.header.at >= since and is_decision(held := core.holdings.get(stored.id)):
+            row = node_state.decision_row(core, held)
+            yield {
+                **row,
+                "causes": node_state.intent(core, held.body.intent)["causes"] if row["slots"] else [],
+            }
+
+
+def _problems(core: Core, connected: frozenset[str], seen: Mapping[str, Seen]) -> list[str]:
+    """The problems that the running node sees in a coalition, in sentences without a full stop."""
+    if core not in core.coalitions.present():
+        return []
+    said = node_state.status(core, connected, (), seen)
+    ends = min(filter(None, credential_ends(core, said["now"]).values()), default=0)
+    found = [
+        not said["quorum_reachable"] and (said["undecidable"] or "nothing can be decided now"),
+        not said["governance_complete"] and "the rules have not arrived, so your node cannot vote",
+        not said["engine_accepted"] and "the coalition does not accept this release of your node",
+        not said["votes"] and "your node does not vote now",
+        0 < ends < said["now"] + NOTICE_S and f"a credential of your organization ends on {date_of(ends)}",
+    ]
+    for each in said["members"]:
+        problem = each["problem"] or ("" if each["connected"] else "it cannot be reached")
+        found.append(problem and f"{each['member']}: {problem}")
+        found.append(
+            each["misbehaviour"]["count"] > 0 and f"{each['member']} has signed contradicting records"
+        )
+    witnesses = said["log"]["witnesses"] if said["log"] else []
+    found += [f"witness {each['witness']}: {each['problem']}" for each in witnesses if each["problem"]]
+    out = [f"{each['name']}: {each['problem']}" for each in said["coalitions_out"]]
+    return [
+        f"{core.name}: {each}" if core.coalitions.are_several else f"{each}" for each in found if each
+    ] + out

@@ -1,0 +1,96 @@
+// The first page: whether the node is well, what waits, what has left, what was refused, and the organization's data sets.
+
+import { el, facts, folded, grouped, list, quoted, table, time } from "./dom.js";
+import { made, row, subject } from "./sentence.js";
+import { get } from "./server.js";
+import { usesOf } from "./uses.js";
+import { badge, because } from "./words.js";
+
+const OPEN_MAX = 8; // rows of a table before the folded ones
+const NAMED_MAX = 8;
+const HOW = {
+  copy: (to) => [to === "*" ? "Every partner" : to, "got a copy"],
+  use: (to) => [to, "asked for a step that may have read it"],
+  agent: (to) => [subject(to, "agent"), "had it opened for queries"],
+  crossing: (to) => [["The coalition ", quoted(to)], "governs it, and it is made from data from outside of that coalition"],
+  effect: () => ["Not recorded", "its step declares an effect outside, such as a sent message"],
+};
+
+const counted = (count, one, many = `${one}s`) => `${count.toLocaleString()} ${count === 1 ? one : many}`;
+const section = (key, title, ...content) => el("section", { class: "card", id: key }, el("h2", {}, title), content);
+
+export async function overview(key) {
+  const [said, waits] = await Promise.all([get("/api/overview"), get("/api/waiting", key ? { key: key.public } : {})]);
+  const name = (asset) => el("bdi", { class: "asset" }, asset.startsWith(`${said.member}/`) ? asset.slice(said.member.length + 1) : asset);
+  const link = (asset) => el("a", { href: usesOf(asset) }, name(asset));
+  const refused = (each) => [el("a", { href: `#/why/${each.decision}` }, each.slots.length ? made(each.slots, each.member) : "a request that your node does not know"), ` of ${each.member}, `, time(each.t), because({ ...each, standing: "refused", needs: [] })];
+  return {
+    title: "Overview",
+    count: waits.count,
+    data: { said, waits: { ...waits, now: 0 } },
+    content: [
+      el("h1", { id: "title", tabindex: "-1" }, `Overview of ${said.member}`),
+      el("section", { class: "card", id: "state" }, facts(["Your node", health(said)], ["Waiting", waiting(waits)])),
+      section(
+        "left",
+        `Left the organization in the last ${said.days} days`,
+        rows("left", "Data that left", ["Data set", "To whom", "How", "Last"], said.left.map((each) => [link(each.asset), ...HOW[each.how](each.to), time(each.at)]), said.left_count) || el("p", {}, "Your node has no record of data that left."),
+        el("p", { class: "quiet" }, "Comity cannot see direct access to your stores, steps without rules or in audit mode, or uses by partners whose records never reach your node."),
+      ),
+      section(
+        "refused",
+        `Refused in the last ${said.days} days`,
+        el("p", {}, said.refused_count ? `Your node knows ${counted(said.refused_count, "refusal")}${said.refused_count > said.refused.length ? `, and lists ${said.refused.length} of the newest` : ""}.` : "Your node knows no refusal."),
+        list(said.refused.map(refused)),
+      ),
+      section(
+        "assets",
+        "Your data sets",
+        el("p", {}, said.assets_count ? [`Your node has records of ${counted(said.assets_count, "data set")}`, said.classes.length ? [": ", row(said.classes.map(([each, count]) => [`${count.toLocaleString()} of the class `, quoted(each)]), NAMED_MAX)] : null, "."] : "Your node has no record of a data set of yours yet."),
+        rows("assets", "Data sets", ["Data set", "Class", "Personal or classed columns"], said.assets.map((each) => [link(each.asset), each.classes.join(", ") || "none", columns(each)]), said.assets_count),
+        said.assets_count ? el("p", { class: "quiet" }, "Each row describes the newest version, or the last part if a data set has parts. “Looks personal” is a guess from the name of a column that has no class, and misses some.") : null,
+      ),
+    ],
+  };
+}
+
+/** A table of the first rows, the other rows folded, and the number of those that the node has left out. */
+function rows(key, label, heads, all, count) {
+  const rest = all.slice(OPEN_MAX);
+  return all.length > 0 && [
+    table(`${key}-first`, label, heads, all.slice(0, OPEN_MAX), { stacks: true }),
+    rest.length ? folded(key, `${rest.length} more`, table(`${key}-rest`, `${label}, continued`, heads, rest, { stacks: true })) : null,
+    count > all.length ? el("p", {}, `Rows that are not listed: ${(count - all.length).toLocaleString()}.`) : null,
+  ];
+}
+
+function columns({ classed, guessed, columns: count }) {
+  const byClass = grouped(Object.keys(classed), (name) => classed[name].join(", "));
+  const lines = [...byClass, ...(guessed.length ? [["looks personal", guessed]] : [])];
+  if (!lines.length) return el("span", { class: "quiet" }, count ? "none has a class" : "unknown: its record names no columns");
+  return lines.map(([kind, names]) => el("div", {}, row(names.map(quoted), NAMED_MAX), " ", badge("marked", kind)));
+}
+
+function health({ problems, audit_mode: patterns }) {
+  return [
+    problems.length ? [badge("marked", counted(problems.length, "problem")), list(problems.map((each) => `${each}.`))] : el("p", {}, badge("connected", "well"), " It votes, and sees no problem with itself or a partner."),
+    patterns.length ? el("p", {}, badge("marked", "audit mode"), " Rules are not enforced for ", row(patterns.map(quoted), NAMED_MAX), ".") : null,
+    el("p", { class: "quiet" }, "The command ", el("code", {}, "comity node doctor"), " also checks its disk, keys and settings."),
+  ];
+}
+
+function waiting({ rows: listed, count, proposals, wrong, wrong_more: wrongMore }) {
+  const kind = ({ version, needs }) => (version || needs.some((each) => each.code.startsWith("copy_")) ? "result" : needs.some((each) => each.code === "code_review") ? "review" : "step");
+  const kinds = grouped(listed, kind);
+  const yours = listed.filter((each) => each.may || each.signs).length;
+  const parts = [
+    [kinds.get("step")?.length, "step", "steps"],
+    [kinds.get("review")?.length, "step for a review of its code", "steps for a review of their code"],
+    [kinds.get("result")?.length, "result for approval", "results for approval"],
+    [count - listed.length, "further request"],
+    [proposals.length, "change of a coalition", "changes of a coalition"],
+    [wrong.length + wrongMore, "problem with your data", "problems with your data"],
+  ].filter(([number]) => number > 0);
+  if (!parts.length) return "Nothing waits.";
+  return [el("p", {}, row(parts.map((each) => counted(...each))), "."), el("p", { class: "actions" }, el("a", { class: yours ? "button primary" : "button", href: "#/waiting", id: "to-waiting" }, yours ? `Answer ${counted(yours, "request")}` : "See what waits"))];
+}

@@ -1,0 +1,111 @@
+"""The data that have left this organization lately, as far as records tell. Functions of the core.
+
+The page asks again after each change, so each record is read only once after the start of the node. It is read without
+another check, because it was verified when it was stored.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Generator, Iterator
+from functools import partial
+from typing import Final, Literal, NamedTuple
+
+from comity.attestation.machines.releasing import MEMBER, RELEASED_TO
+from comity.node.core.core import Core
+from comity.node.store.rows import Filed, filed_of
+from comity.node.views.uses import in_portions, may_have_run
+from comity.protocol.execution import Actuation, Intent, Observation, Start
+from comity.protocol.extracts import source_of
+from comity.protocol.limits import ASK_AGE_S_MAX
+
+PORTION: Final = 200
+"""The number of records to read before other work gets its turn: about a hundredth of a second."""
+
+
+class Exit(NamedTuple):
+    """One way on which an asset has left. `to` is a member, an agent or a coalition; empty for an external effect."""
+
+    asset: str
+    how: Literal["copy", "use", "agent", "crossing", "effect"]
+    to: str
+
+
+class Outflow:
+    """The exits of one coalition."""
+
+    def __init__(self) -> None:
+        self._read = {"intent": 0, "observation": 0}
+        """By kind: the place of the last record that was read."""
+        self._signs = defaultdict[Exit, list[tuple[int, int, str]]](list)
+        """The records that may show an exit, each with its time, its place, and the output that has to begin."""
+
+    def since(self, core: Core, since: int) -> Generator[None, None, dict[Exit, int]]:
+        """The last time of each exit from a time on. Yields between two portions of the records."""
+        # A step can begin days after its request.
+        asked_since = since - ASK_AGE_S_MAX
+        for kind, after in self._read.items():
+            places, assets = core.store.places(kind, asked_since, after), dict[bytes, str]()
+            for first in range(0, len(places), PORTION):
+                for row in core.store.at_places(places[first : first + PORTION]):
+                    yield from self._note(core, row, assets)
+                    self._read[kind] = row.place
+                yield
+        last, tried = dict[Exit, int](), 0
+        for way, signs in self._signs.items():
+            signs[:] = sorted(each for each in signs if each[0] >= asked_since)
+            for _, place, output in reversed(signs):
+                if (tried := tried + 1) % PORTION == 0:
+                    yield
+                at = max((_happened(core, row, output) for row in core.store.at_places([place])), default=0)
+                if at >= since:
+                    last[way] = at
+                    break
+        return last
+
+    def _note(self, core: Core, row: Filed, assets: dict[bytes, str]) -> Iterator[None]:
+        """Note the exits that a record may show. `assets` caches the asset of each own version."""
+        is_own, found = row.member == core.identity.member, set[tuple[Exit, str]]()
+        if row.kind == "observation":
+            said, header = row.read(Observation), row.read_header()
+            if is_own and said and header and (said.claim, header.outcome) == (RELEASED_TO, "observed"):
+                to = str(said.parameters.get(MEMBER, ""))
+                found = {(Exit(_own_asset(core, each), "copy", to), "") for each in header.subject}
+        elif (asked := row.read(Intent)) is not None and is_own:
+            found = set(_own_exits(core, asked))
+        elif asked is not None:
+            for version in asked.inputs():
+                if version not in assets:
+                    assets[version] = _own_asset(core, version)
+                    if len(assets) % PORTION == 0:
+                        yield
+                found.add((Exit(assets[version], "use", row.member), ""))
+        for way, output in found:
+            if way.asset:
+                self._signs[way].append((row.at, row.place, output))
+
+
+def _own_exits(core: Core, asked: Intent) -> Iterator[tuple[Exit, str]]:
+    for group in asked.classes:
+        if source := source_of(group.asset):
+            yield Exit(source, "agent", asked.requester), group.asset
+        if group.external_effect:
+            yield Exit(group.asset, "effect", ""), group.asset
+        if group.crossings and not core.is_alone:
+            yield Exit(group.asset, "crossing", core.name), group.asset
+
+
+def _own_asset(core: Core, version: bytes) -> str:
+    """The asset of a version; empty unless this organization has made it."""
+    own = (each for each in core.store.get([version]) if each.header.member == core.identity.member)
+    return next((made.asset for each in own if (made := filed_of(each, 0).read(Actuation))), "")
+
+
+def _happened(core: Core, row: Filed, output: str) -> int:
+    """The time of a copy, of the start of an own output, or of a partner's request that may have run; else 0."""
+    if not output:
+        return row.at if row.kind == "observation" or may_have_run(core, row) else 0
+    permits = (each.id for each in core.store.filed(row.id) if each.kind == "permit")
+    rows = (e for permit in permits for some in in_portions(partial(core.store.filed, permit)) for e in some)
+    starts = ((e.at, e.read(Start)) for e in rows if (e.kind, e.member) == ("start", row.member))
+    return next((at for at, began in starts if began is not None and began.asset == output), 0)

@@ -1,0 +1,85 @@
+"""The data of the first page: classes, exits and refusals are those that records show."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from comity.attestation.machines.releasing import release
+from comity.node.core.core import Core
+from comity.node.page import overview
+from comity.node.page.overview import Overview
+from comity.node.store.rows import DAY_S
+from comity.protocol.editions import Edition
+from comity.protocol.execution import Actuation, Item, ItemClass, Start
+from comity.protocol.records import decode_body
+from nodes import still
+from stories import crossing, permit_of, released, share
+from world import ENGINE, FOUR, INSTITUTE, NORTH, SOUTH, START, World
+
+
+def shown(first: Overview, core: Core, world: World, *members: str) -> Any:
+    """The answer, after the core has got the records of some members."""
+    for name in members:
+        assert not core.admit([each.record for each in world[name].holdings._execution.values()]).rejected
+    return next(filter(None, first.read(core)))
+
+
+def test_the_first_page_says_what_records_show(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comity.node.views.outflow.PORTION", 2)
+    monkeypatch.setattr("nodes.ENGINES", {ENGINE: Edition.THIRD})
+    world, first = World(FOUR, edition=Edition.THIRD), Overview()
+    north, institute, core = world[NORTH], world[INSTITUTE], still(world, NORTH)
+
+    def group(name: str, **more: Any) -> ItemClass:
+        return ItemClass(asset=f"{NORTH}/{name}", items=(Item(generation=1),), **more)
+
+    def begin(*groups: ItemClass) -> None:
+        """Make the first of some permitted outputs. A node's start names its permit."""
+        permit = permit_of(world, north.intent(groups=groups))
+        start = north.holdings.get(decode_body(north.actuate(permit), Actuation).start, Start)
+        assert start is not None
+        north.holdings.admit([north.node.write("start", start.body, START, subject=(permit.id,))])
+
+    def left(said: Any) -> list[tuple[str, ...]]:
+        return sorted((each["how"], each["asset"].partition("/")[2], each["to"]) for each in said["left"])
+
+    table = released(world, NORTH)
+    letters = group("plain/letters", columns=("email", "text"), external_effect=True)
+    begin(letters, group("plain/unsent", external_effect=True))
+    begin(group("plain/in", crossings=(crossing(NORTH),)))
+    core.admit([release(north.node, table, INSTITUTE, START - 31 * DAY_S)])
+    said = shown(first, core, world, NORTH)
+    own = [("crossing", "plain/in", core.name), ("effect", "plain/letters", "")]
+    assert left(said) == own
+    assert [
+        (e["asset"].partition("/")[2], e["classes"], e["guessed"], e["columns"]) for e in said["assets"]
+    ] == [
+        ("plain/letters", ["plain"], ["email"], 2),
+        ("patients", ["health"], [], 0),
+        ("plain/in", ["plain"], [], 0),
+        ("released", ["released"], [], 5),
+    ]
+
+    share(world, NORTH, INSTITUTE)
+    share(world, NORTH, SOUTH)
+    permit_of(world, institute.intent("plain/pool", inputs=(table.id,)))
+    refused = world.decide(world[SOUTH].intent("forbidden/x", inputs=(table.id,)))
+    # Only the writer's own record is that of a copy.
+    core.admit([release(north.node, table, SOUTH, START), release(institute.node, table, INSTITUTE, START)])
+    said = shown(first, core, world, INSTITUTE, SOUTH)
+    assert left(said) == [("copy", "released", SOUTH), *own, ("use", "released", INSTITUTE)]
+    ((refusal,), count) = said["refused"], said["refused_count"]
+    assert (refusal["decision"], count) == (refused.refusal.id.hex(), 1)
+    assert [each["code"] for each in refusal["causes"]] == ["forbidden_class"]
+
+    # Columns with a class come first, also in a list that is cut.
+    second = ItemClass(
+        asset=f"{NORTH}/released", columns=("inst", "time"), items=(Item(2, previous=table.id),)
+    )
+    north.actuate(permit_of(world, north.intent(groups=(second,), run="run-2")))
+    monkeypatch.setattr(overview, "LISTED_MAX", 1)
+    said = shown(first, core, world, NORTH)
+    assert [each["classed"] for each in said["assets"]] == [{"inst": ["quasi_identifier"]}]
+    assert (said["assets_count"], len(said["left"]), said["left_count"]) == (4, 1, 4)

@@ -1,0 +1,119 @@
+"""Every view on a phone, in light and dark, and an officer who has only a keyboard."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Page
+
+from accessibility import ALL, PHONES, faults
+from api_calls import released, step, submit
+from browser import Browsers
+from comity.node.client.governance_forms import ReleaseForm
+from comity.node.home.keystore import create_key
+from comity.protocol.sidecar import decode_sidecar
+from page_visits import CONTEXT, enter, issue, make_key, pair, pooled
+from world import NORTH, SOUTH
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
+FOCUS = """wanted => {
+  const at = document.activeElement;
+  const isSeen = at.tabIndex < 0 || !at.matches(":focus-visible") || getComputedStyle(at).outlineStyle === "solid";
+  return [at.matches(wanted), isSeen];
+}"""
+
+
+def press(page: Page, selector: str) -> None:
+    """Go to a control with the Tab key, see the focus at each stop, and press Enter."""
+    page.locator(selector).first.wait_for()
+    for _ in range(80):
+        is_there, is_seen = page.evaluate(FOCUS, selector)
+        assert is_seen
+        if is_there:
+            page.keyboard.press("Enter")
+            return
+        page.keyboard.press("Tab")
+    raise AssertionError(f"the keyboard does not reach {selector}")
+
+
+async def test_all_views_work_on_a_phone_and_by_keyboard(place: Path, at: Browsers, thorough) -> None:
+    found: list[str] = []
+
+    def check(page: Page, shown: str) -> None:
+        page.locator(shown).first.wait_for()
+        found.extend(faults(page, ALL if thorough else PHONES))
+
+    def follow(page: Page, link: str, title: str) -> None:
+        page.locator(link).first.press("Enter")
+        check(page, f"#title:focus:has-text('{title}')")
+
+    def read(page: Page) -> None:
+        follow(page, "nav [href='#/overview']", "Overview")
+        assert f"{SOUTH}\ngot a copy" in page.inner_text("#left")
+        assert "1 step." in page.inner_text("#state")
+        page.locator("#left a").focus()
+
+    def go_on(page: Page) -> None:
+        page.locator("#refused a").wait_for()
+        assert page.locator("#left a:focus").count() == 1, "an update has taken the focus"
+        follow(page, "#left a", "Uses")
+        follow(page, "nav [href='#/decided']", "Decided")
+        follow(page, "main h2 a", "Why")
+        page.evaluate("location.hash = '#/lineage/released'")
+        check(page, "#drawing")
+        page.locator("#drawing").evaluate("drawing => drawing.scrollTo(0, 0)")
+        press(page, "#drawing")
+        page.keyboard.press("ArrowRight")
+        page.wait_for_function("() => document.getElementById('drawing').scrollLeft > 0")
+        follow(page, "nav [href='#/agents']", "Agents")
+        follow(page, "#agents a", "agent")
+        follow(page, "nav [href='#/connected']", "Connected")
+        follow(page, "nav [href='#/key']", "Your key")
+
+    def answer(page: Page) -> None:
+        press(page, "nav [href='#/waiting']")
+        check(page, "#title:focus:has-text('Waiting')")
+        press(page, "main .button.primary")
+        check(page, "#approve")
+        press(page, "#decline")
+        check(page, "#reason:focus")
+        page.keyboard.type("Not yet.\n")
+        press(page, "[id^=take-]")
+        page.locator("#outcome:focus", has_text="decline was withdrawn").wait_for()
+        press(page, "#approve")
+        check(page, "#sign:focus")
+        page.keyboard.press("Enter")
+        page.locator("#outcome:focus", has_text="handed in").wait_for()
+        follow(page, "nav [href='#/key']", "Your key")
+        press(page, "[id^=take-]")
+        page.locator("#outcome:focus", has_text="approval was withdrawn").wait_for()
+        page.locator("#leave").press("Enter")
+        check(page, "#title:focus:has-text('No session')")
+
+    with at.screen(viewport={"width": 360, "height": 740}) as screen:
+        async with pair(place) as houses:
+            north = houses[NORTH]
+            version = decode_sidecar(b64decode(await released(north))).actuation.hex()
+            await north.ask(lambda client: client.releasable(ReleaseForm(version, SOUTH, copying=True)))
+            await submit(north, pooled())
+            await enter(screen, north)
+            await screen.do(read)
+            await submit(north, step("forbidden/" + "long-name-" * 10 + "x", run="run-2", context=CONTEXT))
+            create_key(place / "agent.pem")
+            public = json.loads((place / "agent.pub.json").read_text())
+            await issue(
+                north,
+                place,
+                public,
+                subject="agent/helper",
+                kind="agent",
+                classes=("agent",),
+                actions=("materialize",),
+            )
+            await screen.do(go_on)
+            await issue(north, place, await make_key(screen))
+            await screen.do(answer)
+    assert not found, "\n".join(found)

@@ -1,0 +1,46 @@
+"""Checks of a page on a phone: axe-core, the width of the page, and the size of its controls."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from playwright.sync_api import Page
+
+from machine_tools import ROOT, cannot
+
+AXE = ROOT / ".venv-axe-core/node_modules/axe-core/axe.min.js"
+PHONES = ((360, "light"), (320, "dark"))
+"""The widths and colour schemes of a usual run."""
+ALL = tuple((width, scheme) for width in (320, 360, 960) for scheme in ("light", "dark"))
+
+_FAULTS = """async () => {
+  const options = { preload: false, resultTypes: ["violations"], rules: { "target-size": { enabled: true } } };
+  const { violations } = await axe.run(options);
+  const grave = violations.filter((each) => ["serious", "critical"].includes(each.impact));
+  const found = grave.flatMap((rule) => rule.nodes.map((node) => `${rule.id}: ${node.html}`));
+  if (document.documentElement.scrollWidth > innerWidth) found.push("the page scrolls sideways");
+  for (const each of document.querySelectorAll("nav a, button, .button, input, select, summary")) {
+    const isLow = innerWidth < 500 && each.checkVisibility() && each.getBoundingClientRect().height < 44;
+    if (isLow) found.push(`lower than 44 pixels: ${each.outerHTML}`);
+  }
+  return found;
+}"""
+
+
+def faults(page: Page, screens: Sequence[tuple[int, Any]] = PHONES) -> list[str]:
+    """The serious and critical faults of the view that is shown, with all folded parts open."""
+    if not AXE.exists():
+        cannot("axe-core is not here: scripts/test --all fetches it with npm")
+    if not page.evaluate("'axe' in window"):
+        page.evaluate(f"() => {{ {AXE.read_text()} }}")
+    page.locator("details").evaluate_all("all => all.forEach((each) => { each.open = true })")
+    before, found = page.viewport_size, list[str]()
+    for width, scheme in screens:
+        page.set_viewport_size({"width": width, "height": 740})
+        page.emulate_media(color_scheme=scheme)
+        found += [f"{page.title()}, {width}, {scheme}: {each[:300]}" for each in page.evaluate(_FAULTS)]
+    page.emulate_media(color_scheme="light")
+    if before is not None:
+        page.set_viewport_size(before)
+    return found
