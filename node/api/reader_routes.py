@@ -41,6 +41,7 @@ from comity.node.views import vote_workings as workings
 from comity.node.views.departures import departure
 from comity.node.views.member_problems import undecidable
 from comity.node.views.observations import report as observation_report
+from comity.node.views.request_facts import request_facts
 from comity.node.views.version_reports import said_of
 from comity.node.views.why import why
 from comity.protocol.identifiers import DIGEST_BYTES
@@ -151,6 +152,7 @@ async def intents(at: In, chosen: Chosen) -> Response:
 async def intent(at: In, intent: RecordId) -> Response:
     """One intent, with votes, causes and needs."""
     shown = await at.service.call(views.intent, at.core, await at.held(id_of(intent)))
+    shown["facts"] = await at.service.call(request_facts, at.core, id_of(intent))
     return json_answer(shown | await statement_shown(at.service, id_of(intent)))
 
 

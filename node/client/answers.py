@@ -132,6 +132,9 @@ class WaitingReasons(TypedDict):
 class WaitingSummary(IntentSummary, WaitingReasons):
     """An intent that waits, before it is compared with others."""
 
+    version: NotRequired[str]
+    """The id of a version whose copy waits for its own approval. The entry then has no `intent`."""
+
 
 class WaitingIntent(WaitingSummary):
     """An intent that waits, a step of a held run, or a step whose results wait to be copied for partners."""
@@ -296,6 +299,15 @@ class AgentStatement(TypedDict):
     """As the agent wrote it."""
 
 
+class RequestFact(TypedDict):
+    """One fact about an intent, in words for the person who approves it."""
+
+    label: str
+    """The subject of the fact, such as `Purpose`. Labels and words may change between releases."""
+    lines: list[list[Any]]
+    """Each line in parts: texts of Comity, and objects whose `name` is a text that somebody else chose."""
+
+
 class IntentDetails(IntentSummary, KnownOfIntent, PursuedIntent):
     """One intent with everything that this node knows of it."""
 
@@ -311,6 +323,8 @@ class IntentDetails(IntentSummary, KnownOfIntent, PursuedIntent):
     """The intent as it was signed, decoded."""
     statement: NotRequired[AgentStatement]
     """The SQL of an agent, if the intent has its digest and the requester's node gives it."""
+    facts: NotRequired[list[RequestFact]]
+    """The facts that the web page shows above its buttons. `comity why` leaves them out."""
     inputs: dict[str, IntentInput]
     """By the id of its materialization record: each input."""
     data_classes: dict[str, list[str]]

@@ -1,4 +1,4 @@
-"""Partners' intents that may wait for an approval by this organization's people.
+"""Partners' intents that may wait for an approval or a review by this organization's people.
 
 The organization's own votes name these intents. This module remembers only the candidates. The records tell each time
 which of them still wait. So a waiting intent is not hidden by its age or by many intents of other members.
@@ -21,8 +21,8 @@ OF_MEMBER_MAX: Final = 200
 """Intents that are kept for each member, the newest ones. So a member with many intents hides no others."""
 VOTES_READ_MAX: Final = 20_000
 """Votes that are read from the store: the newest ones of this organization from one week. It takes half a second."""
-_WANTED: Final = b"approval"
-"""Bytes that are in every vote that needs an approval, and in few other votes."""
+_WANTED: Final = (b"approval", b"code_review")
+"""Bytes that are in every vote that needs an approval or a review, and in few other votes."""
 
 
 def of_last_week(core: BaseCore, kind: str, member: str) -> Iterator[SignedRecord]:
@@ -49,7 +49,9 @@ class AskedOfPeople:
 
     def note(self, vote: SignedRecord) -> None:
         """Note the partners' intents in a vote that needs an approval. Votes by other members are ignored."""
-        if vote.header.member != self._member or _WANTED not in (vote.body_bytes or b""):
+        if vote.header.member != self._member or not any(
+            each in (vote.body_bytes or b"") for each in _WANTED
+        ):
             return
         for subject in vote.header.subject:
             intent = self._holdings.get(subject)

@@ -215,11 +215,13 @@ def classes_held(core: Core, classes: Iterable[str]) -> frozenset[str]:
     )
 
 
-def _chain_for(core: Core, intent: VerifiedRecord[Intent], credential: bytes) -> Chain | Cause | str:
+def _chain_for(
+    core: Core, intent: VerifiedRecord[Intent], credential: bytes, t: int = 0
+) -> Chain | Cause | str:
     governance = core.holdings.governance()
     if governance is None:
         return "governance_missing"
-    t = core.clock.now()
+    t = t or core.clock.now()
     links = [*chain_of(credential, core.holdings), *chain_of(intent.body.credential, core.holdings)]
     taken = {link.id for link in links if state_of(core, link)}
     relied = {link.id: link for link in links if link.id not in taken}
@@ -294,9 +296,9 @@ def _state_for(why: Cause | str) -> str:
 
 
 def why_not_counted(
-    core: Core, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent]
+    core: Core, record: VerifiedRecord[Observation], intent: VerifiedRecord[Intent], t: int = 0
 ) -> Cause | str:
-    """The reason why an approval does not count now, as in `approval_not_counted`; empty if it counts.
+    """The reason why an approval does not count now, or at `t`, as in `approval_not_counted`; empty if it counts.
 
     For a record by which somebody declines, it is the reason why an approval by the same person would not count.
     """
@@ -304,13 +306,13 @@ def why_not_counted(
     links = chain_of(record.authority, core.holdings)
     if state_of(core, record) or any(state_of(core, link) for link in links):
         return "withdrawn"
-    if body.not_after and core.clock.now() >= body.not_after:
+    if body.not_after and (t or core.clock.now()) >= body.not_after:
         return "expired"
     if body.shown != intent.header.body.digest:
         return "shown_something_else"
     if record.authority is None or record.role != "subject":
         return "not_an_approval"
-    chain = _chain_for(core, intent, record.authority)
+    chain = _chain_for(core, intent, record.authority, t)
     return "" if isinstance(chain, Chain) else chain
 
 

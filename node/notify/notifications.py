@@ -127,7 +127,7 @@ def _causes(core: Core, row: Json) -> Json:
 
 def _name_of(row: Json) -> str:
     """The key under which a row is remembered: its intent, or the run and step if a held step has no intent."""
-    return str(row["intent"]) or f"{row['run']}{_UNASKED}{row['step']}"
+    return str(row["intent"]) or f"{row['run']}{_UNASKED}{row['step']}{row.get('version', '')}"
 
 
 def _is_settled(core: Core, record: VerifiedRecord[Intent]) -> bool:

@@ -53,7 +53,7 @@ from comity.protocol.envelope import SignedRecord, decode_record
 from comity.protocol.errors import DecodeError
 
 CONNECTIONS_MAX: Final = 128
-"""Browsers keep up to six connections each: up to three for event streams, and the others for requests."""
+"""Browsers keep up to six connections each: one for the stream of events, and the others for requests."""
 FETCH_S: Final = 10.0
 """Seconds that a request may wait for a record that another member holds."""
 TAKEN: Final = frozenset({"launch_ticket", "observation", "revocation"})
@@ -187,7 +187,7 @@ class Page:
             )
         if named not in self._applications:
             shown = self.coalitions[named]
-            people = _people(shown.service, shown.watch, self.sessions)
+            people = _people(shown, self.coalitions, self.sessions)
             files = _files(has_provider=self._logins is not None)
             groups = (_entrance(self.sessions, self._logins), self._first(), _shown(shown), people, files)
             self._applications[named] = application([each for group in groups for each in group.listed])
@@ -323,10 +323,10 @@ def _shown(page: Shown) -> Operations:
     return router
 
 
-def _people(service: Service, watch: Watch, sessions: Sessions) -> Operations:
+def _people(page: Shown, every: Mapping[str, Shown], sessions: Sessions) -> Operations:
     """Return the routes for one person: credentials and approvals of a key, records that it signs, and events."""
     router = Operations(prefix="/api")
-    core = service.core
+    service, core = page.service, page.service.core
 
     @router.get("/key")
     async def key(key: PublicKeyText) -> Response:
@@ -356,8 +356,8 @@ def _people(service: Service, watch: Watch, sessions: Sessions) -> Operations:
     @router.get("/events")
     async def events(request: Request) -> Response:
         session = _session(request)
-        watch.require_place()
-        return EventStream(watch, partial(sessions.left, session))
+        page.watch.require_place()
+        return EventStream(lambda: [each.watch for each in every.values()], partial(sessions.left, session))
 
     return router
 

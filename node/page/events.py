@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import Final
 
 import trio
@@ -19,38 +20,49 @@ class EventStream(Response):
     """Server-sent events: `changed` whenever something is new, `ended` when the session is over.
 
     Args:
+        watches: gives the watches of all coalitions. If the node joins another, the stream ends and begins anew.
         left: seconds until the session ends.
     """
 
     media_type = "text/event-stream"
 
-    def __init__(self, watch: Watch, left: Callable[[], float]) -> None:
+    def __init__(self, watches: Callable[[], Sequence[Watch]], left: Callable[[], float]) -> None:
         super().__init__()
         del self.headers["content-length"]
         # nginx passes on each event at once.
         self.headers["x-accel-buffering"] = "no"
-        self._watch = watch
+        self._watches = watches
         self._left = left
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         del scope
         await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
-        with self._watch.watching():
+        with ExitStack() as stack:
+            watches = self._watches()
+            for each in watches:
+                stack.enter_context(each.watching())
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_until_gone, receive, nursery.cancel_scope)
-                await self._tell(send)
+                await self._tell(send, watches)
                 nursery.cancel_scope.cancel()
 
-    async def _tell(self, send: Send) -> None:
+    async def _tell(self, send: Send, watches: Sequence[Watch]) -> None:
         async def say(text: bytes, *, more: bool = True) -> None:
             await send({"type": "http.response.body", "body": text + b"\n\n", "more_body": more})
 
         # News may come while an event is on its way to a slow browser.
-        changed = self._watch.changed
+        changed = [each.changed for each in watches]
         await say(b"event: begun\ndata: 1")
         while (rest := self._left()) > 0:
-            new = await self._watch.news(min(BEAT_S, rest), changed)
-            changed = self._watch.changed
+            if len(self._watches()) != len(watches):
+                await say(b"event: changed\ndata: 1", more=False)
+                return
+            with trio.move_on_after(min(BEAT_S, rest)) as waiting:
+                async with trio.open_nursery() as nursery:
+                    for event in changed:
+                        nursery.start_soon(_until_set, event, waiting)
+            new = any(event.is_set() for event in changed)
+            changed = [each.changed for each in watches]
             await say(b"event: changed\ndata: 1" if new else b": still here")
         await say(b"event: ended\ndata: 1", more=False)
 
@@ -59,4 +71,9 @@ async def _until_gone(receive: Receive, scope: trio.CancelScope) -> None:
     """Cancel a scope when the browser has disconnected."""
     while (await receive())["type"] != "http.disconnect":
         pass
+    scope.cancel()
+
+
+async def _until_set(event: trio.Event, scope: trio.CancelScope) -> None:
+    await event.wait()
     scope.cancel()

@@ -6,10 +6,12 @@ import base64
 from collections.abc import Container, Iterable, Mapping
 from typing import Any, Final, TypeAlias, cast
 
+from comity.attestation.machines.releasing import classes_for_version
 from comity.node.client.coalition_choice import label
 from comity.node.client.problems import Refused
 from comity.node.coalition.proposing import proposals
 from comity.node.core.core import Core
+from comity.node.facts.code import review_helps
 from comity.node.facts.declined import classes_wanted
 from comity.node.facts.entitlements import credentials_for, entitled, entitlements
 from comity.node.facts.run_signing import signable
@@ -20,11 +22,13 @@ from comity.node.messages.escaping import word
 from comity.node.views import node_state as views
 from comity.node.views import waiting_list
 from comity.node.views.listings import newest_stored
+from comity.node.views.request_facts import request_facts
 from comity.node.views.why import why
 from comity.node.views.wrong_versions import own_wrong, wrong_version
-from comity.protocol.execution import Intent
+from comity.protocol.execution import Actuation, Intent
 from comity.protocol.governance import Credential
-from comity.protocol.verified import VerifiedRecord, is_a, is_decision
+from comity.protocol.reviews import CODE_REVIEW
+from comity.protocol.verified import is_a, is_decision
 
 Json: TypeAlias = Any
 
@@ -40,12 +44,12 @@ _FAMILIES: Final = frozenset({"cause", "need", "obligation", "decline", "node", 
 
 
 def waiting(core: Core, public: str) -> Json:
-    """Return the waiting intents with the meaning of each code.
+    """Return the things that wait in all coalitions of the node, with the meaning of each code.
 
     If an intent waits for an approval, its row says whether it waits for the person with the key: their approval would
     help, and they have not declined. It also says whether the person can put their name to the run that waits. The
     answer also has own versions that were found wrong, as long as no newer version replaces them, and the proposals of
-    another epoch that are open. `count` is the number of all intents that wait.
+    another epoch that are open; both are of the coalition that is shown. `count` is the number of all that wait.
 
     Args:
         public: the person's public key; empty if the browser has none.
@@ -53,23 +57,49 @@ def waiting(core: Core, public: str) -> Json:
     Raises:
         Refused: `form_invalid`.
     """
-    found = waiting_list.everything(core)
-    rows: list[Any] = waiting_list.shortened(core, found)
+    rows, count, listed = list[Json](), 0, set[str]()
+    for each in dict.fromkeys((core, *core.coalitions.present())):
+        # Held runs, and the copies of a version, are known in several coalitions.
+        found = [row for row in waiting_list.everything(each) if row["intent"] or _work(row) not in listed]
+        listed |= {_work(row) for row in found if not row["intent"]}
+        count += len(found)
+        where = {"coalition": each.name if core.coalitions.are_several else "", "elsewhere": each is not core}
+        rows += [row | where for row in _for_person(each, waiting_list.shortened(each, found), public)]
+    proposed = [each for each in proposals(core) if each["state"] in ("signing", "ballot")]
+    told = {"rows": rows, "count": count, "proposals": proposed, "codes": codes_in(rows)}
+    return told | _wrong(core) | _here(core)
+
+
+def _work(row: Json) -> str:
+    return str((row["run"], row["step"], row["assets"], row["needs"]))
+
+
+def _for_person(core: Core, rows: list[Any], public: str) -> list[Json]:
+    """Add to the rows of one coalition what the person with a key can do."""
     credentials = credentials_for(core, public) if public else []
     people = {each.body.subject for each in credentials}
+    governance, now = core.holdings.governance(), core.clock.now()
     for row in rows:
+        made = core.holdings.get(bytes.fromhex(row.get("version", "")), Actuation)
+        if made is not None and governance is not None:
+            held = (
+                classes_for_version(core.holdings, governance, each.id, made, now) for each in credentials
+            )
+            row["may"] = (
+                not set[str]().union(*held).isdisjoint(n["parameters"]["class"] for n in row["needs"])
+            )
         record = core.holdings.get(bytes.fromhex(row["intent"]), Intent)
         if record is None:
             continue
-        row.update(_asked(core, record))
+        row.update(_requester_kind(core, record.body), reads=_classes_read(core, record.body))
         wanted = classes_wanted(row["needs"])
         if public and wanted:
             helps, row["why"] = entitled(core, record, credentials, wanted)
             row["may"] = helps and not _has_declined(people, row)
+        if any(need["code"] == CODE_REVIEW for need in row["needs"]):
+            row["reviews"] = any(review_helps(core, record, each.id) for each in credentials)
         row["signs"] = _signs(signable(core, record, row["needs"], public))
-    proposed = [each for each in proposals(core) if each["state"] in ("signing", "ballot")]
-    told = {"rows": rows, "count": len(found), "proposals": proposed, "codes": codes_in(rows)}
-    return told | _wrong(core) | _here(core)
+    return rows
 
 
 def _has_declined(people: Container[str], row: Json) -> bool:
@@ -85,18 +115,15 @@ def _signs(held: Json) -> bool:
     return held is not None and any(not each["why"] for each in held["signers"])
 
 
-def _asked(core: Core, record: VerifiedRecord[Intent]) -> Json:
-    """Return the inputs of a request and the kind of its requester, for the first sentence of the page."""
-    inputs = inputs_shown(core, record.body, INPUTS_MAX + 1)
-    crossed = sorted(
-        {o for group in record.body.classes for each in group.crossings for o in each.state.owners}
+def _classes_read(core: Core, intent: Intent) -> list[str]:
+    """Return the data classes of an intent's first inputs, and of its crossings."""
+    own = (
+        name
+        for each in inputs_shown(core, intent, INPUTS_MAX).values()
+        for name in each.get("data_classes", ())
     )
-    first = dict(list(inputs.items())[:INPUTS_MAX])
-    return _requester_kind(core, record.body) | {
-        "inputs": first,
-        "inputs_more": len(inputs) > INPUTS_MAX,
-        "crossed": crossed,
-    }
+    crossings = (each for group in intent.classes for each in group.crossings)
+    return sorted({*own, *(name for each in crossings for name in each.state.data_classes)})
 
 
 def _requester_kind(core: Core, intent: Intent) -> Json:
@@ -174,6 +201,7 @@ def intent(core: Core, intent_id: bytes, public: str) -> Json:
         | _requester_kind(core, asked.body)
         | {
             "record": base64.b64encode(asked.record.encoded()).decode(),
+            "facts": request_facts(core, intent_id),
             "wanted": sorted(wanted),
             "entitlements": entitlements(core, asked, public, wanted) if public else [],
             "signing": signable(core, asked, shown.get("needs", ()), public),
@@ -241,7 +269,7 @@ def coalitions(core: Core) -> Json:
             "option": word(label(each.coalitions.belonging(each), every)),
             "commands": sorted(NEED_COALITION),
             "shown": each is core,
-            "waiting": waiting(each, "")["count"],
+            "waiting": len(waiting_list.everything(each)),
         }
         for each in (core.coalitions if core.coalitions.are_several else ())
     ]

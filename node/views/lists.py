@@ -143,7 +143,8 @@ def waiting(core: Core, wanted: Selection) -> Listed:
 
 def _place_of_waiting(row: Any) -> tuple[int, str]:
     # A step of a held run may have no intent yet.
-    return place_of(row["at"], row["intent"] or sha256(f"{row['run']} {row['step']}".encode()).hex())
+    named = row["intent"] or row.get("version")
+    return place_of(row["at"], named or sha256(f"{row['run']} {row['step']}".encode()).hex())
 
 
 def revocations(core: Core, wanted: Selection) -> Listed:

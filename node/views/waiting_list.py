@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.attestation.machines.pursuit import UNDECIDED
+from comity.attestation.policy.releases import EVERYBODY
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
 from comity.node.facts.answers import answer
 from comity.node.facts.causes_shown import with_modes
+from comity.node.facts.code import needs_told, review_helps
 from comity.node.facts.declined import partner_told
 from comity.node.facts.entitlements import approvals_of, classes_held, credential_of, why_not_counted
 from comity.node.facts.fair_shares import fair_share
@@ -21,25 +24,30 @@ from comity.node.messages.sentences import TO_RECOGNISE, deed_for
 from comity.node.messages.terms import need_form
 from comity.node.views.listings import LISTED_MAX
 from comity.node.views.node_state import intent_row
-from comity.node.views.releases import copies_waiting
+from comity.node.views.releases import copies_waiting, waiting_results
 from comity.protocol.execution import Actuation, Attestation, Intent
-from comity.protocol.outcome import Mode, union
+from comity.protocol.governance import Credential
+from comity.protocol.outcome import Mode, Need, union
+from comity.protocol.reviews import CODE_REVIEW
 from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
 
 if TYPE_CHECKING:
     from comity.node.client.answers import NamedVersion, WaitingIntent, WaitingNeed, WaitingSummary
+    from comity.node.client.governance_answers import WaitingResult
 
 INPUTS_LISTED_MAX: Final = 8
 """The number of input versions that an answer names for such a difference. One is enough to tell intents apart."""
+RESULTS_MAX: Final = 16
+"""Waiting versions of one asset that are listed, the newest. An asset with many partitions then hides no request."""
 
 
 def waiting(core: Core) -> list[WaitingIntent]:
     """Everything that waits, with what would help. The oldest entry comes first.
 
     The list has this node's own intents, and those of partners that wait for an approval by this organization's
-    people. It also has steps of held runs that have no intent yet, and steps whose results partners get as soon as
-    somebody agrees. Their `intent` is empty. If there are more than `LISTED_MAX` entries, each member gets an equal
-    share, and the newest entries stay.
+    people. It also has steps of held runs that have no intent yet, and results that partners get as soon as somebody
+    agrees. Their `intent` is empty. If there are more than `LISTED_MAX` entries, each member gets an equal share, and
+    the newest entries stay.
     """
     return shortened(core, everything(core))
 
@@ -53,7 +61,7 @@ def shortened(core: Core, found: list[WaitingSummary]) -> list[WaitingIntent]:
 
 def everything(core: Core) -> list[WaitingSummary]:
     """Every entry of `waiting`, in no order."""
-    rows: list[WaitingSummary] = [*unasked(core, held_runs(core)), *copies_waiting(core)]
+    rows: list[WaitingSummary] = [*unasked(core, held_runs(core)), *copies_waiting(core), *_results(core)]
     for pursuit in core.requester.under_way():
         if pursuit.standing not in UNDECIDED:
             continue
@@ -83,6 +91,53 @@ def everything(core: Core) -> list[WaitingSummary]:
             }
         )
     return rows
+
+
+def _results(core: Core) -> Iterator[WaitingSummary]:
+    """The versions whose copies wait for a person's approval, in rows like those of waiting intents."""
+    of_asset: defaultdict[str, dict[str, list[WaitingResult]]] = defaultdict(dict)
+    for each in sorted(
+        waiting_results(core), key=lambda each: (each["at"], each["generation"]), reverse=True
+    ):
+        of_asset[each["asset"]].setdefault(each["version"], []).append(each)
+    for asset, versions in of_asset.items():
+        more = f" ({len(versions)} versions wait; the newest are listed)" * (len(versions) > RESULTS_MAX)
+        for version, found in islice(versions.items(), RESULTS_MAX):
+            made = core.holdings.get(bytes.fromhex(version), Actuation)
+            asked = core.holdings.get(made.body.intent, Intent) if made is not None else None
+            if made is None or asked is None:
+                continue
+            slot = made.body
+            needs: list[WaitingNeed] = []
+            for to, name in (
+                (to, name) for each in found for to in each["recipients"] for name in each["classes"]
+            ):
+                whom = "every member" if to == EVERYBODY else to
+                said = f"a copy for {whom} needs the approval of this version in the role {name}{more}"
+                term = TermForm(
+                    "copy_not_approved", {"asset": asset, "member": to, "class": name}, message=said
+                )
+                needs.append({**plain_term(term), "deed": f"comity release show {version}"})
+            yield {
+                **intent_row(core, asked),
+                "intent": "",
+                "version": version,
+                "at": made.header.at,
+                "standing": "deferred",
+                "assets": [
+                    {
+                        "asset": asset,
+                        "items": 1,
+                        "partitions": [slot.partition],
+                        "generations": [slot.generation],
+                    }
+                ],
+                "causes": [],
+                "needs": needs,
+                "votes": {},
+                "asks": 0,
+                "goes_on_by_itself": False,
+            }
 
 
 def _age(row: WaitingSummary) -> tuple[int, str, str, str]:
@@ -134,7 +189,7 @@ def _version(core: Core, actuation: bytes) -> NamedVersion:
 
 
 def approvals_wanted(core: Core) -> list[tuple[VerifiedRecord[Intent], list[Any]]]:
-    """Partners' intents that wait for an approval by this organization's people, with the needs in question.
+    """Partners' intents that wait for an approval or a review by this organization's people, with those needs.
 
     These are intents that this organization's own vote deferred. The list leaves out:
 
@@ -159,13 +214,26 @@ def approvals_wanted(core: Core) -> list[tuple[VerifiedRecord[Intent], list[Any]
         needs = [
             need
             for need in union(*(each.outcome.needs for each in vote.body.judgements))
-            if need.code == "approval"
-            and need.parameters.get("class") not in given
-            and _may_issue(core, str(need.parameters.get("class")))
+            if _is_for_people(core, record, need, given)
         ]
         if needs:
-            wanted.append((record, [need_form(need) for need in needs]))
+            wanted.append((record, needs_told(core, record, map(need_form, needs))))
     return wanted
+
+
+def _is_for_people(core: Core, intent: VerifiedRecord[Intent], need: Need, given: frozenset[str]) -> bool:
+    """Whether this organization's people can meet a need, by an approval or by a review of the code."""
+    name, own = str(need.parameters.get("class")), core.identity.member
+    if need.code != CODE_REVIEW:
+        return need.code == "approval" and name not in given and _may_issue(core, name)
+    if "member" in need.parameters:
+        return need.parameters["member"] == own
+    held = (
+        each
+        for each in core.holdings.every(Credential)
+        if each.member == own and "approve" in each.body.actions
+    )
+    return any(review_helps(core, intent, each.id) for each in held)
 
 
 def _may_issue(core: Core, authority_class: str) -> bool:

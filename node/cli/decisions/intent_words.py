@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.cli.terminal.output import Console
-from comity.node.cli.terminal.words import own_name, short, slot_of, term, when
+from comity.node.cli.terminal.words import own_name, say_facts, short, slot_of, term, when
 from comity.node.messages.escaping import named
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.spelling import column_as_written
@@ -215,6 +215,10 @@ def say_intent(out: Console, said: IntentDetails) -> None:
         if said.get(name):
             out.print(f"  {name}: {said[name]}")
     out.print(f"  digest of what is asked: {said['digest']}")
+    if facts := said.get("facts"):
+        # They come last, next to the question of `comity approve`.
+        out.print("", "In short, by the records of your node:")
+        say_facts(out, facts)
 
 
 def _say_code(out: Console, body: Any) -> None:

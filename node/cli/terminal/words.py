@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 from comity.node.messages.escaping import named, visible
 
 if TYPE_CHECKING:
-    from comity.node.client.answers import Term
+    from comity.node.cli.terminal.output import Console
+    from comity.node.client.answers import RequestFact, Term
     from comity.node.client.code_forms import CodeStatement
 
 
@@ -58,3 +59,16 @@ def statement_said(row: CodeStatement) -> str:
     if row["claim"] == "reviewed" and row["kind"] == "automation":
         return f"reviewed at the forge as {named(row['revision'])}, says CI ({row['by']})"
     return f"{'written' if row['claim'] == 'authored' else 'reviewed'} by {row['by']}"
+
+
+def say_facts(out: Console, facts: list[RequestFact]) -> None:
+    """Print labelled facts as the web page shows them. Texts that others chose are in quotes."""
+
+    def quoted(text: str) -> str:
+        return shown if (shown := named(text)).startswith('"') else f'"{shown}"'
+
+    width = max((len(each["label"]) for each in facts), default=0)
+    for fact in facts:
+        for number, line in enumerate(fact["lines"]):
+            said = "".join(part if isinstance(part, str) else quoted(part["name"]) for part in line)
+            out.print(f"  {'' if number else fact['label']:{width}}  {said}")

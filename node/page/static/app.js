@@ -12,7 +12,8 @@ import { overview } from "./overview.js";
 import { choose, enter, get, hasSession, leave } from "./server.js";
 import { followTogether } from "./tabs.js";
 import { uses } from "./uses.js";
-import { decided, people, waiting, why } from "./views.js";
+import { decided, people, why } from "./views.js";
+import { placeOf, waiting, waitingFor } from "./waiting.js";
 
 const REFRESH_MS = 30_000; // what no event tells: that time passes
 const AGAIN_MS = 2_000;
@@ -220,7 +221,7 @@ async function changed() {
   await show();
   if (route().view === "waiting" || !hasSession()) return;
   try {
-    count((await get("/api/waiting")).count);
+    count((await waitingFor(await heldKey())).count);
   } catch (error) {
     // The session may end between two requests. After any other failure, the next event counts again.
     if (error.code === "session_ended") ended();
@@ -278,13 +279,10 @@ async function begin() {
     nav.hidden = false;
     mayLeave = true;
     if (said.coalitions > 1) await offer();
-    const key = await heldKey();
-    const { rows, count: all } = await get("/api/waiting", key ? { key: key.public } : {});
-    count(all);
+    const { yours, count: counted } = await waitingFor(await heldKey());
+    count(counted);
     // A person of whom one answer is wanted reads that request first.
-    const yours = rows.filter((row) => row.may);
-    if (!location.hash && yours.length === 1) history.replaceState(null, "", `#/intent/${yours[0].intent}`);
-    if (!location.hash && yours.length > 1) history.replaceState(null, "", "#/waiting");
+    if (!location.hash && yours.length) history.replaceState(null, "", yours.length === 1 ? placeOf(yours[0]) : "#/waiting");
   } catch (error) {
     if (error.code === "session_ended") {
       ended();

@@ -1,17 +1,18 @@
-// One intent for whoever may approve it: shown from the bytes that were signed, and approved by the person's own key.
+// One intent for the people who may approve it, with their own keys. The title, the details and the last question come from the
+// signed bytes. The labelled facts come from the node.
 
 import { statement } from "./agents.js";
 import { inCoalition } from "./commands.js";
-import { el, facts, folded, grouped, id, list, localInput, quoted, time } from "./dom.js";
+import { el, facts, folded, id, list, localInput, quoted, time } from "./dom.js";
+import { labelled } from "./labelled.js";
 import { approval, declining, fromBase64, hex, openIntent, toBase64, withdrawal } from "./records.js";
-import { made, roles, row, sentence, subject } from "./sentence.js";
+import { made, row, subject } from "./sentence.js";
 import { get, post } from "./server.js";
 import { naming } from "./signing.js";
-import { badge, because, declined, rules, stands, terms, vote, ways } from "./words.js";
+import { badge, because, rules, stands, terms, vote, ways } from "./words.js";
 
 const HOUR_S = 3600;
 const HOURS_MAX = 168; // as `comity approve --hours`: an intent is open for a week
-const COLUMNS_NAMED_MAX = 12;
 const SIGNING_MS = 20_000; // then the person is told that the node does not answer
 const REASON_MAX = 255; // characters of a short text, by docs/spec/names.md
 // What a short text may not hold: whoever pastes it does not see it.
@@ -41,10 +42,12 @@ export async function intent(intentId, key, state, again) {
     title: "Request",
     data: { ...said, state },
     content: [
-      el("h1", { id: "title", tabindex: "-1", class: "sentence" }, sentence({ ...request(shown, said), open }, roles(said.needs, said.approvals), may.length > 0)),
-      may.length && !said.stopped && !said.outdated ? null : stands(said),
+      el("h1", { id: "title", tabindex: "-1", class: "sentence" }, "Request to make ", made(shown.body.classes.map(slot), shown.header.member, shown.header.realm)),
+      may.length && !said.stopped && !said.outdated ? el("p", { class: "lead" }, "You are asked for your answer", inCoalition(), ".") : stands(said),
+      said.replaced_by ? null : [open && rules(said), because(said)],
+      labelled(said.facts),
       await statement(shown, said),
-      open ? [rules(said), reasons(shown, said)] : because(said),
+      open && warnings(shown, said),
       named,
       answer && el("section", { class: "card yours", "aria-label": "Your answer" }, answer),
       given(shown, said, reads ? null : key, state, again),
@@ -56,53 +59,15 @@ export async function intent(intentId, key, state, again) {
 
 const slot = ({ asset, items }) => ({ asset, items: items.length, partitions: [items[0].partition] });
 
-/** What the sentence on a request says: from the signed bytes. The node adds which data the signed ids are of. */
-function request({ header, body }, said) {
-  const read = body.classes.flatMap((group) => [group.inputs, ...group.items.map((item) => item.inputs)]).flat();
-  const ids = new Set(read.filter(Boolean).map(hex));
-  return {
-    requester: body.requester,
-    requester_kind: said.requester_kind,
-    member: header.member,
-    assets: body.classes.map(slot),
-    inputs: Object.fromEntries([...ids].map((each) => [each, said.inputs[each] || { held: false }])),
-    crossed: [...new Set(body.classes.flatMap((group) => (group.crossings ?? []).flatMap((each) => each.state.owners)))].sort(),
-    purpose: body.purpose,
-    realm: header.realm,
-  };
-}
-
-/** What speaks for a request and what against it, as far as it can be said without Comity's own words. */
-function reasons({ header, body }, said) {
-  const columns = [...new Set(body.classes.flatMap((group) => group.columns ?? []))];
-  const named = body.classes.every((group) => group.columns?.length);
-  const effects = grouped(body.classes, takenBack);
-  const lasting = (good) =>
-    [...effects].filter(([, [group]]) => good === !isLasting(group)).map(([words, groups]) => [effects.size > 1 ? [made(groups.map(slot), header.member), ": "] : "", words]);
-  const missing = said.needs.some((each) => each.code !== "approval");
-  const hindered = said.causes.some((each) => said.codes[each.code]?.some((page) => ["defers", "refuses"].includes(page.effect)));
-  const refuse = Object.keys(said.votes).filter((member) => said.votes[member] === "refuse");
-  const pros = [
-    header.realm === "production" ? null : "It is a preview. Production never uses the result.",
-    ...lasting(true),
-    named ? ["The request names the columns of the result: ", row(columns.map(quoted), COLUMNS_NAMED_MAX), "."] : null,
-    ...said.approvals.filter((each) => each.state === "counts").map((each) => [subject(each.by || each.member), " has approved it."]),
-    roles(said.needs, said.approvals).length && !missing && !hindered && !refuse.length ? "As far as your node knows, only people's approval is missing." : null,
-  ].filter(Boolean);
-  const cons = [
-    ...further(body).map((name) => ["The request says something that this page cannot show: ", quoted(name), "."]),
-    ...lasting(false),
-    named ? null : "The request does not name all columns of the result.",
-    ...refuse.map((member) => `${member} votes against it.`),
-    ...said.declined.map(({ by, reason }) => declined({ subject: by, reason })),
-    ...said.causes.filter((each) => each.code === "owner_departed").map((each) => `${each.message}.`),
-    missing || hindered ? "It lacks more than an approval. “Votes, and what is missing” below has the details." : null,
-  ].filter(Boolean);
-  return el(
-    "div",
-    { class: "reasons" },
-    el("section", { class: "pros" }, el("h2", {}, "For it"), list(pros) || "Your node knows no reason for it."),
-    el("section", { class: "cons" }, el("h2", {}, "Against it"), list(cons) || "Your node knows no reason against it."),
+/** The things that speak against a request, beside its facts. */
+function warnings({ body }, said) {
+  return list(
+    [
+      ...further(body).map((name) => ["The request says something that this page cannot show: ", quoted(name), "."]),
+      ...Object.keys(said.votes).filter((member) => said.votes[member] === "refuse").map((member) => `${member} votes against it.`),
+      ...said.causes.filter((each) => each.code === "owner_departed").map((each) => `${each.message}.`),
+    ],
+    { class: "problem", id: "warnings" },
   );
 }
 
@@ -135,7 +100,7 @@ function asked(shown, said) {
 
 const KNOWN = {
   body: "attempts_max classes code credential expires purpose requester run salt",
-  class: "asset column_notes columns crossings external_effect inputs items media_type parents reversible",
+  class: "asset column_notes columns crossings external_effect inputs items media_type parents reversible source",
   item: "generation inputs partition previous",
   code: "authors digest location reviewers revision",
   run: "job orchestrator run step",
@@ -170,6 +135,7 @@ function output(group, said, all) {
       ]),
     ),
     el("p", {}, group.columns?.length ? ["columns ", group.columns.map((each, i) => [i ? ", " : "", quoted(each)])] : "no columns are declared"),
+    group.source ? el("p", {}, "code digest ", id(hex(group.source))) : null,
     list((group.column_notes ?? []).map(columnNote)),
     inputs.length || parents.length ? el("h3", {}, "From") : null,
     list([...inputs.map((each) => input(each, said)), ...parents]),
@@ -239,6 +205,8 @@ function yours(shown, said, may, key, state, again) {
   if (!said.entitlements.length)
     return [outcome, el("p", { id: "no-credential" }, `Your node knows no credential for the key of this browser${inCoalition()}. Your organization has to issue a credential.`), toKey];
   const whyNot = list(said.entitlements.filter((each) => !each.may).map((each) => ["as ", subject(each.subject), `: ${each.why}`]), { id: "why-not" });
+  if (!may.length && !said.wanted.length && said.needs.some((each) => each.code === "code_review"))
+    return [outcome, el("p", {}, "It needs a review of its code, not an approval. A reviewer runs the command above in a checkout of the code.")];
   if (!may.length) return [outcome, state.said && !state.failed ? null : [el("p", {}, "You cannot answer this request now:"), whyNot]];
   const chosen = may.find((each) => each.credential === draft(said.intent).credential) || may[0];
   // Who was asked as one is not taken for another when that credential ends meanwhile.
@@ -313,7 +281,7 @@ function question(shown, said, key, chosen, state, again) {
 /** What is signed, in words that come from the signed bytes. */
 function meaning({ header, body }, approves) {
   const what = [made(body.classes.map(slot), header.member, header.realm), " for the purpose ", quoted(body.purpose)];
-  if (approves) return [`You sign that ${header.member} may make `, what, ", exactly as the request says. The organizations still vote on it."];
+  if (approves) return [`You sign that ${header.member} may make `, what, ", exactly as ", subject(body.requester), " asks. The organizations still vote on it."];
   return [`You sign that you do not approve that ${header.member} makes `, what, ". The requester reads your reason and who you are. Somebody else may still approve the request, and so may you."];
 }
 

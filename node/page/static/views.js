@@ -1,89 +1,15 @@
-// What waits, what was decided, who is connected, and why something is as it is.
+// The views of decisions, of connected members, and of the reasons why something is as it is.
 
 import { approvalRow } from "./approve.js";
 import { chart } from "./chart.js";
 import { command } from "./commands.js";
 import { el, facts, folded, id, list, quoted, time } from "./dom.js";
-import { proposalCard } from "./proposals.js";
-import { made, roles, sentence } from "./sentence.js";
+import { made, sentence } from "./sentence.js";
 import { get } from "./server.js";
 import { usesOf } from "./uses.js";
-import { badge, because, rules, slots, stands, term, terms, versions, vote, ways, wrong } from "./words.js";
+import { badge, because, rules, slots, stands, term, terms, vote, ways, wrong } from "./words.js";
 
 const heading = (words) => el("h1", { id: "title", tabindex: "-1" }, words);
-
-/** What waits, and for what. Requests that the reader may answer come first. */
-export async function waiting(key) {
-  const said = await get("/api/waiting", key ? { key: key.public } : {});
-  const yours = said.rows.filter((row) => row.may || row.signs);
-  const others = said.rows.filter((row) => !row.may && !row.signs);
-  const count = (rows, what) => (rows.length === 1 ? `One request waits for ${what}.` : `${rows.length} requests wait for ${what}.`);
-  return {
-    title: "Waiting",
-    count: said.count,
-    data: said,
-    content: [
-      heading("Waiting"),
-      said.rows.length || said.proposals.length ? null : el("p", { class: "lead" }, "Nothing waits."),
-      yours.length ? el("p", { class: "lead" }, count(yours, "your answer")) : null,
-      yours.map((row) => waitingCard(row, said)),
-      others.length ? el("p", { class: "lead" }, count(others, "others, or for something that is missing")) : null,
-      !key && others.some((row) => roles(row.needs).length) ? el("p", {}, "If you are asked to approve a request, ", el("a", { href: "#/key", id: "to-key" }, "make your key"), " first.") : null,
-      others.map((row) => waitingCard(row, said)),
-      said.count > said.rows.length ? el("p", {}, `Requests that wait and are not listed: ${said.count - said.rows.length}.`) : null,
-      said.proposals.length ? el("h2", {}, "Changes of the coalition") : null,
-      said.proposals.length > 1 ? el("p", {}, "Only one of them takes effect, and the others end.") : null,
-      said.proposals.map(proposalCard),
-      said.wrong.length ? el("h2", {}, "Problems with your data") : null,
-      said.wrong.map(wrongCard),
-      said.wrong_more ? el("p", {}, `Data sets that have problems and are not listed: ${said.wrong_more}.`) : null,
-    ],
-  };
-}
-
-function wrongCard(told) {
-  const key = told.actuation.slice(0, 16);
-  const at = told.partition ? [" partition ", quoted(told.partition)] : null;
-  return el(
-    "article",
-    { class: "card", "aria-labelledby": `x-${key}` },
-    el("h3", { id: `x-${key}` }, el("a", { href: `#/why/${told.actuation}`, id: `wrong-${key}` }, el("bdi", { class: "asset" }, told.asset), at)),
-    wrong(told, key),
-  );
-}
-
-function waitingCard(row, said) {
-  // A step of a held run whose input is not here has no intent yet: its run says why.
-  const key = row.intent ? row.intent.slice(0, 16) : `${row.run}-${row.step}`;
-  const there = row.intent ? `#/intent/${row.intent}` : `#/why/${encodeURIComponent(row.run)}`;
-  const silent = Object.entries(row.votes).filter(([, word]) => word === "silent");
-  const copies = row.needs.some((each) => each.code.startsWith("copy_"));
-  const told = copies ? [row.member, " has made ", made(row.assets, row.member, row.realm), ", and partners get no copy yet."] : sentence({ ...row, open: true }, roles(row.needs), row.may);
-  return el(
-    "article",
-    { class: "card", "aria-labelledby": `w-${key}` },
-    el("h2", { id: `w-${key}`, class: "sentence" }, told),
-    el("p", { class: "who" }, "Waits since ", time(row.at)),
-    row.inputs_differ.length ? el("p", { class: "unlike" }, "Unlike similar requests, it reads ", versions(row.inputs_differ, row.inputs_differ_more), ".") : null,
-    row.may ? null : [stands(row), because(row)],
-    rules(row),
-    row.signs ? el("p", {}, "You can put your name to this run.") : null,
-    el(
-      "p",
-      { class: "actions" },
-      el("a", { class: row.may || row.signs ? "button primary" : "button", href: there, id: `go-${key}` }, row.may || row.signs ? "Read and answer" : "Read more"),
-      row.why ? el("span", { class: "why-not" }, "You cannot approve it: ", row.why) : null,
-    ),
-    folded(
-      key,
-      "Details",
-      facts(["makes", slots(row.assets)], ["run", quoted(row.run), ", step ", quoted(row.step)], row.job && ["job", quoted(row.job)]),
-      terms(row.causes, row.needs, said.codes, key),
-      silent.length ? el("p", {}, `no answer from ${silent.map(([name]) => name).join(", ")}`) : null,
-      row.goes_on_by_itself ? el("p", { class: "deed" }, "It goes on by itself.") : null,
-    ),
-  );
-}
 
 /** The newest decisions. */
 export async function decided() {
@@ -178,7 +104,7 @@ function toldCard(each, said, i) {
   return el(
     "article",
     { class: "card" },
-    el("h2", { class: "sentence" }, sentence(asked, roles(asked.needs, asked.approvals))),
+    el("h2", { class: "sentence" }, sentence(asked)),
     stands(asked),
     asked.open ? rules(asked) : null,
     because(asked),

@@ -2,7 +2,7 @@
 
 import { el, folded, id, list, quoted } from "./dom.js";
 import { command } from "./commands.js";
-import { subject } from "./sentence.js";
+import { roles, subject } from "./sentence.js";
 
 const MODES = ["execute", "restrict", "defer", "refuse"];
 
@@ -51,14 +51,15 @@ export function stands(said) {
 /** Whether a part of a request is allowed. */
 const inPart = ({ standing, stopped, outcome }) => standing === "permitted" && !stopped && outcome === "restrict";
 
-/** Why a request stands there. The sentence on it names the approvals that are missing. */
+/** Why a request stands there, and what it needs. */
 export function because(asked) {
   const { standing, causes, needs } = asked;
   const over = ["refused", "unasked"].includes(standing) || inPart(asked);
   const told = causes.filter((each) => over || each.code === "approval_declined");
   const missing = over ? [] : needs.filter((each) => each.code !== "approval");
+  const approvals = over || asked.open === false ? [] : roles(needs, asked.approvals).map((role) => ["needed: an approval in the role ", quoted(role)]);
   const said = (each) => each.code === "approval_declined" ? declined(each.parameters) : each.message || (each.rule ? ["the rule ", quoted(each.rule), " says ", quoted(each.code)] : quoted(each.code));
-  return list([...told.map(said), ...missing.map((each) => [each.code.startsWith("copy_") ? "" : "needed: ", said(each)])], { class: "because" });
+  return list([...told.map(said), ...approvals, ...missing.map((each) => [each.code.startsWith("copy_") ? "" : "needed: ", said(each)])], { class: "because" });
 }
 
 /** Who declined a request, and why. */
@@ -66,9 +67,9 @@ export function declined({ subject: by, reason }) {
   return [subject(by), " declined it", reason ? [": ", quoted(reason)] : "."];
 }
 
-/** The sentences of the coalition's rules about a request, in the words of their authors. */
+/** The sentences of the coalition's rules that hold a request up, in the words of their authors. */
 export function rules({ causes }) {
-  const said = new Set(causes.filter((each) => each.rule && each.message).map((each) => each.message));
+  const said = new Set(causes.filter((each) => each.rule && each.message && each.mode !== "restrict").map((each) => each.message));
   return [...said].map((each) => el("p", { class: "rule" }, "The rules say: ", quoted(each)));
 }
 

@@ -137,7 +137,7 @@ def test_a_person_approves_the_sql_and_sees_all_that_the_agent_did() -> None:
             import_key(page, approver.key)
             page.locator("#companion").wait_for(state="attached")
             look_at(page, one_intent)
-            assert "wants to make an extract of" in page.locator("h1").inner_text()
+            assert "Request to make an extract of" in page.locator("h1").inner_text()
             assert page.locator("#sql").inner_text() == sql.replace("\u202e", "\\u{202e}")
             assert (
                 page.locator("#tables").text_content()

@@ -12,17 +12,17 @@ from browser import browsers
 from comity.node.home.config import read_config, write_config
 from command_line import comity
 from organizations import free_ports
-from page_visits import go, import_key, look_at
+from page_visits import approve, go, import_key, look_at
 from studies import APPROVED, AT_HOME, DEFERRED, IN_STUDY, INSTITUTE, NORTH, Studies, on
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 
 
-def test_a_request_of_another_coalition_is_not_missed(here: Studies) -> None:
+def test_a_request_of_another_coalition_is_not_missed(here: Studies, *, thorough: bool) -> None:
     north, institute = here.member(NORTH), here.member(INSTITUTE)
     settings, address = north.home / "node.toml", f"127.0.0.1:{free_ports(1)[0]}"
     write_config(settings, replace(read_config(settings), page_listen=address), replace=True)
-    here.found("home", [north], AT_HOME)
+    here.found("home", [north], AT_HOME, on("letters", DEFERRED, APPROVED))
     here.found("study", [north, institute], IN_STUDY, on("released", DEFERRED, APPROVED))
     north.make("secret_patients")
     waits = north.step("released", "secret_patients", wait_s=0.3)
@@ -36,10 +36,9 @@ def test_a_request_of_another_coalition_is_not_missed(here: Studies) -> None:
 
     def look(page: Page) -> None:
         page.goto(link)
-        page.locator("#coalition").select_option(label="study (1 waiting)")
-        page.locator("main", has_text="released").wait_for()
-        page.locator("#coalition").select_option(label="home")
-        page.locator("main", has_text="Nothing waits").wait_for()
+        go(page, "Waiting")
+        page.locator("main", has_text="in the coalition study").wait_for()
+        page.locator("#coalition option", has_text="study (1 waiting)").wait_for(state="attached")
         # A link to a request leads to its coalition.
         look_at(page, waits.intent)
         assert "internal data, by the requester's own word" in page.locator("main").text_content()
@@ -50,6 +49,27 @@ def test_a_request_of_another_coalition_is_not_missed(here: Studies) -> None:
         page.locator(".elsewhere", has_text="home").locator("button").click()
         page.locator(".output", has_text="operator/anna").wait_for()
 
+    def in_tabs(page: Page) -> None:
+        """The one request for this person opens. Tabs of both coalitions hear of each, and sign in their own."""
+        rights = ("--class", "officer", "--action", "approve", "--asset", "*/**", "--coalition", "study")
+        north.comity("credential", "issue", *person, *rights)
+        tabs = [page.context.new_page() for _ in range(12 if thorough else 2)]
+        for tab in tabs[::2]:
+            tab.goto(f"http://{address}/")
+            tab.locator("h1", has_text="Request to make released").wait_for()
+        letters = north.step("letters", "secret_patients", wait_s=0.3)
+        for tab in tabs[1::2]:
+            tab.goto(f"http://{address}/#/intent/{letters.intent}")
+        for tab in tabs:
+            tab.locator("#count", has_text="2 for you").wait_for()
+        for tab, coalition, asked in ((tabs[-1], "home", letters), (tabs[-2], "study", waits)):
+            approve(tab)
+            (given,) = north.reader(coalition).intent(asked.intent)["approvals"]
+            assert given["state"] == "counts"
+        for tab in tabs:
+            tab.locator("#count", has_text="for you").wait_for(state="detached")
+
     with browsers() as at, at.screen() as screen:
         trio.run(screen.do, look)
+        trio.run(screen.do, in_tabs)
         assert [each for each in screen.errors if "409" not in each] == []

@@ -71,7 +71,7 @@ async def test_an_officer_approves_in_the_browser(place: Path, at: Browsers) -> 
             await officer(screen, houses[SOUTH], place)
             # The one request that waits for this person is what the page begins with, and technical words are folded.
             await screen.do(lambda page: page.goto(address))
-            await screen.do(lambda page: page.locator("h1", has_text="you are asked").wait_for())
+            await screen.do(lambda page: page.locator(".lead", has_text="You are asked").wait_for())
             seen = await screen.do(text_of("main"))
             assert not [word for word in ("intent", "vote", "generation", "digest", "spiffe") if word in seen]
             shown = await houses[SOUTH].ask(lambda client: client.record(asked.intent), "reader")
@@ -341,7 +341,7 @@ async def test_a_permit_is_not_started_on_an_approval_that_was_withdrawn(place: 
             # Whoever took it back by mistake gives it again, and the step goes on when it is asked for again.
             await screen.do(lambda page: look_at(page, asked.intent))
             await screen.do(lambda page: page.locator(".who", has_text="it cannot begin").wait_for())
-            assert "an earlier approval no longer counts" in await screen.do(text_of("h1"))
+            assert "relied on no longer counts" in await screen.do(text_of(".who"))
             await screen.do(approve)
             assert await _begin(north) == asked.intent
             assert not (await north.ask(lambda client: client.intent(asked.intent), "reader"))["stopped"]
@@ -533,7 +533,7 @@ async def test_a_session_ends_between_two_requests(place: Path, at: Browsers) ->
             south = houses[SOUTH]
             await enter(screen, south)
             await screen.do(lambda page: go(page, "Decided"))
-            await screen.do(lambda page: end_at(page, "**/api/waiting"))
+            await screen.do(lambda page: end_at(page, "**/api/waiting*"))
             asked = await ask_for_pooled(houses[NORTH])
             await screen.do(lambda page: page.locator("h1", has_text="No session").wait_for())
             await screen.do(lambda page: page.unroute_all())

@@ -147,7 +147,9 @@ async def test_a_slow_browser_hears_of_what_came_meanwhile(autojump_clock: trio.
             heard.append((trio.current_time() - began, body.partition(b"\n")[0]))
 
     began = trio.current_time()
-    await EventStream(watch, lambda: began + 10 - trio.current_time())({}, trio.sleep_forever, send)
+    await EventStream(lambda: [FedWatch(), watch], lambda: began + 10 - trio.current_time())(
+        {}, trio.sleep_forever, send
+    )
     assert heard == [
         (0.0, b"event: begun"),
         (0.0, b"event: changed"),

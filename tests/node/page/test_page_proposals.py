@@ -89,8 +89,8 @@ async def test_a_proposal_is_shown_with_what_it_changes_and_who_has_signed(
 
             def against(page: Page) -> str:
                 look_at(page, asked.intent)
-                page.locator(".cons", has_text="has left the coalition").wait_for()
-                return page.locator(".cons").inner_text()
+                page.locator("#warnings", has_text="has left the coalition").wait_for()
+                return page.locator("#warnings").inner_text()
 
             said = await screen.do(against)
             assert f"{NORTH} owns an input and must consent, but has left the coalition." in said

@@ -59,7 +59,7 @@ async def test_one_answer_signs_once(place: Path, at: Browsers) -> None:
             assert screen.errors == []
 
 
-async def test_the_sentence_and_the_question_are_of_what_was_signed(place: Path, at: Browsers) -> None:
+async def test_the_title_and_the_question_are_of_what_was_signed(place: Path, at: Browsers) -> None:
     """Not of what the node says beside it."""
 
     def another(route: Route) -> None:
@@ -86,11 +86,8 @@ async def test_the_sentence_and_the_question_are_of_what_was_signed(place: Path,
             await enter(screen, houses[SOUTH])
             await officer(screen, houses[SOUTH], place)
             sentence, asked_last = await screen.do(question)
-            # Inputs are named in the signed bytes by their ids alone, so a node that hides them is found out.
-            wanted = (
-                "wants to make pooled from data that your node does not know for the purpose survival_study;"
-            )
-            assert wanted in sentence
+            assert sentence == "Request to make pooled"
+            assert "somebody else" not in asked_last
             assert f"{NORTH} may make pooled for the purpose survival_study," in asked_last
 
 

@@ -1,4 +1,4 @@
-"""The sentence with which the page begins a request, for every kind of request, in a real browser."""
+"""The sentence with which the page lists a request, for every kind of request, in a real browser."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from browser import Browsers
 from comity.protocol.spelling import asset_spelled
 from houses import found, inhabited
 from page_visits import enter, with_page
-from world import INSTITUTE, NORTH, SOUTH
+from world import NORTH, SOUTH
 
 pytestmark = pytest.mark.xdist_group("browser")
 
 SAY = """async (cases) => {
   const { sentence } = await import("/files/sentence.js");
   const { el } = await import("/files/dom.js");
-  return cases.map(([asked, wanted, you]) => el("p", {}, sentence(asked, wanted, you)).textContent);
+  return cases.map((asked) => el("p", {}, sentence(asked)).textContent);
 }"""
 
 ROLES = """async ([needs, approvals]) => (await import("/files/sentence.js")).roles(needs, approvals)"""
@@ -29,18 +29,12 @@ def made(path: str, *partitions: str) -> Any:
     return {"asset": path, "items": len(partitions) or 1, "partitions": list(partitions or [""])}
 
 
-def read(asset: str, *owners: str) -> Any:
-    return {"held": True, "asset": asset, "member": asset.partition("/")[0], "owners": list(owners)}
-
-
 def asked(**changes: Any) -> Any:
     return {
         "requester": f"spiffe://{NORTH}/node/n1",
         "requester_kind": "automation",
         "member": NORTH,
         "assets": [made(f"{NORTH}/pooled")],
-        "inputs": {"a": read(f"{NORTH}/patients", NORTH)},
-        "inputs_more": False,
         "purpose": "care",
         "realm": "production",
         "open": True,
@@ -48,119 +42,43 @@ def asked(**changes: Any) -> Any:
 
 
 PIPELINE = f"An automated pipeline of {NORTH}"
-OWN = " from data of the same organization (patients)"
-CARE = " for the purpose care"
-UNKNOWN = "; it is not recorded who will be able to read the result"
+CARE = " for the purpose care."
 NO_SPELLING = "_u-cmVsZWFzZWQvYWxs_"
 """It holds `released/all`, which are two parts."""
 CASES: list[tuple[Any, str]] = [
-    ([asked(), [], False], f"{PIPELINE} wants to make pooled{OWN}{CARE}{UNKNOWN}."),
+    (asked(), f"{PIPELINE} wants to make pooled{CARE}"),
+    # The requester: a person, an agent of another organization, and somebody whose credential is not known.
     (
-        [asked(), ["officer"], True],
-        (
-            f"{PIPELINE} wants to make pooled{OWN}{CARE}{UNKNOWN}, and you are asked because the rules require an "
-            "approval in the role officer."
-        ),
+        asked(requester=f"spiffe://{NORTH}/operator/7f", requester_kind="person", open=False),
+        f"The person operator/7f of {NORTH} wanted to make pooled{CARE}",
     ),
     (
-        [asked(), ["officer", "steward"], False],
-        (
-            f"{PIPELINE} wants to make pooled{OWN}{CARE}{UNKNOWN}, and the request waits for approvals in the roles "
-            "officer and steward."
-        ),
+        asked(requester=f"spiffe://{SOUTH}/agent/x", requester_kind="agent"),
+        f"The agent agent/x of {SOUTH}, for {NORTH}, wants to make pooled{CARE}",
     ),
-    (
-        [asked(), [], True],
-        (
-            f"{PIPELINE} wants to make pooled{OWN}{CARE}{UNKNOWN}, and you are asked because an earlier approval no "
-            "longer counts."
-        ),
-    ),
-    # The requester: a person, an agent, somebody whose credential is not known, and somebody of another organization.
-    (
-        [
-            asked(requester=f"spiffe://{NORTH}/operator/7f", requester_kind="person", open=False),
-            ["officer"],
-            False,
-        ],
-        f"The person operator/7f of {NORTH} wanted to make pooled{OWN}{CARE}.",
-    ),
-    (
-        [asked(requester=f"spiffe://{SOUTH}/agent/x", requester_kind="agent"), [], False],
-        (
-            f"The agent agent/x of {SOUTH}, for {NORTH}, wants to make pooled from data of {NORTH} (patients)"
-            f"{CARE}{UNKNOWN}."
-        ),
-    ),
-    (
-        [asked(requester_kind=""), [], False],
-        f"node/n1 of {NORTH} wants to make pooled{OWN}{CARE}{UNKNOWN}.",
-    ),
+    (asked(requester_kind=""), f"node/n1 of {NORTH} wants to make pooled{CARE}"),
     # The outputs: partitions, and more data sets than anybody reads in a sentence.
     (
-        [asked(assets=[made(f"{NORTH}/a", "2026"), made(f"{NORTH}/b/c", "x", "y")]), [], False],
-        f"{PIPELINE} wants to make a (part 2026) and b/c (2 parts){OWN}{CARE}{UNKNOWN}.",
+        asked(assets=[made(f"{NORTH}/a", "2026"), made(f"{NORTH}/b/c", "x", "y")]),
+        f"{PIPELINE} wants to make a (part 2026) and b/c (2 parts){CARE}",
     ),
     (
-        [asked(assets=[made(f"{NORTH}/{name}") for name in "abcde"]), [], False],
-        f"{PIPELINE} wants to make a, b, c and 2 more{OWN}{CARE}{UNKNOWN}.",
+        asked(assets=[made(f"{NORTH}/{name}") for name in "abcde"]),
+        f"{PIPELINE} wants to make a, b, c and 2 more{CARE}",
     ),
     # Names are shown as people gave them. Only a part that a node has spelled is read as one.
     (
-        [
-            asked(
-                assets=[made(asset_spelled(f"{NORTH}/größe der <i>praxis")), made(f"{NORTH}/{NO_SPELLING}")]
-            ),
-            [],
-            False,
-        ],
-        f"{PIPELINE} wants to make größe der <i>praxis and {NO_SPELLING}{OWN}{CARE}{UNKNOWN}.",
+        asked(assets=[made(asset_spelled(f"{NORTH}/größe der <i>praxis")), made(f"{NORTH}/{NO_SPELLING}")]),
+        f"{PIPELINE} wants to make größe der <i>praxis and {NO_SPELLING}{CARE}",
     ),
     # The partitions of one data set are in several groups if they read other data.
     (
-        [asked(assets=[made(f"{NORTH}/a", "x"), made(f"{NORTH}/a", "y", "z")]), [], False],
-        f"{PIPELINE} wants to make a (3 parts){OWN}{CARE}{UNKNOWN}.",
+        asked(assets=[made(f"{NORTH}/a", "x"), made(f"{NORTH}/a", "y", "z")]),
+        f"{PIPELINE} wants to make a (3 parts){CARE}",
     ),
-    # From whose data: of several owners, of somebody unknown, of more than was looked up, of nobody.
-    (
-        [
-            asked(
-                inputs={
-                    "a": read(f"{NORTH}/released", NORTH),
-                    "b": read(f"{INSTITUTE}/model", INSTITUTE, SOUTH),
-                    "c": {"held": False},
-                },
-                inputs_more=True,
-            ),
-            [],
-            False,
-        ],
-        (
-            f"{PIPELINE} wants to make pooled from data of {NORTH}, {SOUTH} and {INSTITUTE} (model and released), data "
-            f"that your node does not know and other data{CARE}{UNKNOWN}."
-        ),
-    ),
-    (
-        [asked(inputs={"c": {"held": False}}), [], False],
-        f"{PIPELINE} wants to make pooled from data that your node does not know{CARE}{UNKNOWN}.",
-    ),
-    (
-        [asked(inputs={}), [], False],
-        f"{PIPELINE} wants to make pooled{CARE}, and names no data that it reads{UNKNOWN}.",
-    ),
-    # A preview, a dry run, and a step of a held run for which nobody could be asked yet.
-    (
-        [asked(realm="preview/trial"), [], False],
-        f"{PIPELINE} wants to make pooled as a preview (trial){OWN}{CARE}{UNKNOWN}.",
-    ),
-    (
-        [asked(realm="preview/dry_run"), [], False],
-        f"{PIPELINE} wants to make pooled as a preview (dry_run){OWN}{CARE}; the result is checked and then deleted.",
-    ),
-    (
-        [asked(requester="", inputs=None, purpose="", realm=""), [], False],
-        f"{NORTH} wants to make pooled for a purpose that is not stated yet{UNKNOWN}.",
-    ),
+    # A preview, and a step of a held run for which nobody could be asked yet.
+    (asked(realm="preview/trial"), f"{PIPELINE} wants to make pooled as a preview (trial){CARE}"),
+    (asked(requester="", purpose="", realm=""), f"{NORTH} wants to make pooled."),
 ]
 
 

@@ -136,7 +136,7 @@ async def test_who_approves_reads_what_it_does_and_who_asks(place: Path, at: Bro
                     look_at(page, intent)
                     # Views of two intents have one title.
                     page.locator("h1", has_text=partition).wait_for()
-                    return page.locator(".reasons").inner_text()
+                    return page.locator("main").text_content()
 
                 said = await screen.do(partial(look, intent=asked.intent, partition=f"part-{number}"))
                 assert [each for each in sentences.values() if each in said] == [sentence]
@@ -157,11 +157,8 @@ async def test_who_approves_reads_what_it_does_and_who_asks(place: Path, at: Bro
             form = pooled(run="run-4", inputs=[], purpose="care", ticket=b64encode(ticket).decode())
             asked = await submit(north, form)
             said = await screen.do(partial(look, intent=asked.intent, partition="as a preview"))
-            assert "Production never uses the result." in said
-            title = await screen.do(text_of("#title"))
-            assert title.startswith(
-                f"The agent agent/tidy of {NORTH} wants to make pooled as a preview (trial)"
-            )
+            assert "It is the preview trial, which production never uses." in said
+            assert f"The agent agent/tidy of {NORTH}." in said
             assert screen.errors == []
 
 

@@ -1,0 +1,93 @@
+// The requests and results that wait, in all coalitions of the node.
+
+import { el, facts, folded, quoted, time } from "./dom.js";
+import { proposalCard } from "./proposals.js";
+import { made, roles, row as inRow, sentence } from "./sentence.js";
+import { get } from "./server.js";
+import { because, rules, slots, stands, terms, versions, wrong } from "./words.js";
+
+const isYours = (row) => row.may || row.signs || row.reviews;
+
+/** The node's list, with the rows that the reader can answer, and the count for the navigation. */
+export async function waitingFor(key) {
+  const said = await get("/api/waiting", key ? { key: key.public } : {});
+  const yours = said.rows.filter(isYours);
+  return { said, yours, count: yours.length ? `${yours.length} for you` : said.count };
+}
+
+/** The view of a row. A step of a held run whose input is not here has no intent yet: its run says why. */
+export const placeOf = (row) => (row.version ? `#/result/${row.version}` : row.intent ? `#/intent/${row.intent}` : `#/why/${encodeURIComponent(row.run)}`);
+
+/** What waits, and for what. Requests that the reader may answer come first. */
+export async function waiting(key) {
+  const { said, yours, count: counted } = await waitingFor(key);
+  const others = said.rows.filter((row) => !isYours(row));
+  const count = (rows, what) => (rows.length === 1 ? `One request waits for ${what}.` : `${rows.length} requests wait for ${what}.`);
+  return {
+    title: "Waiting",
+    count: counted,
+    data: said,
+    content: [
+      el("h1", { id: "title", tabindex: "-1" }, "Waiting"),
+      said.rows.length || said.proposals.length ? null : el("p", { class: "lead" }, "Nothing waits."),
+      yours.length ? el("p", { class: "lead" }, count(yours, "your answer")) : null,
+      yours.map((row) => waitingCard(row, said)),
+      others.length ? el("p", { class: "lead" }, count(others, "others, or for something that is missing")) : null,
+      !key && others.some((row) => roles(row.needs).length) ? el("p", {}, "If you are asked to approve a request, ", el("a", { href: "#/key", id: "to-key" }, "make your key"), " first.") : null,
+      others.map((row) => waitingCard(row, said)),
+      said.count > said.rows.length ? el("p", {}, `Requests that wait and are not listed: ${said.count - said.rows.length}.`) : null,
+      said.proposals.length ? el("h2", {}, "Changes of the coalition") : null,
+      said.proposals.length > 1 ? el("p", {}, "Only one of them takes effect, and the others end.") : null,
+      said.proposals.map(proposalCard),
+      said.wrong.length ? el("h2", {}, "Problems with your data") : null,
+      said.wrong.map(wrongCard),
+      said.wrong_more ? el("p", {}, `Data sets that have problems and are not listed: ${said.wrong_more}.`) : null,
+    ],
+  };
+}
+
+function wrongCard(told) {
+  const key = told.actuation.slice(0, 16);
+  const at = told.partition ? [" partition ", quoted(told.partition)] : null;
+  return el(
+    "article",
+    { class: "card", "aria-labelledby": `x-${key}` },
+    el("h3", { id: `x-${key}` }, el("a", { href: `#/why/${told.actuation}`, id: `wrong-${key}` }, el("bdi", { class: "asset" }, told.asset), at)),
+    wrong(told, key),
+  );
+}
+
+function waitingCard(row, said) {
+  const key = (row.version || row.intent).slice(0, 16) || `${row.coalition}-${row.run}-${row.step}`;
+  const silent = Object.entries(row.votes).filter(([, word]) => word === "silent");
+  const copies = row.needs.some((each) => each.code.startsWith("copy_"));
+  const told = copies ? [row.member, " has made ", made(row.assets, row.member, row.realm), ", and partners get no copy yet."] : sentence({ ...row, open: true });
+  return el(
+    "article",
+    { class: "card", "aria-labelledby": `w-${key}` },
+    el("h2", { id: `w-${key}`, class: "sentence" }, told),
+    el("p", { class: "who" }, "Waits since ", time(row.at), row.coalition ? [" in the coalition ", quoted(row.coalition)] : null),
+    row.reads?.length ? el("p", {}, "It reads ", inRow(row.reads.map(quoted)), " data.") : null,
+    row.inputs_differ.length ? el("p", { class: "unlike" }, "Unlike similar requests, it reads ", versions(row.inputs_differ, row.inputs_differ_more), ".") : null,
+    row.may || row.version ? null : stands(row),
+    because(row),
+    rules(row),
+    row.reviews ? el("p", {}, "You can review its code, in a checkout of your own.") : null,
+    row.signs ? el("p", {}, "You can put your name to this run.") : null,
+    el(
+      "p",
+      { class: "actions" },
+      el("a", { class: isYours(row) ? "button primary" : "button", href: placeOf(row), id: `go-${key}` }, row.may || row.signs ? "Read and answer" : "Read more"),
+      row.why ? el("span", { class: "why-not" }, "You cannot approve it: ", row.why) : null,
+    ),
+    // Commands name the coalition that the tab shows.
+    row.elsewhere ? null : folded(
+      key,
+      "Details",
+      facts(["makes", slots(row.assets)], ["run", quoted(row.run), ", step ", quoted(row.step)], row.job && ["job", quoted(row.job)]),
+      terms(row.causes, row.needs, said.codes, key),
+      silent.length ? el("p", {}, `no answer from ${silent.map(([name]) => name).join(", ")}`) : null,
+      row.goes_on_by_itself ? el("p", { class: "deed" }, "It goes on by itself.") : null,
+    ),
+  );
+}

@@ -1,0 +1,122 @@
+"""The data that a request reads and writes: their classes and columns, as far as records name them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from comity.attestation.judgement.case import Governance
+from comity.attestation.judgement.claims import PermittedClass, read_version
+from comity.attestation.judgement.following import labels_of
+from comity.node.core.core import Core
+from comity.node.core.crossed import crossed_by
+from comity.node.views import request_words as words
+from comity.protocol.column_classes import PLAIN, classes_withheld
+from comity.protocol.execution import Actuation, Intent, ItemClass
+from comity.protocol.governance_state import GovernanceState
+from comity.protocol.verified import VerifiedRecord
+
+
+@dataclass(frozen=True, slots=True)
+class Data:
+    """Versions of one asset that are alike. The asset is empty if the node does not know its name.
+
+    Attributes:
+        columns: each column with a class that it has, or with an empty text.
+        is_known: whether records name the columns. If not, `columns` are those that a policy expects.
+    """
+
+    asset: str
+    owners: tuple[str, ...]
+    classes: tuple[str, ...]
+    columns: tuple[tuple[str, str], ...]
+    is_known: bool
+
+
+def data_of(governance: Governance, asset: str, state: GovernanceState, names: Sequence[str]) -> Data:
+    rules = (bundle.rule_for(asset) for bundle in governance.bundles if asset)
+    given = {each.name: each.column_class for rule in rules if rule for each in rule.classed()}
+    labels = labels_of(governance, state.column_classes, names or given, asset)
+    columns = tuple(
+        (column, each)
+        for column, found in labels.items()
+        for each in sorted({given.get(column, PLAIN), *(label[0] for label in found)} - {PLAIN}) or [""]
+    )
+    if not names:
+        # A state has only keys of the names, but it says which classes there are.
+        unnamed = {each.column_class for each in state.column_classes} - {each for _, each in columns}
+        columns += tuple(("", each) for each in sorted(unnamed))
+    return Data(asset, state.owners, state.data_classes, columns, bool(names))
+
+
+def data_written(
+    governance: Governance,
+    group: ItemClass,
+    state: GovernanceState,
+    permitted: PermittedClass | None,
+    read: Sequence[Data],
+) -> Data:
+    """One output. If it declares no columns, it may have each column that is read and not withheld."""
+    data = data_of(governance, group.asset, state, permitted.columns_kept() if permitted else group.columns)
+    if group.columns:
+        return data
+    columns = dict.fromkeys(column for each in (*read, data) for column in each.columns)
+    gone = classes_withheld(permitted.claim.obligations) if permitted else ()
+    return replace(data, columns=tuple(each for each in columns if each[1] not in gone))
+
+
+def data_read(core: Core, governance: Governance, intent: VerifiedRecord[Intent]) -> list[Data]:
+    """The inputs of an intent. The writer's own node also knows the data behind a crossing."""
+    found = [
+        _of_version(core, governance, core.holdings.get(i, Actuation)) for i in sorted(intent.body.inputs())
+    ]
+    behind = crossed_by(core, intent.id) if intent.member == core.identity.member else {}
+    for each in {each.origin: each for group in intent.body.classes for each in group.crossings}.values():
+        held = [
+            version for slot in behind.get(each.origin, ()) for version in core.coalitions.versions_in(slot)
+        ]
+        own = [_of_version(there, there.holdings.governance() or governance, made) for there, made in held]
+        found += own or [data_of(governance, each.asset or "", each.state, ())]
+    return sorted(dict.fromkeys(found), key=lambda data: data.asset)
+
+
+def _of_version(core: Core, governance: Governance, made: VerifiedRecord[Actuation] | None) -> Data:
+    if made is None or made.header.governance is None:
+        return Data("", (), (), (), is_known=False)
+    names: Sequence[str] = made.body.content.columns
+    if not names and (permitted := read_version(made.body, core.holdings.get)):
+        names = permitted.columns_kept()
+    return data_of(governance, made.body.asset, made.header.governance, names)
+
+
+def described(found: Sequence[Data], unknown: str) -> Iterator[str]:
+    """Lines on each of few assets, or on many together.
+
+    Args:
+        unknown: the sentence for data whose columns no record names.
+    """
+    of_asset: defaultdict[str, list[Data]] = defaultdict(list)
+    for each in found:
+        of_asset[each.asset].append(each)
+    for some in of_asset.values() if len(of_asset) <= words.ASSETS_MAX else [found]:
+        unnamed = ["Data whose name your node does not know" for each in some if not each.asset]
+        named = words.row([words.assets(each.asset for each in some if each.asset), *unnamed])
+        owners = words.row(sorted({owner for each in some for owner in each.owners}))
+        classes = words.row(map(words.name, sorted({name for each in some for name in each.classes})))
+        yield f"{named}: {classes or 'unclassed'} data of {owners or 'unknown owners'}."
+        yield from _columns((each for each in some if each.is_known), "")
+        if lacking := [each for each in some if not each.is_known]:
+            which = f"For {words.assets(e.asset for e in lacking if e.asset) or 'some'}: " * (some != lacking)
+            yield which + unknown
+            yield from _columns(lacking, " that it may have")
+
+
+def _columns(some: Iterable[Data], perhaps: str) -> Iterator[str]:
+    """A line for each class of columns, so that many columns without a class push no classed one out of the row."""
+    of_class: defaultdict[str, list[str]] = defaultdict(list)
+    for column, name in (each for data in some for each in data.columns):
+        of_class[name] += [column] if column else []
+    for name in sorted(of_class, key=lambda name: (not name, name)):
+        which = f"{words.name(name)} columns" if name else "Other columns" if len(of_class) > 1 else "Columns"
+        yield f"{which}{perhaps}: {words.columns(of_class[name]) or 'the names are not known'}."

@@ -1,0 +1,200 @@
+"""A request as a few labelled facts, for the person who is asked to approve it. Functions of the core.
+
+The page and `comity approve` show the same facts. They follow from the records that this node holds, and nobody signs
+them. For an open request, the node judges its own last vote again as if all needs were met.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from comity.attestation.judgement.case import Case, Fault, Governance
+from comity.attestation.judgement.claims import PermittedClass, permitted_classes
+from comity.attestation.judgement.explain import both, supposing
+from comity.attestation.judgement.judge import judge
+from comity.attestation.machines.gathering import chain_of
+from comity.attestation.policy.releases import releasable
+from comity.node.core.core import Core
+from comity.node.core.crossed import together
+from comity.node.facts.standings import governance_of, is_open, newest_decision, own_vote
+from comity.node.messages.terms import obligation_form
+from comity.node.views import request_words as words
+from comity.node.views.request_changes import changes, code_lines
+from comity.node.views.request_data import Data, data_read, data_written, described
+from comity.node.views.vote_workings import case_behind, missing_behind
+from comity.protocol.execution import Claim, ClassJudgement, Intent, ItemClass, Permit, Vote
+from comity.protocol.extracts import source_of
+from comity.protocol.governance_state import GovernanceState
+from comity.protocol.limits import LIFT_SET_MAX
+from comity.protocol.outcome import Mode
+from comity.protocol.verified import VerifiedRecord, is_a
+
+if TYPE_CHECKING:
+    from comity.node.client.answers import RequestFact
+
+FORESEEN_MAX: Final = 16
+"""Dry runs that are kept. Each open tab asks again at each event, and votes wait during a dry run."""
+_PREVIEW: Final = "preview/"
+
+
+def request_facts(core: Core, intent_id: bytes) -> list[RequestFact]:
+    """The facts of an intent; none if the intent or the governance is not held."""
+    intent = core.holdings.get(intent_id, Intent)
+    if intent is None:
+        return []
+    is_waiting = is_open(core, intent)
+    governance = core.holdings.governance() if is_waiting else governance_of(core, intent)
+    if governance is None:
+        return []
+    read = data_read(core, governance, intent)
+    limits, readers = list[tuple[str, list[str]]](), list[tuple[str, tuple[str, ...]]]()
+    # Many outputs are described together, but only those that go to the same recipients.
+    written: dict[tuple[str, ...], list[Data]] = {}
+    for group, state, permitted in _outputs(core, governance, intent):
+        to = tuple(_readers(core, governance, intent, group, state))
+        written.setdefault(to, []).append(data_written(governance, group, state, permitted, read))
+        limits.append((group.asset, _limits(core, permitted, is_waiting=is_waiting)))
+        readers.append((group.asset, to))
+    beside = words.row(words.name(each.name) for each, _ in together(core, intent.id) if each is not core)
+    unknown = "The request names no columns, so anything that is read may be in it."
+    realm = intent.header.realm
+    preview = f" It is the preview {words.name(realm.removeprefix(_PREVIEW))}, which production never uses."
+    facts = {
+        "Who asks": [_requester(core, intent)],
+        "Purpose": [words.name(intent.body.purpose) + f".{preview}" * realm.startswith(_PREVIEW)],
+        "Data read": [*described(read, "No record names the columns.")] or ["The request names no data."],
+        "Data written": [line for some in written.values() for line in described(some, unknown)],
+        "Withheld or replaced": words.by_asset(limits)
+        + [f"The rules of {beside} may withhold more."] * bool(beside),
+        "Who gets it": [
+            *words.by_asset(readers),
+            f"Comity does not know who can read the storage of {intent.member}, or what else the code sends out.",
+        ],
+        "Code": code_lines(core, intent),
+        "Since the last approval": changes(core, governance, intent, read),
+    }
+    return [{"label": label, "lines": words.parts(lines)} for label, lines in facts.items()]
+
+
+def _requester(core: Core, intent: VerifiedRecord[Intent]) -> str:
+    chain = [link.body for link in chain_of(intent.body.credential, core.holdings)]
+    kind = chain[0].subject_kind if chain and chain[0].subject == intent.body.requester else ""
+    who = {"person": "The person ", "agent": "The agent ", "automation": "The automated pipeline "}.get(
+        kind, ""
+    )
+    above = words.row(words.subject(link.subject) for link in chain[1:] if kind)
+    return who + words.subject(intent.body.requester) + (f", on behalf of {above}." if above else ".")
+
+
+def _outputs(
+    core: Core, governance: Governance, intent: VerifiedRecord[Intent]
+) -> list[tuple[ItemClass, GovernanceState, PermittedClass | None]]:
+    """Each output with its state, and with what its permit allows, or would allow once all needs are met."""
+    groups, decision, vote = intent.body.classes, newest_decision(core, intent), own_vote(core, intent.id)
+    judged = vote.body.judgements if vote is not None else ()
+    claims = decision.body.claims if is_a(decision, Permit) else ()
+    # A vote under older rules says nothing about those in force.
+    if (
+        vote
+        and is_open(core, intent)
+        and vote.body.epoch == governance.epoch.id
+        and not missing_behind(core, vote)
+    ):
+        judged = _foreseen(core, vote.id) or judged
+        claims = tuple(
+            Claim(index, each.outcome.mode, each.outcome.extent, each.state, each.outcome.obligations)
+            for index, each in enumerate(judged)
+            if each.outcome.mode.rank >= Mode.RESTRICT.rank
+        )
+    permitted = {
+        e.claim.index: e for e in permitted_classes(intent.body, (c for c in claims if c.index < len(groups)))
+    }
+    states = dict(enumerate(each.state for each in judged)) | {i: e.claim.state for i, e in permitted.items()}
+    bare = GovernanceState(0, intent.header.realm, (intent.member,), intent.body.purpose, 0)
+    return [
+        (group, states.get(i) or _classed(governance, group.asset, bare), permitted.get(i))
+        for i, group in enumerate(groups)
+    ]
+
+
+def _classed(governance: Governance, asset: str, state: GovernanceState) -> GovernanceState:
+    """A state with the data classes that the policies of a coalition give to an asset, if they give any."""
+    classes = {rule.data_class for bundle in governance.bundles if (rule := bundle.rule_for(asset))}
+    return msgspec.structs.replace(state, data_classes=tuple(sorted(classes or state.data_classes)))
+
+
+@lru_cache(maxsize=FORESEEN_MAX)
+def _foreseen(core: Core, vote_id: bytes) -> tuple[ClassJudgement, ...]:
+    """The judgement of a vote's case if its needs were met, and the further needs that show only then."""
+    vote = core.holdings.get(vote_id, Vote)
+    case: Case | None = case_behind(core, vote) if vote is not None else None
+    if vote is None or case is None:
+        return ()
+    judged = vote.body.judgements
+    for _ in range(LIFT_SET_MAX):
+        granted = both(case.granted, supposing(need for each in judged for need in each.outcome.needs))
+        if granted == case.granted or isinstance(
+            again := judge(case := replace(case, granted=granted)), Fault
+        ):
+            break
+        judged = again.classes
+    return judged
+
+
+def _limits(core: Core, permitted: PermittedClass | None, *, is_waiting: bool) -> list[str]:
+    """The duties of the step for one output. Only records of the result say whether it has met them."""
+    if permitted is None:
+        unknown = "Your node cannot tell, because it foresees no permit yet, even with all approvals."
+        return [unknown if is_waiting else "Your node knows no permit to make it."]
+    duties = [obligation_form(each).message or words.name(each.code) for each in permitted.claim.obligations]
+    if withheld := permitted.columns_withheld(core.holdings.get):
+        duties.insert(0, f"leave out {words.columns(withheld)}")
+    must, nothing = ("would have to", "Nothing would be") if is_waiting else ("has to", "Nothing has to be")
+    return [f"The step {must} {each}." for each in duties] or [f"{nothing} withheld or replaced."]
+
+
+def _readers(
+    core: Core,
+    governance: Governance,
+    intent: VerifiedRecord[Intent],
+    group: ItemClass,
+    state: GovernanceState,
+) -> Iterator[str]:
+    """The holders of one output, and the members that may get copies. The writer's node asks all its coalitions."""
+    writer = intent.member
+    if group.external_effect:
+        yield "It has an effect outside, such as a sent message, which nobody can undo. No record names the recipients."
+    if source_of(group.asset):
+        yield f"{words.subject(intent.body.requester)} can query it, and can pass the answers on."
+        return
+    if intent.header.realm == f"{_PREVIEW}dry_run":
+        yield "Nobody: the result is checked and then deleted."
+        return
+    yield f"{writer} stores it."
+    beside = [each.holdings.governance() for each in core.coalitions.present() if each is not core]
+    others = [
+        e for e in beside if writer == core.identity.member and e is not None and e.governs(group.asset)
+    ]
+    ruled = [([b.policy for b in e.bundles], _classed(e, group.asset, state)) for e in (governance, *others)]
+    partners = sorted({member for each in (governance, *others) for member in each.epoch.members} - {writer})
+    after: dict[str, list[str]] = {}
+    for member in partners:
+        found = [releasable(policies, classed, member) for policies, classed in ruled]
+        if not any(each.withheld for each in found):
+            roles = words.row(words.name(name) for each in found for name in each.approvals)
+            what = "of each version" if any(each.each_version for each in found) else "of the copies"
+            after.setdefault(
+                f", with a separate approval {what} in the role {roles}" * bool(roles), []
+            ).append(member)
+    for needs, members in after.items():
+        yield f"The rules let {words.row(members)} get a copy{needs}."
+    if partners and not after:
+        yield "The rules let no other member get a copy."
+    owners = [each for each in state.owners if each != writer]
+    if after and owners and any(policy.releases for policies, _ in ruled for policy in policies):
+        yield f"Other owners have to agree to copies: {words.row(owners)}."

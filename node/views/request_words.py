@@ -1,0 +1,61 @@
+"""Lines of a request's facts. Names that others chose are kept apart from Comity's words."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from comity.protocol.extracts import source_of
+from comity.protocol.spelling import column_as_written
+
+NAMED_MAX: Final = 12
+"""Names in a row: about two lines on a screen."""
+ASSETS_MAX: Final = 3
+"""Assets that are named in a row, or described one by one. More of them are described together."""
+LINES_MAX: Final = 20
+"""Lines of one fact, so that the buttons stay near."""
+_MARK: Final = "\0"
+
+
+def name(text: str) -> str:
+    return _MARK + text.replace(_MARK, r"\x00") + _MARK
+
+
+def row(items: Iterable[str], most: int = NAMED_MAX) -> str:
+    """Things in a row, each once: `a, b and c`, or the first ones and the number of the others."""
+    shown = list(dict.fromkeys(filter(None, items)))
+    if len(shown) > most + 1:
+        shown[most:] = [f"{len(shown) - most} more"]
+    return " and ".join(filter(None, (", ".join(shown[:-1]), *shown[-1:])))
+
+
+def columns(spelled: Iterable[str]) -> str:
+    return row(name(column_as_written(each)) for each in spelled)
+
+
+def assets(ids: Iterable[str]) -> str:
+    """Assets without the names of their writers. An extract has the name of its source."""
+    return row((name((source_of(each) or each).partition("/")[2]) for each in ids), ASSETS_MAX)
+
+
+def subject(spiffe: str) -> str:
+    member, _, path = spiffe.removeprefix("spiffe://").partition("/")
+    return f"{name(path)} of {member}" if path else name(spiffe)
+
+
+def by_asset(said: Sequence[tuple[str, Iterable[str]]]) -> list[str]:
+    """The lines about some assets, each once. A line names its assets, unless it holds for all."""
+    of_line: Mapping[str, dict[str, None]] = defaultdict(dict)
+    for asset, lines in said:
+        for line in lines:
+            of_line[line][asset] = None
+    every = len({asset for asset, _ in said})
+    return [line if len(some) == every else f"For {assets(some)}: {line}" for line, some in of_line.items()]
+
+
+def parts(lines: Sequence[str]) -> list[list[Any]]:
+    """Lines as the API has them: lists of Comity's words, and of objects with a `name`."""
+    if len(lines) > LINES_MAX + 1:
+        lines = [*lines[:LINES_MAX], f"{len(lines) - LINES_MAX} more lines are not shown."]
+    return [[{"name": p} if n % 2 else p for n, p in enumerate(line.split(_MARK))] for line in lines]

@@ -1,0 +1,109 @@
+"""The facts with which a request opens, at a clinic with rules of its own and at its partner in a study."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from comity.node.client import OutputForm
+from studies import (
+    APPROVED,
+    DEFERRED,
+    INSTITUTE,
+    NORTH,
+    NOTHING_PERSONAL,
+    Member,
+    Studies,
+    eventually,
+    officer,
+    on,
+    policy,
+)
+
+AT_HOME = policy(
+    {
+        "*/patients": 'personal\ncolumns = { name = "personal", id = "identifier", sex = "plain", days = "plain" }',
+        "*/**": "internal",
+    },
+    ("care", "study"),
+)
+IN_STUDY = policy(
+    {"*/released": "shared"},
+    more=f'[[releases]]\ndata_class = "shared"\nrecipients = ["{INSTITUTE}"]\n'
+    'approvals = ["officer"]\neach_version = true\n',
+)
+PSEUDONYMS = '@mode("restrict") @reason("identifier") @obliges("pseudonym(columns=id)")'
+HOME_RULES = on("letters", DEFERRED, APPROVED) + on("wide*", DEFERRED, APPROVED)
+STUDY_RULES = NOTHING_PERSONAL + on("released", DEFERRED, APPROVED) + on("released", PSEUDONYMS)
+
+
+def clinic(here: Studies, north: Member, institute: Member) -> None:
+    here.found("home", [north], AT_HOME, HOME_RULES)
+    here.found("study", [north, institute], IN_STUDY, STUDY_RULES)
+    north.make("patients")
+
+
+def ask(north: Member, *outputs: OutputForm, **changes: Any) -> None:
+    assert north.step(outputs, "patients", **{"wait_s": 0.0, **changes}).outcome in ("defer", "held")
+
+
+def newest(member: Member, coalition: str, run: str) -> str:
+    """The intent of a run, as soon as it waits for an approval."""
+    rows = member.reader(coalition).waiting
+    return eventually(lambda: [row["intent"] for row in rows() if row["run"] == run and row["needs"]])[0]
+
+
+def facts(member: Member, coalition: str, run: str) -> dict[str, str]:
+    said = member.reader(coalition).intent(newest(member, coalition, run))["facts"]
+    return {
+        fact["label"]: " ".join(
+            "".join(part if isinstance(part, str) else f"<{part['name']}>" for part in line)
+            for line in fact["lines"]
+        )
+        for fact in said
+    }
+
+
+def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
+    north, institute = here.member(NORTH), here.member(INSTITUTE)
+    clinic(here, north, institute)
+    patients = (
+        f"<patients>: <personal> data of {NORTH}. <identifier> columns: <id>. <personal> columns: <name>."
+    )
+
+    # Letters are no table, so the records of the input have to tell.
+    ask(north, OutputForm("letters", external_effect=True), run="letters", purpose="care")
+    said = facts(north, "home", "letters")
+    assert said["Who asks"] == f"The automated pipeline <automation/dagster> of {NORTH}."
+    assert said["Data read"].startswith(patients)
+    assert "<personal> columns that it may have: <name>." in said["Data written"]
+    assert said["Withheld or replaced"] == "Nothing would be withheld or replaced."
+    assert "No record names the recipients." in said["Who gets it"]
+    assert "get a copy" not in said["Who gets it"]
+    assert said["Since the last approval"].startswith("This is the first")
+    letters = newest(north, "home", "letters")
+    assert '"patients": "personal" data' in north.says("intent", "show", letters)
+
+    officer(north, "home")(letters)
+    ask(north, OutputForm("letters", columns=["name"], external_effect=True), run="again", code="ab" * 32)
+    changed = facts(north, "home", "again")["Since the last approval"]
+    for line in ("The code has changed.", "New: it writes the columns <name>.", "The purpose was <care>."):
+        assert line in changed
+    assert changed.endswith("Unchanged: outputs, inputs, requester and coalition's rules.")
+
+    # Only the clinic's own node knows the names of data that cross into the study.
+    ask(north, OutputForm("released", columns=["name", "id", "days"], reversible=True), run="study")
+    for member in (north, institute):
+        said = facts(member, "study", "study")
+        assert said["Data read"].startswith(patients if member is north else "Data whose name")
+        assert "<personal> data" in said["Data read"]
+        assert said["Data written"].endswith("<identifier> columns: <id>. Other columns: <days>.")
+        assert "would have to leave out <name>." in said["Withheld or replaced"]
+        assert "would have to replace id by a pseudonym" in said["Withheld or replaced"]
+        assert f"let {INSTITUTE} get a copy, with a separate approval of each version" in said["Who gets it"]
+
+    # A classed column is not lost among many others.
+    wide = [OutputForm(f"wide{n}", columns=[f"c{n}_{c}" for c in range(20)]) for n in range(8)]
+    ask(north, *wide, OutputForm("wide_last", columns=["days", "name"]), run="wide")
+    said = facts(north, "home", "wide")
+    assert "<personal> columns: <name>." in said["Data written"]
+    assert max(map(len, said.values())) < 400
