@@ -15,7 +15,6 @@ import msgspec
 from comity.protocol.encoding import Form
 from comity.protocol.governance import Salt
 from comity.protocol.identifiers import sha256
-from comity.protocol.reviews import list_digest, source_digest
 
 EXTRACTS: Final = "_extracts"
 ORCHESTRATOR: Final = "comity-mcp"
@@ -45,11 +44,3 @@ class Statement(Form, frozen=True):
 
     def digest(self) -> bytes:
         return sha256(_DOMAIN + self.salt + self.text.encode())
-
-    def files(self) -> dict[str, bytes]:
-        """The only list of its source."""
-        return {"(statement)": self.digest()}
-
-    def source(self) -> bytes:
-        """The digest that a review of the statement names."""
-        return source_digest([list_digest(self.files())])

@@ -13,7 +13,7 @@ from typing import Final
 
 from comity.protocol.encoding import encode
 from comity.protocol.execution import Observation
-from comity.protocol.extracts import source_of
+from comity.protocol.extracts import Statement, source_of
 from comity.protocol.identifiers import pattern_matches, sha256
 from comity.protocol.outcome import Parameter
 
@@ -39,6 +39,16 @@ def list_digest(files: Mapping[str, bytes]) -> bytes:
 def source_digest(lists: Iterable[bytes]) -> bytes:
     """The digest of a source, from the digests of its lists. Assets share lists, such as the macros of dbt."""
     return sha256(encode({"domain": "comity source v1", "lists": sorted(set(lists))}))
+
+
+def sql_files(statement: Statement) -> dict[str, bytes]:
+    """The only list in the source of an agent's SQL."""
+    return {"(statement)": statement.digest()}
+
+
+def sql_source(statement: Statement) -> bytes:
+    """The digest that a review of an agent's SQL names."""
+    return source_digest([list_digest(sql_files(statement))])
 
 
 def parameters_of(assets: str, authors: Sequence[str] = ()) -> dict[str, Parameter]:

@@ -38,6 +38,7 @@ from comity.node.store.agent_requests import AgentRequest
 from comity.protocol.contradictions import Slot
 from comity.protocol.errors import ComityError
 from comity.protocol.limits import ASK_AGE_S_MAX
+from comity.protocol.reviews import sql_source
 
 VOTES_S: Final = 10.0
 """How long a first answer waits for the votes of the members."""
@@ -142,7 +143,7 @@ class PermittedCall:
 
     def _has_reviews(self, request: AgentRequest) -> bool:
         """Whether somebody has signed as reviewer or author of a statement. Its permit then serves no other text."""
-        source = request.statement.source() if request.statement is not None else b""
+        source = sql_source(request.statement) if request.statement is not None else b""
         return any(core.holdings.about(source) for core in self.service.core.coalitions)
 
     def _reopened(

@@ -44,6 +44,7 @@ from comity.protocol.extracts import ORCHESTRATOR, Statement, extract_of, source
 from comity.protocol.identifiers import PRODUCTION, AssetId, member_of, sha256
 from comity.protocol.limits import INPUTS_MAX
 from comity.protocol.outcome import Obligation, union
+from comity.protocol.reviews import sql_files
 from comity.protocol.spelling import column_as_written, column_spelled
 from comity.protocol.value_obligations import REPLACEMENTS, columns_of
 from comity.protocol.verified import VerifiedRecord
@@ -206,7 +207,7 @@ def statement_of(home: Home, text: str) -> Statement:
 
 def step_of(request: AgentRequest, tables: Sequence[Table], context: ContextForm | None) -> StepForm:
     """A step of a request that reads some tables, without outputs. Its code is the statement."""
-    files = request.statement.files() if request.statement is not None else {}
+    files = sql_files(request.statement) if request.statement is not None else {}
     return StepForm(
         orchestrator=ORCHESTRATOR,
         run=request.id,

@@ -28,7 +28,7 @@ from comity.protocol.extracts import ORCHESTRATOR, Statement
 from comity.protocol.identifiers import member_of
 from comity.protocol.limits import SUBJECTS_MAX
 from comity.protocol.outcome import Parameter
-from comity.protocol.reviews import AUTHORS_MAX, OUTCOMES, REVIEWED, assets_of, parameters_of
+from comity.protocol.reviews import AUTHORS_MAX, OUTCOMES, REVIEWED, assets_of, parameters_of, sql_source
 from comity.protocol.spelling import asset_spelled, assets_as_written, whole_pattern
 
 if TYPE_CHECKING:
@@ -181,7 +181,7 @@ def _portions(items: Sequence[Any]) -> Iterator[Sequence[Any]]:
 def _of_intent(hand: Hand, asked: IntentDetails, form: CodeForm) -> list[Piece]:
     """The code that an intent names. Only an agent's SQL, as it is shown, gives a digest to sign."""
     given, is_sql = asked.get("statement"), asked["body"]["run"]["orchestrator"] == ORCHESTRATOR
-    digest = Statement(bytes.fromhex(given["salt"]), given["text"]).source() if given is not None else b""
+    digest = sql_source(Statement(bytes.fromhex(given["salt"]), given["text"])) if given else b""
     looks = hand.reader().code(replace(form, intent=asked["intent"]))
     # An agent's table takes two requests, for its extracts and for itself. One review covers both.
     pattern = f"{asked['member']}/**"
