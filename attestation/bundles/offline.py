@@ -22,9 +22,10 @@ from comity.attestation.bundles.exporting import records_behind
 from comity.attestation.bundles.roots import Roots
 from comity.attestation.judgement.adverse import authorities_of_inputs
 from comity.attestation.judgement.case import Case, Fault, Governance, Judgement
-from comity.attestation.judgement.judge import judge
+from comity.attestation.judgement.judge import code_counted, judge
 from comity.attestation.judgement.lineage import Certificates, actuation_problem
 from comity.attestation.judgement.reporting_rights import links_above
+from comity.attestation.judgement.reviews import Counted
 from comity.attestation.judgement.tally import is_superseded, refusal_problem
 from comity.attestation.logs.witness import with_two_histories
 from comity.attestation.machines.holdings import Holdings, require_rules
@@ -123,6 +124,7 @@ def verify_bundle(
         _check(held[record_id], held, epochs, certificates)
     _check_slots(held, carrying)
     rejudged, why = _rejudge(held, carrying, holdings, epochs, engines, told)
+    code = {} if why else _code_behind(bundle.targets, held, holdings, epochs)
     return Report(
         level="signed" if why else "re-judged",
         coalition=bundle.coalition,
@@ -131,11 +133,54 @@ def verify_bundle(
         votes_rejudged=rejudged,
         why_not_rejudged=why,
         kinds=dict(sorted(Counter(record.header.kind for record in held.values()).items())),
-        targets=tuple(_describe(held[target], held, epochs) for target in bundle.targets),
+        targets=tuple(
+            _describe(held[target], held, epochs) | code.get(target, {}) for target in bundle.targets
+        ),
         notes=tuple(_notes((held[i].body for i in carrying), epochs)),
         members_changed=tuple(_members_changed(epochs.values(), roots.epoch_number)),
         crossed_into=tuple(sorted(_crossed_into((held[i].body for i in carrying), held))),
     )
+
+
+def _code_behind(
+    targets: Iterable[bytes],
+    held: dict[bytes, AnyRecord],
+    holdings: Holdings,
+    epochs: dict[bytes, EpochState],
+) -> dict[bytes, dict[str, str]]:
+    """For each target that is a version with a code digest: that digest, and the authors and reviewers who counted."""
+    found, by_permit = dict[bytes, dict[str, str]](), dict[bytes, list[Counted]]()
+    for made in only(Actuation, map(held.get, targets)):
+        body, permit = made.body, held[made.body.permit].as_a(Permit)
+        for index, group in enumerate(held[body.intent].as_a(Intent).body.classes):
+            if group.source and group.asset == body.asset and group.index_of(body.partition) is not None:
+                if permit.id not in by_permit:
+                    governance = holdings.governance_at(epochs[permit.body.epoch], (b"", Edition.FOURTH))
+                    votes = only(Vote, map(held.get, permit.body.votes))
+                    by_permit[permit.id] = counted_by(
+                        case_of(v, held, governance) for v in votes if governance
+                    )
+                code = by_permit[permit.id][index]
+                found[made.id] = {
+                    "code_digest": group.source.hex(),
+                    "authors": ", ".join(code.facts().authors),
+                    "reviewers": ", ".join(code.facts().reviewers),
+                    "forge_reviews": ", ".join(
+                        each.chain.subject for each in code.reviews if not each.by_person
+                    ),
+                }
+    return found
+
+
+def counted_by(cases: Iterable[Case]) -> list[Counted]:
+    """For each class: the statements about its code that count in all of some cases. A voter may know a withdrawal."""
+    different = {(case.ask.id, *(each.id for each in case.candidates)): case for case in cases}
+    found: list[Counted] = []
+    for first, *others in zip(*map(code_counted, different.values()), strict=True):
+        authors = tuple(each for each in first.authorships if all(each in one.authorships for one in others))
+        reviews = tuple(each for each in first.reviews if all(each in one.reviews for one in others))
+        found.append(Counted(first.writer, authors, reviews))
+    return found
 
 
 def _crossed_into(carrying: Iterable[Form], held: Mapping[bytes, AnyRecord]) -> set[str]:
@@ -386,7 +431,7 @@ def _rejudge(
     return count, ""
 
 
-def case_of(vote: VerifiedRecord[Vote], held: dict[bytes, AnyRecord], governance: Governance) -> Case:
+def case_of(vote: VerifiedRecord[Vote], held: Mapping[bytes, AnyRecord], governance: Governance) -> Case:
     """The case that a vote was cast on, from the records of a bundle."""
     ask, intent = held[vote.body.ask].as_a(Ask), held[vote.body.intent].as_a(Intent)
     relied, _ = relied_on(ask.body, intent, held.get)

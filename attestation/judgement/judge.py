@@ -117,15 +117,7 @@ def judge(case: Case) -> Judgement | Fault:
     alone = _judge_once(case, NOTHING)
     if isinstance(alone, Fault):
         return alone
-    adverse = weigh_adverse(
-        case.candidates,
-        case.intent,
-        case.ask,
-        case.relied,
-        case.known,
-        case.speakers(),
-    )
-    classes = alone
+    adverse, classes = _adverse(case), alone
     if adverse.counts():
         against = _judge_once(case, adverse)
         if isinstance(against, Fault):
@@ -135,6 +127,21 @@ def judge(case: Case) -> Judgement | Fault:
     classes = tuple(_compact(_bounded(working)) for working in classes)
     working = Working(classes=classes, adverse=adverse.ids)
     return Judgement(tuple(w.judgement for w in classes), adverse.ids, working, _expires(case, adverse))
+
+
+def code_counted(case: Case) -> list[Counted]:
+    """For each class: the statements about its code that `judge` counts. No rule is evaluated."""
+    bearing = _bearing(case, adverse if (adverse := _adverse(case)).counts() else NOTHING)
+    return [_counted(bearing, group) for group in case.intent.body.classes]
+
+
+def _adverse(case: Case) -> Adverse:
+    return weigh_adverse(case.candidates, case.intent, case.ask, case.relied, case.known, case.speakers())
+
+
+def _counted(bearing: _Bearing, group: ItemClass) -> Counted:
+    intent, signed = bearing.case.intent, bearing.statements.get(group.source, ())
+    return Counted(intent.member) if bearing.chain is None else counted(signed, intent, group, bearing.chain)
 
 
 def _expires(case: Case, adverse: Adverse) -> int:
@@ -269,9 +276,7 @@ def _code(
     case, intent = bearing.case, bearing.case.intent
     if case.governance.edition < Edition.FOURTH:
         return CodeFacts(authors=intent.body.code.authors, reviewers=intent.body.code.reviewers), ()
-    found = Counted(intent.member)
-    if bearing.chain is not None:
-        found = counted(bearing.statements.get(group.source, ()), intent, group, bearing.chain)
+    found = _counted(bearing, group)
     supposed = case.granted.reviewed(intent.member, {o for each in sources for o in each.state.owners})
     ids = sorted(each.record.id for each in (*found.authorships, *found.reviews))
     return found.facts().with_reviews(supposed), tuple(ids)

@@ -145,7 +145,7 @@ class Annotations:
         terms = self._terms("obliges", "a restrict on materialize")
         for code, parameters in terms:
             if code == "min_group_rows" and not _is_min_group_rows(parameters):
-                what = "min_group_rows has `rows`, an integer from 1, and perhaps `column`"
+                what = "min_group_rows has `rows`, an integer from 1, and perhaps `column` and `distinct`"
                 self._wrong("obliges", "obligation_malformed", what, "min_group_rows(rows=5)")
         return tuple(Obligation(code=code, parameters=parameters) for code, parameters in terms)
 
@@ -167,9 +167,9 @@ class Annotations:
 
 
 def _is_min_group_rows(parameters: Mapping[str, Parameter]) -> bool:
-    rows, column = parameters.get("rows"), parameters.get("column", "absent")
-    known = set(parameters) <= {"rows", "column"}
-    return known and isinstance(rows, int) and rows >= 1 and isinstance(column, str)
+    rows, names = parameters.get("rows"), [parameters.get(name, "") for name in ("column", "distinct")]
+    known = set(parameters) <= {"rows", "column", "distinct"}
+    return known and isinstance(rows, int) and rows >= 1 and all(isinstance(name, str) for name in names)
 
 
 def parse_terms(text: str) -> Terms:
@@ -198,7 +198,7 @@ def _parameters(text: str | None) -> dict[str, Parameter]:
         found = _PARAMETER.fullmatch(part)
         if found is None or len(found["value"]) > NAME_BYTES_MAX:
             name, _, value = map(str.strip, part.partition("="))
-            spelled = f"column={column_in_term(value)}" if name == "column" and value else ""
+            spelled = f"{name}={column_in_term(value)}" if name in ("column", "distinct") and value else ""
             hint = f": write `{spelled}`" if _PARAMETER.fullmatch(spelled) else ""
             raise DecodeError(f"`{part.strip()}` is not a parameter{hint}")
         if found["name"] in parameters:

@@ -1,6 +1,7 @@
 """The obligations of rules: which assets they are for, and which of them count something else than was meant.
 
-`min_group_rows` counts the rows of a table. In a table of counts, a row can stand for one person or for thousands.
+`min_group_rows` counts the rows of a table, unless `distinct` names the persons. One person can have many rows.
+In a table of counts, a row can stand for one person or for thousands.
 There `min_count` is right, which compares the number in each row.
 
 Spec: docs/spec/policy.md sections 6.4 and 7.
@@ -10,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 from unicodedata import combining, normalize
@@ -22,7 +23,7 @@ from comity.attestation.policy.vocabulary import PolicyNames
 from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.outcome import Obligation, Parameter
 from comity.protocol.spelling import column_as_written, column_in_term, column_spelled
-from comity.protocol.value_obligations import VALUE_OBLIGATIONS
+from comity.protocol.value_obligations import LISTS, VALUE_OBLIGATIONS, columns_of
 
 MIN_COUNT: Final = "min_count"
 MIN_GROUP_ROWS: Final = "min_group_rows"
@@ -63,6 +64,13 @@ _COUNTED: Final = re.compile(
     "|opnames|patienter|pasienter|.*(人数|件数|患者数)"
 )
 """Words at the end of a column's name that say what its numbers count, without accents."""
+_PERSON_ID: Final = re.compile(
+    "(.* )?(citizen|client|customer|donor|employee|individual|member|participant|pat|patient(en)?|person(en)?"
+    "|respondent|student|subject|user) ?(id|key|no|nr|number|nummer|uuid)|mrn|patient|person|pid|ssn|subject|u?subjid"
+)
+"""The words in the name of a column that says which person a row is about."""
+_PERSON_CLASSES: Final = ("subject", "person", "identifier", "direct_identifier")
+"""The usual classes of such a column, from the likeliest on."""
 _COUNT_CLASSES: Final = frozenset({"count", "counts"})
 _NUMERIC: Final = re.compile(r"int|num|dec|float|double|real|long|short", re.IGNORECASE)
 
@@ -104,9 +112,9 @@ def compared_columns(obligations: Iterable[Obligation]) -> frozenset[str]:
     return frozenset(_column(each) for each in obligations if each.code == MIN_COUNT)
 
 
-def _column(obligation: Obligation) -> str:
+def _column(obligation: Obligation, parameter: str = "column") -> str:
     """The column that an obligation names, as the classification names it. A rule escapes some characters."""
-    return column_spelled(column_as_written(str(obligation.parameters.get("column", ""))))
+    return column_spelled(column_as_written(str(obligation.parameters.get(parameter, ""))))
 
 
 def count_doubt(
@@ -120,7 +128,7 @@ def count_doubt(
     """
     column = next((name for name in counting if name not in compared), None)
     least = obligation.parameters.get("rows" if obligation.code == MIN_GROUP_ROWS else "least")
-    if column is None or obligation.code not in OBLIGATIONS:
+    if column is None or obligation.code not in OBLIGATIONS or "distinct" in obligation.parameters:
         return None
     said = f"the column {column_as_written(column)} looks like a count"
     hint = f"min_count(column={column_in_term(column)}, least={least})"
@@ -128,6 +136,33 @@ def count_doubt(
         return "count_not_compared", f"{said}, too, and no rule compares it: {hint}", hint
     message = f"{said}, and min_group_rows counts the rows of the table instead: {hint} compares the number in each row"
     return "rows_counted", message, hint
+
+
+def person_doubt(
+    obligation: Obligation, together: Sequence[Obligation], columns: Mapping[str, str]
+) -> tuple[str, str, str] | None:
+    """Code, message and hint if rows are counted in a table that has a column of persons, and no rule counts these.
+
+    Args:
+        together: all obligations on the table. A column that a list filters is one of persons.
+        columns: the known columns of the table, each with its class, or the empty text.
+    """
+    group = _column(obligation)
+    counted = (_column(each) for each in together if "distinct" in each.parameters)
+    if obligation.code != MIN_GROUP_ROWS or not group or group in counted:
+        return None
+    found = [
+        *(name for name, given in columns.items() if given == _PERSON_CLASSES[0]),
+        *(name for each in together if each.code in LISTS for name in columns_of(each.parameters)),
+        *(name for name in columns if _PERSON_ID.fullmatch(" ".join(words_of(column_as_written(name))))),
+        *(name for wanted in _PERSON_CLASSES for name, given in columns.items() if given == wanted),
+    ]
+    for name in (name for name in map(column_as_written, found) if column_spelled(name) != group):
+        parameters = f"column={column_in_term(group)}, rows={obligation.parameters['rows']}"
+        hint = f"min_group_rows({parameters}, distinct={column_in_term(name)})"
+        said = f"the column {name} seems to name persons, and min_group_rows counts rows, so a group can be one person"
+        return "persons_not_counted", f"{said}: {hint} counts persons", hint
+    return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,10 +215,9 @@ def obligation_doubts(
     by_entry: defaultdict[int, list[Obligation]] = defaultdict(list)
     for each in found:
         by_entry[each.entry[0] if each.entry else -1].append(each.obligation)
-    compared = {position: compared_columns(obligations) for position, obligations in by_entry.items()}
     said: set[tuple[str, str]] = set()
     for each in found:
-        for code, message, hint in _doubts_of(each, compared):
+        for code, message, hint in _doubts_of(each, by_entry):
             if (each.written.rule.id, code) not in said:
                 said.add((each.written.rule.id, code))
                 annotations = {a.name.text: a.value or a.name for a in each.written.statement.annotations}
@@ -191,7 +225,7 @@ def obligation_doubts(
                 yield replace(problem, severity="warning")
 
 
-def _doubts_of(each: Obliged, compared: Mapping[int, frozenset[str]]) -> Iterator[tuple[str, str, str]]:
+def _doubts_of(each: Obliged, by_entry: Mapping[int, Sequence[Obligation]]) -> Iterator[tuple[str, str, str]]:
     """Code, message and hint of each doubt about one obligation on the assets of one entry."""
     if each.entry is None or each.obligation.code in VALUE_OBLIGATIONS:
         return
@@ -204,14 +238,25 @@ def _doubts_of(each: Obliged, compared: Mapping[int, frozenset[str]]) -> Iterato
         )
         hint = f"rows_by in the policy file, or min_group_rows(column=COLUMN, rows={parameters['rows']})"
         yield "rows_by_unset", what, hint
-    if column and listed and column not in listed:
-        what = f"`{entry.pattern}` lists no column `{column}`: a step whose table lacks it is refused"
+    for name in (
+        name
+        for name in (column, _column(each.obligation, "distinct"))
+        if name and listed and name not in listed
+    ):
+        what = f"`{entry.pattern}` lists no column `{name}`: a step whose table lacks it is refused"
         yield "unknown_column", what, " | ".join(sorted(listed)[:8])
         if each.obligation.code == MIN_COUNT:
             return
     counting = (column.name for column in entry.columns if classed_as_count(column))
-    if doubt := count_doubt(each.obligation, counting, compared[position]):
-        code, message, hint = doubt
+    together, classes = (
+        by_entry[position],
+        {c.name: c.column_class for c in entry.classed() if "*" not in c.name},
+    )
+    doubts = (
+        count_doubt(each.obligation, counting, compared_columns(together)),
+        person_doubt(each.obligation, together, classes),
+    )
+    for code, message, hint in filter(None, doubts):
         yield code, f"`{entry.pattern}`: {message}", hint
 
 

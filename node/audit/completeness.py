@@ -84,7 +84,7 @@ class Prunings:
 
 
 def derive(folder: Path, audit: Audit, roots: Roots, rows: Iterable[Row], told: Told) -> Verdict:
-    """The verdict on a report of the third form. Its files are those that were signed.
+    """The verdict on a report with a log. Its files are those that were signed.
 
     Raises:
         DecodeError, VerificationError: a file of the log has not the form that the statement gives it.

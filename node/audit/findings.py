@@ -7,17 +7,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from comity.attestation.authority.verification import KeyDirectory, verify
+from comity.attestation.bundles.offline import case_of, counted_by
 from comity.attestation.judgement.adverse import is_mark, takes_back
 from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.judgement.reporting_rights import Speakers, is_report, may_report, way_up
+from comity.attestation.judgement.reviews import Counted
+from comity.attestation.machines.releasing import COPY_DECLINED
 from comity.node.audit.past import Past
 from comity.node.store.history import Stored
 from comity.protocol.contradictions import RULES
 from comity.protocol.errors import DecodeError, VerificationError
+from comity.protocol.execution import Vote
 from comity.protocol.limits import CHAIN_MAX
+from comity.protocol.reviews import AUTHORED, OUTCOMES
 from comity.protocol.spelling import assets_as_written
 from comity.protocol.state import TAKING_BACK
 from comity.protocol.toml_values import date_of
@@ -82,9 +87,30 @@ def _named(record: Stored, past: Past) -> str:
         return f"the credential of {past.holder(record.id)[0]}"
     if kind == "actuation":
         return f"version {short} of {assets_as_written(record.body.asset)}"
+    if kind == "observation" and record.body.claim in OUTCOMES:
+        what = "authorship" if record.body.claim == AUTHORED else "code review"
+        return f"the {what} {short} of {past.signer(record)}"
     if kind == "observation" and (who := past.approver(record)):
-        return f"the {'decline' if record.body.claim == DECLINED else 'approval'} of {who}"
+        return f"the {'decline' if record.body.claim in (DECLINED, COPY_DECLINED) else 'approval'} of {who}"
     return f"the {kind.replace('_', ' ')} {short} of {record.header.member}"
+
+
+class _Verified(dict[bytes, Any]):
+    """Records in the form that the judgement reads. Each is read when it is first asked for."""
+
+    def __init__(self, read: Callable[[bytes], AnyRecord | None]) -> None:
+        self._read = read
+
+    def __missing__(self, wanted: bytes) -> Any:
+        if (found := self.get(wanted)) is None:
+            raise KeyError(wanted)
+        return found
+
+    def __contains__(self, wanted: Any) -> bool:
+        return self.get(wanted) is not None
+
+    def get(self, wanted: bytes, _: Any = None) -> Any:
+        return super().get(wanted) or self.setdefault(wanted, self._read(wanted))
 
 
 class Findings:
@@ -118,6 +144,18 @@ class Findings:
     def is_revoked(self, record: Stored) -> bool:
         """Whether somebody who is entitled to it has revoked a record."""
         return any(each.what == "revoked" for each in self._on(record))
+
+    def code(self, votes: Iterable[Stored]) -> list[Counted]:
+        """For each class: the statements about code that all of some votes counted. Empty if a record is missing."""
+        held = _Verified(lambda wanted: self._verified(found) if (found := self._past.find(wanted)) else None)
+        try:
+            different = {(each.body.ask, each.body.adverse): each for each in votes}.values()
+            return counted_by(
+                case_of(held[each.id].as_a(Vote), held, self._past.governance(each.body.epoch))
+                for each in different
+            )
+        except (KeyError, DecodeError):
+            return []
 
     def _above(self, authority: bytes | None) -> list[Finding]:
         if authority is None:

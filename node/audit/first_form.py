@@ -17,7 +17,6 @@ from comity.node.audit.rows import Row
 from comity.node.store.history import Stored
 from comity.protocol.execution import ItemClass
 
-FIELDS: Final = Row.__struct_fields__[: Row.__struct_fields__.index("text") + 1]
 NOTE: Final = (
     "this report has the form of an earlier release. It shows only the last permit of a request and no decline that was"
     " overturned, and it does not say what has since been found about a key. Ask the member for a new report"

@@ -43,10 +43,11 @@ T = TypeVar("T")
 class Statement(msgspec.Struct, kw_only=True):
     """The fields of every statement. `files` has the SHA-256 of each file, by its path in the folder.
 
-    `v` is 3 for a report, and 2 for one without a log. It is 1 for usage, and for the reports of `first_form`.
+    `v` is 4 for a report, 3 for one without reviewers, and 2 for one without a log. It is 1 for usage, and for the
+    reports of `first_form`.
     """
 
-    v: Literal[1, 2, 3] = 1
+    v: Literal[1, 2, 3, 4] = 1
     claim: Literal["audit", "usage"]
     member: str
     coalition: str

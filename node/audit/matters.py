@@ -8,7 +8,7 @@ from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.machines.releasing import RELEASED_TO, subject_of
 from comity.node.audit.findings import ADVERSE, About
 from comity.node.audit.past import Find
-from comity.node.audit.requests import Matter
+from comity.node.audit.requests import ABOUT_COPIES, Matter
 from comity.node.store.history import History, Stored
 from comity.protocol.execution import Actuation, Ask
 from comity.protocol.limits import ASK_AGE_S_MAX
@@ -81,19 +81,39 @@ def _revocations(record: Stored, against: About) -> list[Stored]:
     return [each for each in against(record.id) if each.header.kind == "revocation"]
 
 
-def copy(said: Stored, version: Stored | None, against: About) -> Matter:
-    """The matter of a copy, or of an agreement to copies, with a version if that is of the asset."""
+def copy(said: Stored, version: Stored | None, against: About, find: Find) -> Matter:
+    """The matter of one of `ABOUT_COPIES`, with a version if that is of the asset, and the approvals that it names."""
     fits = (
         version is not None
         and _is_version(version)
         and said.header.subject[:1] in ((version.id,), (subject_of(version.body.asset),))
     )
-    return Matter(said, [*([version] if version is not None and fits else []), *_revocations(said, against)])
+    named = (
+        find(id_of(str(text))) for name, text in said.body.parameters.items() if name.startswith("approval_")
+    )
+    wanted = (RELEASED_TO, "approved", said.header.subject)
+    approvals = (
+        e
+        for e in named
+        if e and is_about_copies(e) and (e.body.claim, e.header.outcome, e.header.subject) == wanted
+    )
+    return Matter(
+        said, [*([version] if version is not None and fits else []), *approvals, *_revocations(said, against)]
+    )
+
+
+def id_of(text: str) -> bytes:
+    try:
+        return bytes.fromhex(text)
+    except ValueError:
+        return b""
 
 
 def is_about_copies(record: Stored) -> bool:
-    is_claimed = record.header.kind == "observation" and record.body.claim == RELEASED_TO
-    return is_claimed and record.header.outcome in ("approved", "observed") and bool(record.header.subject)
+    is_claimed = (
+        record.header.kind == "observation" and (record.body.claim, record.header.outcome) in ABOUT_COPIES
+    )
+    return is_claimed and bool(record.header.subject)
 
 
 def _is_version(record: Stored) -> bool:
@@ -114,7 +134,7 @@ def matters(
             version = (
                 _version_at(store.find, newest[subject], root) if subject in newest else store.find(subject)
             )
-            yield copy(root, version, against)
+            yield copy(root, version, against, store.find)
         elif root.header.kind == "intent":
             matter = request(root, store.about, against, store.find)
             if root.header.at >= since or any(since <= at < before for at in _times(matter, store)):

@@ -26,6 +26,13 @@ GROUPS_MAX: Final = 50
 DAYS_MAX: Final = 93
 """A longer time is drawn by months."""
 _USUAL: Final = ("execute", "voted")
+_COLOURS: Final = {
+    "result_waits": "defer",
+    "looked": "voted",
+    "result_approved": "approved",
+    "result_declined": "declined",
+}
+"""Outcomes that have the colour of another. The style sheet is a part of the pages that earlier releases signed."""
 _TOTALS: Final = (Demand("", "", by=("purpose",)), Demand("", "", by=("member", "requester", "orchestrator")))
 _LOOKED: Final = (
     "<h2>Completeness</h2><p>The node numbers the records that it signs, and has looked for gaps since the"
@@ -117,7 +124,7 @@ def _list(texts: Iterable[str]) -> str:
 
 
 def _outcome(outcome: str) -> str:
-    return f'<span class="word"><span class="key {outcome}"></span>{outcome}</span>'
+    return f'<span class="word"><span class="key {_COLOURS.get(outcome, outcome)}"></span>{outcome}</span>'
 
 
 def page_of(audit: Audit, tally: Tally, verdict: Verdict | None) -> bytes:
@@ -216,7 +223,8 @@ def _chart(tally: Tally) -> Iterator[str]:
             height = 160 * bar[outcome] / most
             y -= height
             yield (
-                f'<rect class="{outcome}" x="{x:.1f}" y="{y:.1f}" width="{width * 0.85:.1f}" height="{height:.1f}">'
+                f'<rect class="{_COLOURS.get(outcome, outcome)}" x="{x:.1f}" y="{y:.1f}" width="{width * 0.85:.1f}"'
+                f' height="{height:.1f}">'
                 f"<title>{_text(name)}: {bar[outcome]:,} {outcome}</title></rect>"
             )
         if number % int(1 + 80 // width) == 0 and x < 840:  # noqa: PLR2004  the last label needs room

@@ -6,8 +6,11 @@ from collections.abc import Callable, Iterable, Sequence
 
 from comity.attestation.authority.epochs import EpochState, chain
 from comity.attestation.authority.signing import key_id
+from comity.attestation.judgement.case import CompiledPolicy, Governance
+from comity.attestation.policy.rules import compile_rules
 from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.node.store.history import Stored
+from comity.protocol.editions import Edition
 from comity.protocol.extracts import source_of
 from comity.protocol.governance import Credential, Epoch, Policy
 from comity.protocol.identifiers import pattern_matches, sha256
@@ -35,13 +38,13 @@ class Past:
         self._numbers: dict[bytes, int] = {}
         self._chain: list[Stored] = []
         self._commits: dict[bytes, Stored] = {}
-        self._newest: EpochState | None = None
+        self._states: tuple[EpochState, ...] = ()
         self._rules: dict[tuple[bytes, str], tuple[set[str], dict[str, set[str]]]] = {}
         self._sentences: dict[tuple[object, ...], str] = {}
 
     def learn(self, epochs: Iterable[Stored], records: Iterable[Stored]) -> None:
         """Take the chain of epochs, and the taxonomies, policies and commits among some records."""
-        self._chain, self._newest = list(epochs), None
+        self._chain, self._states = list(epochs), ()
         self.epochs = {each.id: each.body for each in self._chain}
         self._numbers = {epoch: number for number, epoch in enumerate(self.epochs)}
         self._rules.clear()
@@ -53,10 +56,24 @@ class Past:
                 self._commits[each.id] = each
 
     def newest_epoch(self) -> EpochState:
-        if self._newest is None:
+        return self._chained()[-1]
+
+    def _chained(self) -> tuple[EpochState, ...]:
+        if not self._states:
             commits = (each.signed() for each in self._commits.values())
-            self._newest = chain(tuple(each.signed() for each in self._chain), commits)[-1]
-        return self._newest
+            self._states = chain(tuple(each.signed() for each in self._chain), commits)
+        return self._states
+
+    def governance(self, epoch: bytes) -> Governance:
+        """An epoch as the judgement of reviews reads it. Raises: KeyError: it is not held, or one of its rules."""
+        states = self._chained()[: self._numbers[epoch] + 1]
+        body, edition = states[-1].body, Edition.FOURTH
+        policies = {digest: self.governing["policy", digest].body for digest in body.policies}
+        bundles = tuple(
+            CompiledPolicy(i, each, compile_rules(each.rules), edition) for i, each in policies.items()
+        )
+        taxonomy = self.governing["taxonomy", body.taxonomy].body
+        return Governance(states[-1], {each.id: each for each in states}, taxonomy, bundles, b"", edition)
 
     def newest_rules(self) -> list[Stored]:
         """The taxonomy of the newest epoch, and then its policies. Empty if one of them is not held."""
@@ -101,6 +118,11 @@ class Past:
         if link is None or not isinstance(link.body, Credential) or "approve" not in link.body.actions:
             return ""
         return f"{self._name(link)} ({', '.join(link.body.classes)})"
+
+    def signer(self, word: Stored) -> str:
+        """The holder of the credential under which a record was signed, or else its organization."""
+        link = self.find(word.authority) if word.authority is not None else None
+        return self._name(link) if link is not None and isinstance(link.body, Credential) else word.member
 
     def void_from(self, word: Stored) -> int | None:
         """The number of the epoch from which the key behind a person's credential is dropped; None if it is not."""

@@ -36,12 +36,13 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     def has(self, row: Row) -> bool:
         """Whether a row meets all conditions."""
         asking = (row.requester, *row.on_behalf_of)
+        others = (*row.approved_by, *row.declined_by, *row.authors, *row.reviewers, *row.looked_by)
         return (
             (not self.outcomes or self._has_outcome(row))
             and (not self.purposes or row.purpose in self.purposes)
             and (not self.classes or self._has_class(row))
             and (not self.assets or any(map(self._has_asset, (row.asset, *row.inputs))))
-            and (not self.people or is_named(self.people, (*asking, *row.approved_by, *row.declined_by)))
+            and (not self.people or is_named(self.people, (*asking, *others)))
             and (not self.agents or is_named(self.agents, asking))
             and (
                 not self.partners or not {row.member, row.recipient, *row.owners}.isdisjoint(self._partners())

@@ -50,7 +50,8 @@ def _finished(row: Row, bundle: str, rows_withheld: int) -> Row:
 
 
 def _fields(audit: Audit) -> tuple[str, ...]:
-    return first_form.FIELDS if audit.v == 1 else Row.__struct_fields__
+    last = {1: "text", 2: "orchestrator", 3: "orchestrator"}.get(audit.v)
+    return Row.__struct_fields__[: Row.__struct_fields__.index(last) + 1 if last else None]
 
 
 def _head(audit: Audit) -> bytes:
@@ -79,7 +80,7 @@ def _rule_files(records: Iterable[Stored]) -> Iterator[tuple[str, bytes]]:
                     del entry["column_classes"]
             for entry in value["releases"] if each.header.kind == "policy" else ():
                 if not entry["each_version"]:
-                    del entry["each_version"], entry["critical"]
+                    del entry["each_version"]
             value |= {"published_by": each.header.member} if each.header.kind == "owner_policy" else {}
             yield f"{name}.json", msgspec.json.format(msgspec.json.encode(value, order="sorted")) + b"\n"
 
@@ -346,14 +347,14 @@ class _Checking:
         return [each for left in expected.values() for each in left]
 
     def _matter(self, row: Row) -> Matter:
-        root = self._held.get(_id_of(row.record))
+        root = self._held.get(found.id_of(row.record))
         if root is not None and root.header.kind == "intent":
             return found.request(root, self._about, self._against, self._held.get)
         if root is None or not found.is_about_copies(root):
             raise wrong(f"bundle {row.bundle} does not hold the request or copy {row.record[:16]}")
-        wanted = _id_of(row.versions[0]) if row.versions else b""
+        wanted = found.id_of(row.versions[0]) if row.versions else b""
         version = next((each for each in self._targets if each.id == wanted), None)
-        return found.copy(root, version, self._against)
+        return found.copy(root, version, self._against, self._held.get)
 
     def _open(self, name: str) -> None:
         self._name, self._targets, result = name, list[Stored](), self.result
@@ -385,10 +386,3 @@ class _Checking:
 def _differences(row: Row, expected: Row) -> list[str]:
     pairs: Any = zip(msgspec.structs.astuple(row), msgspec.structs.astuple(expected), strict=True)
     return [name for name, (one, other) in zip(Row.__struct_fields__, pairs, strict=True) if one != other]
-
-
-def _id_of(text: str) -> bytes:
-    try:
-        return bytes.fromhex(text)
-    except ValueError:
-        return b""

@@ -1,6 +1,6 @@
 """The rows of a report, as a function of records. A node writes them from its store, and a stranger from the bundles.
 
-A *matter* is an intent, an agreement to copies or the record of a copy, with the records about it. These records and
+A *matter* is an intent, or a statement about copies or results, with the records about it. These records and
 the findings on them are the targets of a bundle. Every other record that a row needs is among their dependencies.
 """
 
@@ -14,7 +14,8 @@ import msgspec
 
 from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.judgement.claims import PermittedClass, mode_without_claim
-from comity.attestation.machines.releasing import MEMBER
+from comity.attestation.judgement.reviews import Counted
+from comity.attestation.machines.releasing import COPY_DECLINED, COPY_WAITS, MEMBER, RELEASED_TO
 from comity.node.audit.findings import Findings
 from comity.node.audit.past import Past
 from comity.node.audit.rows import UNSEEN, Row, Texts
@@ -23,11 +24,20 @@ from comity.node.store.history import Stored
 from comity.protocol.execution import Actuation, Ask, ClassJudgement, ItemClass, Vote
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.outcome import Cause, Mode, Need, ranges_count
+from comity.protocol.reviews import OUTCOMES
 from comity.protocol.spelling import assets_as_written, column_as_written
 from comity.protocol.toml_values import date_of
 
 FINDINGS_SAID_MAX: Final = 12
 """Findings in the text of a row. The field `found_since` has all of them."""
+ABOUT_COPIES: Final = {
+    (RELEASED_TO, "observed"): "copied",
+    (RELEASED_TO, "approved"): "copy_approved",
+    (COPY_WAITS, "observed"): "result_waits",
+    (COPY_DECLINED, "observed"): "result_declined",
+    ("looked", "observed"): "looked",
+}
+"""The outcome of the row of an observation, by its claim and its own outcome."""
 
 
 @dataclass(slots=True)
@@ -50,9 +60,14 @@ class Matter:
             self, past, [f.said for f in said if (f.what, f.target.id) == ("revoked", self.root.id)]
         )
         # The version beside an agreement only names the asset.
-        copied = [each for each in self.about if row.outcome == "copied" and each.header.kind == "actuation"]
-        self.add_findings(row, [self.root, *_with_makers(past, copied)], self.root.header.at, past, findings)
+        copied = [each for each in self.about if each.id in self.root.header.subject]
+        rests_on = [self.root, *_with_makers(past, copied), *self.approvals()]
+        self.add_findings(row, rests_on, self.root.header.at, past, findings)
         return [row]
+
+    def approvals(self) -> list[Stored]:
+        """The approvals of one version that the record of its copy names."""
+        return [each for each in self.about if each.header.kind == "observation"]
 
     def add_findings(
         self, row: Row, records: Iterable[Stored | None], at: int, past: Past, findings: Findings
@@ -85,6 +100,12 @@ def _is_approval(word: Stored) -> bool:
     return word.body.claim == "approval" and word.header.outcome == "approved"
 
 
+def _reason(decline: Stored, past: Past) -> str:
+    # People write anything as a reason, names too.
+    why = decline.body.parameters.get("reason", "") if past.names else ""
+    return f'Reason of {past.approver(decline)} at {date_of(decline.header.at)}: "{why}".' if why else ""
+
+
 def _classes(
     past: Past, epoch: bytes, asset: str, state: GovernanceState | None, columns: Sequence[str]
 ) -> set[str]:
@@ -114,6 +135,7 @@ class Request:
             self._results.setdefault(each.body.asset, []).append(each)
         self._claims = {(each.id, c.index): c for each in by_kind.get("permit", ()) for c in each.body.claims}
         self._cast: dict[bytes, list[Stored]] = {}
+        self._code: dict[bytes, list[Counted]] = {}
         self._holder = past.holder(self.intent.body.credential)
 
     def rows(self) -> Iterator[Row]:
@@ -169,6 +191,7 @@ class Request:
         # The clock of a person may be ahead.
         until = max((decision.body.t, *(each.header.at for each in approvals)))
         self._add_people(row, [each for each in approvals if not self._was_struck(each, decision)], until)
+        self._add_code(row, index, group, decision)
         made = self.add_results(row, results)
         contents = [each.body.content for each in made]
         is_elsewhere = not made and row.member != self.past.member and row.outcome in ("execute", "restrict")
@@ -186,6 +209,31 @@ class Request:
         self._add_findings(row, group, rests_on, decision.body.t)
         return row
 
+    def _add_code(self, row: Row, index: int, group: ItemClass, decision: Stored | None) -> None:
+        """Add the authors and reviewers that the votes have counted."""
+        past, key, votes = self.past, decision.id if decision is not None else b"", self._votes_of(decision)
+        row.code_digest = (group.source or b"").hex()
+        if group.source and key not in self._code:
+            named = (past.find(each) for vote in votes for each in self.relied(vote) or ())
+            is_signed = any(each and getattr(each.body, "claim", "") in OUTCOMES for each in named)
+            self._code[key] = self.findings.code(votes) if is_signed else []
+        for code in self._code.get(key, [])[index : index + 1]:
+            signed = {each.chain.subject: past.holder(each.chain.links[0].id)[0] for each in code.authorships}
+            # A review may name any person.
+            unsigned = (
+                each.removeprefix("spiffe://") if past.names else "somebody"
+                for each in code.facts().authors
+                if each not in signed
+            )
+            row.authors = in_order((*signed.values(), *(f"{each} (named by a review)" for each in unsigned)))
+            reviews = [
+                (each.by_person, past.approver(said))
+                for each in code.reviews
+                if (said := past.find(each.record.id))
+            ]
+            row.reviewers = in_order(who for by_person, who in reviews if by_person)
+            row.forge_reviews = in_order(who for by_person, who in reviews if not by_person)
+
     def _was_struck(self, approval: Stored, decision: Stored) -> bool:
         """Whether the voters knew that an approval was taken back. An ask may name it all the same."""
         known = {each for vote in self._votes_of(decision) for each in vote.body.adverse}
@@ -198,6 +246,7 @@ class Request:
         )
         row.outcome = self.standing(row, is_withdrawn=is_revoked(self.intent), is_declined=bool(declines))
         row.rows_made = None if row.outcome == "voted" else 0
+        self._add_code(row, index, group, None)
         if self.decisions:
             row.own_word = "Only this node says that it holds no later decision."
             _add_text(row, "The members were asked again after the last decision.")
@@ -267,13 +316,10 @@ class Request:
         _add_text(row, *map(self.reason, declines))
 
     def reason(self, decline: Stored) -> str:
-        # People write anything as a reason, names too.
-        why = decline.body.parameters.get("reason", "") if self.past.names else ""
-        who, at = self.past.approver(decline), date_of(decline.header.at)
-        return f'Reason of {who} at {at}: "{why}".' if why else ""
+        return _reason(decline, self.past)
 
     def relied(self, decision: Stored | None) -> set[bytes] | None:
-        """The ids that the ask of a decision names; None if no ask is held."""
+        """The ids that the ask of a decision or of a vote names; None if no ask is held."""
         ask = self.past.find(decision.body.ask) if decision is not None else None
         return set(ask.body.relied) if ask is not None and isinstance(ask.body, Ask) else None
 
@@ -371,13 +417,16 @@ class Request:
 
 
 def copy_row(matter: Matter, past: Past, revocations: Iterable[Stored]) -> Row:
-    """The row of an agreement to copies of an asset, or of a copy. Both come with a version of the asset."""
+    """The row of one of `ABOUT_COPIES`. Each comes with a version of the asset."""
     said, header = matter.root, matter.root.header
-    is_copy = header.outcome == "observed"
+    outcome, who = (
+        ABOUT_COPIES[said.body.claim, str(header.outcome)],
+        past.approver(said) or past.signer(said),
+    )
     made = next((each for each in matter.about if each.header.kind == "actuation"), None)
     row = Row(
         at=date_of(header.at),
-        outcome="copied" if is_copy else "copy_approved",
+        outcome="result_approved" if outcome == "copy_approved" and said.body.shown else outcome,
         asset="an asset that is not held",
         member=header.member,
         recipient=str(said.body.parameters.get(MEMBER, "")),
@@ -390,10 +439,22 @@ def copy_row(matter: Matter, past: Past, revocations: Iterable[Stored]) -> Row:
         row.asset, row.purpose, row.owners = assets_as_written(made.body.asset), state.purpose, state.owners
         row.classes = in_order(_classes(past, epoch, made.body.asset, state, made.body.content.columns))
         row.versions = (made.id.hex(),)
-    if is_copy:
+    if outcome == "copied":
         row.own_word = f"Only {header.member} says that the copy was made."
-    else:
-        row.approved_by = (past.approver(said) or header.member,)
+        row.approved_by = in_order(map(past.approver, matter.approvals()))
+    elif outcome == "looked":
+        row.looked_by = (who,)
+    elif outcome != "result_waits":
         row.taken_back = in_order(f"revoked {date_of(each.header.at)}" for each in revocations)
-        row.text = f"The approval holds until {date_of(said.body.not_after)}."
+        if outcome == "result_declined":
+            row.declined_by, row.text = (who,), _reason(said, past)
+        else:
+            row.approved_by, row.text = (who,), f"The approval holds until {date_of(said.body.not_after)}."
+    if made is not None and row.outcome in ("result_approved", "result_declined"):
+        is_same = said.body.shown in (None, made.body.content.digest)
+        if not (is_same and header.member == made.member and past.approver(said)):
+            _add_text(
+                row,
+                "This answer counts for nothing: it is not by an approver of the writer, or names other content.",
+            )
     return row

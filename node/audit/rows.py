@@ -21,14 +21,26 @@ OUTCOMES: Final = {
     "voted": "voted on, and the decision is not held here",
     "copy_approved": "copies approved",
     "copied": "copied for a partner",
+    "result_waits": "result kept until it is approved",
+    "looked": "rows of a result shown to a person",
+    "result_approved": "result approved by a person",
+    "result_declined": "result declined by a person",
 }
 """The outcomes of rows, each in plain words."""
 UNSEEN: Final = "A version names no columns, so no record shows that its step kept to the permit."
 Texts = tuple[str, ...]
+_OF_RESULTS: Final = {
+    "result_waits": "{who} kept {version} until people approve a copy for {to}.",
+    "looked": "{who} looked at rows of {version}.",
+    "result_approved": "{who} approved a copy of {version} for {to}.",
+    "result_declined": "{who} declined a copy of {version} for {to}.",
+}
 
 
 class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
     """A row is a decision or an answer on one asset of a request, or a copy for a partner.
+
+    A result that waits for approval has a row, and so has each look at it and each answer.
 
     A request has a row for each decision, because the members can be asked again. It has a row for each answer of a
     person, also if that answer was withdrawn. If no decision followed its newest votes, these have a row, too.
@@ -101,7 +113,7 @@ class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
     epoch: int | None = None
     """The number of the configuration version whose policies applied."""
     record: str
-    """The id of the intent or the copy."""
+    """The id of the intent, the copy, the look, or the answer about copies."""
     decision: str = ""
     """The id of the permit or refusal."""
     bundle: str = ""
@@ -122,15 +134,31 @@ class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
     orchestrator: str = ""
     """The program that asked, such as `dagster` or `comity-exec`. Programs can share a credential, whatever its
     name."""
+    code_digest: str = ""
+    """The code digest of the output, which reviews name."""
+    authors: Texts = ()
+    """The authors of that code that the votes counted: those who signed so, and those whom a review names."""
+    reviewers: Texts = ()
+    """The people whose review of that code the votes counted, with their authority classes. `found_since` names a
+    review that was withdrawn later."""
+    forge_reviews: Texts = ()
+    """Each CI that says that a forge recorded a review of that code. No person has signed such a review."""
+    looked_by: Texts = ()
+    """The person to whom the node showed rows of the version."""
 
 
 def in_words(row: Row) -> str:
     """A row in plain words. Its `text` has the reasons so far."""
-    if row.recipient:
-        to = "every member" if row.recipient == "*" else row.recipient
+    to = "every member" if row.recipient == "*" else row.recipient
+    if row.outcome in _OF_RESULTS:
+        version = " of ".join((*(f"version {each[:16]}" for each in row.versions), row.asset))
+        who = ", ".join((*row.approved_by, *row.declined_by, *row.looked_by)) or row.member
+        said = [_OF_RESULTS[row.outcome].format(who=who, version=version, to=to), row.text]
+    elif row.recipient:
         who = ", ".join(row.approved_by)
-        first = f"{who} approved copies of" if who else f"{row.member} made a copy of"
-        said = [f"{first} {row.asset} for {to}.", row.text]
+        first = f"{row.member} made a copy of" if row.outcome == "copied" else f"{who} approved copies of"
+        approved = f"{who} approved its version." if who and row.outcome == "copied" else ""
+        said = [f"{first} {row.asset} for {to}.", approved, row.text]
     else:
         behalf = f", on behalf of {', '.join(row.on_behalf_of)}," if row.on_behalf_of else ""
         wanted = f"make {row.asset}" + (f" from {_some(row.inputs)}" if row.inputs else "")
@@ -143,6 +171,9 @@ def in_words(row: Row) -> str:
             f"{_asker(row)}{behalf} asked to {wanted}{realm}, for the purpose {row.purpose}.",
             "" if row.answer else f"The request was {OUTCOMES[row.outcome]}.",
             f"Approved by {', '.join(row.approved_by)}." if row.approved_by else "",
+            f"Code written by {', '.join(row.authors)}." if row.authors else "",
+            f"Code reviewed by {', '.join(row.reviewers)}." if row.reviewers else "",
+            *(f"The CI {each} says that a forge recorded a review." for each in row.forge_reviews),
             f"{declined} {', '.join(row.declined_by)}." if row.declined_by else "",
             f"{withheld} columns: {_some(row.columns_withheld)}." if row.columns_withheld else "",
             f"{withheld} partitions: {row.partitions_withheld}." if row.partitions_withheld else "",

@@ -102,6 +102,8 @@ class ReasonIntent(TypedDict):
     """The digest of the code with which the step was asked for just before, if it was different code."""
     codes: int
     """With how many different versions of its code the step was asked for."""
+    statements: dict[str, list[CodeStatement]]
+    """By asset: the statements about its code that the decision counted, each with its present state."""
 
 
 class BridgeRefusal(TypedDict):

@@ -134,9 +134,11 @@ def require_known_rules(rules: str, edition: Edition, place: str) -> None:
         ConfigError: naming the first rule that needs a newer edition, and what to do.
     """
     for rule in compile_rules(rules).rules if edition < Edition.FOURTH else ():
-        for name in sorted(rule.facts & FACTS_OF_FOURTH):
+        new = [f"reads context.{name}" for name in sorted(rule.facts & FACTS_OF_FOURTH)]
+        terms = (each.parameters for each in rule.effects.obliges if each.code == "min_group_rows")
+        for what in (*new, *("uses `distinct`" for each in terms if "distinct" in each)):
             raise ConfigError(
-                f"{place}: the rule {rule.id} reads context.{name}, which the coalition's rules of judging do not"
+                f"{place}: the rule {rule.id} {what}, which the coalition's rules of judging do not"
                 " have yet. When all nodes run this release, run `comity coalition upgrade`"
             )
 

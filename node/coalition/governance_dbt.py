@@ -19,6 +19,7 @@ from comity.attestation.policy.obligation_lint import (
     count_doubt,
     looks_like_count,
     obligations_of,
+    person_doubt,
 )
 from comity.attestation.policy.releases import class_within
 from comity.attestation.policy.value_doubts import columns_named
@@ -191,6 +192,8 @@ def _counts(
 ) -> Iterator[_Difference]:
     """Tables with a column that looks like a count, by its name and its type in dbt, and that no rule compares.
 
+    Also tables with a column that seems to name persons, if a rule counts their rows.
+
     `policy lint` itself warns of the columns that the policy lists.
     """
     known = compared_columns(obligations) | {each.name for each in rule.columns}
@@ -201,6 +204,11 @@ def _counts(
         if doubt := next(filter(None, doubts), None):
             code, message, hint = doubt
             yield _Difference(("assets", index), code, f"{table.id}: {message}", hint, table.id, column)
+        classes = dict.fromkeys(() if rule.classed() else map(column_spelled, table.columns), "")
+        doubts = (person_doubt(each, obligations, classes) for each in obligations if classes)
+        if doubt := next(filter(None, doubts), None):
+            code, message, hint = doubt
+            yield _Difference(("assets", index), code, f"{table.id}: {message}", hint, table.id, "")
 
 
 def _types_changed(

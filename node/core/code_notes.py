@@ -44,7 +44,8 @@ def file_statement(core: BaseCore, record: AnyRecord) -> None:
 
 
 def _subject(assets: str) -> bytes:
-    return sha256(f"statements about code {assets}".encode())
+    """It is longer than any subject in a header, so that a report does not take it for a change of the store."""
+    return b"code" + sha256(f"statements about code {assets}".encode())
 
 
 def statements_for(

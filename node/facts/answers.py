@@ -31,6 +31,7 @@ from comity.node.facts.evidence import is_aging
 from comity.node.facts.unconfirmed import approvers_waiting, term_of
 from comity.node.facts.undeclared_columns import classed_keys, with_ended
 from comity.node.facts.unnamed_runs import is_apart
+from comity.node.messages.sentences import with_columns_as_written
 from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.protocol.column_classes import WITHOUT_CLASS
 from comity.protocol.editions import Edition
@@ -180,12 +181,8 @@ def _votes(core: Core, pursuit: Pursuit) -> dict[str, str]:
 
 def obligation_for_bridge(obligation: Obligation) -> TermForm:
     """An obligation in the form that the bridge gets: a column has the name that it has in the table."""
-    form, column = obligation_form(obligation), obligation.parameters.get("column")
-    return (
-        replace(form, parameters=form.parameters | {"column": column_as_written(column)})
-        if isinstance(column, str)
-        else form
-    )
+    form = obligation_form(obligation)
+    return replace(form, parameters=with_columns_as_written(form.parameters))
 
 
 def claimed_outputs(

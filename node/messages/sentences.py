@@ -80,12 +80,20 @@ def need_sentence(code: str, parameters: Parameters) -> str:
 
 def obligation_sentence(code: str, parameters: Parameters) -> str:
     """Return the sentence of an obligation: what the step must do. Empty in the same cases as `cause_sentence`."""
-    page, column = page_for(code, "obligation"), parameters.get("column")
-    if isinstance(column, str):
-        parameters = {**parameters, "column": column_as_written(column)}
+    page, parameters = page_for(code, "obligation"), with_columns_as_written(parameters)
     if code in VALUE_OBLIGATIONS:
         return visible_word(in_words(code, parameters))
+    if code == "min_group_rows" and "distinct" in parameters:
+        return _filled("leave out groups of fewer than {rows} persons ({distinct}) by {column}", parameters)
     return _filled(page.sentence, parameters) if page else ""
+
+
+def with_columns_as_written(parameters: Parameters) -> dict[str, int | str]:
+    """The parameters of an obligation, with the names that its columns have in the table."""
+    return {
+        name: column_as_written(value) if name in ("column", "distinct") and isinstance(value, str) else value
+        for name, value in parameters.items()
+    }
 
 
 def deed_for(need: TermForm, intent: str) -> str:
@@ -110,8 +118,12 @@ def spelled(term: TermForm) -> str:
 
 def with_counting(obligation: TermForm) -> str:
     """An obligation as in `spelled`. If it counts rows, that is said, because a row need not be a person."""
-    said = spelled(obligation)
-    return f"{said}; it counts the rows of the table" if obligation.code == "min_group_rows" else said
+    said, is_group = spelled(obligation), obligation.code == "min_group_rows"
+    return (
+        f"{said}; it counts the rows of the table"
+        if is_group and "distinct" not in obligation.parameters
+        else said
+    )
 
 
 def with_columns(cause: TermForm) -> str:

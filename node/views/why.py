@@ -16,6 +16,7 @@ from graphlib import TopologicalSorter
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
+from comity.attestation.bundles.offline import counted_by
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.claims import (
     PermittedClass,
@@ -24,6 +25,8 @@ from comity.attestation.judgement.claims import (
     outcomes_on,
     permitted_classes,
 )
+from comity.attestation.judgement.reviews import is_statement
+from comity.node.client.code_forms import CodeStatement
 from comity.node.client.engine_types import enforced
 from comity.node.client.forms import RefusalForm
 from comity.node.client.plain_values import plain_term
@@ -32,6 +35,7 @@ from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
 from comity.node.facts.answers import COPY, is_of_copy
 from comity.node.facts.assets import asset_id
+from comity.node.facts.code import statement_row
 from comity.node.facts.held_runs import HeldRun, held_run, held_runs
 from comity.node.facts.published_assets import published_names
 from comity.node.facts.revocations import marks_of
@@ -46,11 +50,12 @@ from comity.node.views import node_state as views
 from comity.node.views.column_origins import column_origins
 from comity.node.views.listings import newest_stored
 from comity.node.views.releases import copies_lacking
+from comity.node.views.vote_workings import case_behind
 from comity.node.views.waiting_list import unasked
 from comity.node.views.wrong_versions import wrong_version
 from comity.protocol.column_classes import column_key
 from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import Actuation, Intent, Permit, Start
+from comity.protocol.execution import Actuation, Ask, Intent, Observation, Permit, Start, Vote
 from comity.protocol.records import decoded
 from comity.protocol.spelling import column_as_written, column_spelled
 from comity.protocol.verified import AnyRecord, Decision, VerifiedRecord, is_a, is_decision
@@ -527,6 +532,25 @@ def _told(
         "rule_obligations": _rule_obligations(core, permit.body) if permit else [],
         "code_before": code_before,
         "codes": codes,
+        "statements": _statements(core, subject, record.body, decided) if decided is not None else {},
+    }
+
+
+def _statements(
+    core: Core, subject: Asked, intent: Intent, decided: Decision
+) -> dict[str, list[CodeStatement]]:
+    """By asset: the authorships and reviews that the votes of a decision counted."""
+    ask = core.holdings.get(decided.body.ask, Ask)
+    if ask is None or not any(
+        is_statement(each, 0) for each in core.holdings.get_all(ask.body.relied, Observation)
+    ):
+        return {}
+    cases = (case_behind(core, vote) for vote in core.holdings.get_all(decided.body.votes, Vote))
+    return {
+        group.asset: [statement_row(core, each.record) for each in signed]
+        for group, code in zip(intent.classes, counted_by(filter(None, cases)), strict=False)
+        if (signed := (*code.authorships, *code.reviews))
+        and (subject.kind != "asset" or group.asset == subject.name)
     }
 
 

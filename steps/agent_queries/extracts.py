@@ -15,7 +15,7 @@ from comity.node.client.runner_forms import Done, Opened, Permitted
 from comity.protocol.errors import ComityError
 from comity.protocol.extracts import source_of
 from comity.protocol.spelling import assets_as_written
-from comity.protocol.value_obligations import PSEUDONYM, VALUE_OBLIGATIONS
+from comity.protocol.value_obligations import LISTS, PSEUDONYM, REPLACEMENTS, VALUE_OBLIGATIONS
 from comity.steps.agent_queries import extract_values
 from comity.steps.agent_queries.column_types import ColumnTypes, result_in
 from comity.steps.agent_queries.extract_values import Result, Served, served, still_to_meet
@@ -148,7 +148,10 @@ def _joined(values: Iterator[object]) -> object:
 
 
 def _restricted(value: Any, permitted: PermittedOutput, met: Sequence[TermForm]) -> Any:
-    """The permitted part of a table. An obligation is done if the version was made under it, and lacks its column."""
+    """The permitted part of a table. An obligation is done if the version was made under it, and lacks its column.
+
+    The persons of a version are counted again only if the extract could lose rows. Their ids may be gone.
+    """
     value = reader_of(value) if isinstance(value, ParquetTable) else value
     if not isinstance(value, pa.RecordBatchReader):
         value = arrow_table(value)
@@ -161,6 +164,9 @@ def _restricted(value: Any, permitted: PermittedOutput, met: Sequence[TermForm])
         if each.code not in VALUE_OBLIGATIONS and each.parameters.get("column") not in value.schema.names
     ]
     left = [each for each in still_to_meet(permitted) if (each.code, each.parameters) not in done]
+    same = [(each.code, each.parameters) for each in met if each.code not in LISTS]
+    if all(each.code in REPLACEMENTS or (each.code, each.parameters) in same for each in left):
+        left = [each for each in left if "distinct" not in each.parameters]
     return restricted(value, replace(permitted, obligations=left)).table
 
 

@@ -5,23 +5,34 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator
 
+from comity.protocol.spelling import column_in_term
 from comity.protocol.value_obligations import REPLACEMENTS
 from comity.steps.course.versions import NewVersion
+from comity.steps.permits.obligations import MIN_GROUP_ROWS, counts_persons
 
 
 def left_out(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, str]]:
     """Yield the level for a log and a sentence, for each change to the partitions of one asset. None shows a value."""
     unnamed, withheld = set[str](), set[str]()
-    rows = 0
+    rows, subject = 0, ""
     changes: dict[str, None] = {}
     for version in versions:
         permitted = version.permitted
         changes |= {term.message: None for term in permitted.obligations if term.code in REPLACEMENTS}
+        groups = (term for term in permitted.obligations if term.code == MIN_GROUP_ROWS)
+        if any(groups) and not counts_persons(permitted) and version.measured and version.measured.subjects:
+            subject = version.measured.subjects.column
         if version.restricted is not None:
             rows += version.restricted.rows_withheld
             (unnamed if permitted.all_columns else withheld).update(version.restricted.columns_withheld)
     for change in changes:
         yield logging.INFO, f"the permit of {name} asks to {change}. `comity why {name}` names the rule."
+    if subject:
+        sentence = (
+            f"{name} has the subject column {subject}, and min_group_rows counts rows, so a group can be one person."
+            f" Add `distinct={column_in_term(subject)}` to the rule."
+        )
+        yield logging.WARNING, sentence
     if unnamed:
         sentence = (
             f"{name} is written without {', '.join(sorted(unnamed))}. Neither the asset's definition nor the policy"

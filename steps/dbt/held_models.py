@@ -17,14 +17,13 @@ from comity.node.client.earlier_values import without_lists
 from comity.node.client.value_forms import PermitValues
 from comity.steps.dbt.internals import Model
 from comity.steps.dbt.lost_classes import require_classed_history, without_lost_classes
-from comity.steps.dbt.narrowing import Withheld, narrow, require_supported
+from comity.steps.dbt.narrowing import Withheld, is_computed, narrow, require_supported
 from comity.steps.dbt.plan import Built, Plan, Results, private
 from comity.steps.dbt.relation_content import relation_content
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.restricting import without_small_groups
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.names import allowed_names, groups_for
-from comity.steps.permits.obligations import changes_values
 from comity.steps.storage.port import UNBOUND
 from comity.steps.tables.formats import UnwritableError, unwritable
 
@@ -191,7 +190,7 @@ def _taken_back(model: Model, permitted: PermittedOutput) -> str:
     """Take a built relation that exceeds its permit out of use. Returns what has become of it."""
     if not model.has_driver:
         place, rest = model.withhold((), ""), "No table has the model's name now"
-    elif changes_values(permitted):
+    elif is_computed(permitted):
         # Nobody can tell which rows of a changed table are those of a hook.
         place, rest = model.withhold((), f"delete from {model.name}"), "The table is emptied"
     else:

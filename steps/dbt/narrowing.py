@@ -16,7 +16,13 @@ from comity.steps.engines.adapters.duckdb import DuckDB
 from comity.steps.engines.port import Engine, EngineFailedError
 from comity.steps.engines.restricting import narrowed
 from comity.steps.permits.names import allowed_names
-from comity.steps.permits.obligations import NOT_ENFORCEABLE, all_obliged, changes_values, withholds
+from comity.steps.permits.obligations import (
+    NOT_ENFORCEABLE,
+    all_obliged,
+    changes_values,
+    counts_persons,
+    withholds,
+)
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 if TYPE_CHECKING:
@@ -69,13 +75,18 @@ def narrow(model: Model, permitted: PermittedOutput) -> Withheld:
     shape = [name for name in withheld if engine.folded(name) in kept]
     try:
         with engine.shielded("its query failed", hides=bool(permitted.obligations)):
-            if changes_values(permitted):
+            if is_computed(permitted):
                 model.sql, removed = _from_table(engine, model.rows, permitted, shape)
             else:
                 model.sql, removed = _lasting(model, permitted, shape)
     except EngineFailedError as exc:
         raise unwritable(NOT_ENFORCEABLE, str(exc)) from None
     return Withheld(withheld, removed)
+
+
+def is_computed(permitted: PermittedOutput) -> bool:
+    """Whether a permit needs functions of Python, which no view can keep: for values, or for the ids of persons."""
+    return changes_values(permitted) or counts_persons(permitted)
 
 
 def _lasting(model: Model, permitted: PermittedOutput, shape: Collection[str]) -> tuple[str, int]:
@@ -110,7 +121,7 @@ def require_supported(model: Model, permitted: PermittedOutput) -> None:
     """Check that a permit can be applied with the adapter of a model. Raises: UnwritableError: it cannot."""
     if model.has_driver:
         return
-    if changes_values(permitted):
+    if is_computed(permitted):
         raise _unsupported(model, f"asks for {_value_codes(permitted)}")
     if not model.engine.can_restrict and withholds(permitted):
         raise _unsupported(model, "withholds a part of it")
@@ -123,18 +134,19 @@ def _unsupported(model: Model, what: str) -> UnwritableError:
 
 
 def _value_codes(permitted: PermittedOutput) -> str:
-    return ", ".join(sorted({term.code for term in permitted.obligations}.intersection(VALUE_OBLIGATIONS)))
+    codes = sorted({term.code for term in permitted.obligations}.intersection(VALUE_OBLIGATIONS))
+    return ", ".join(codes + ["min_group_rows with `distinct`"] * counts_persons(permitted))
 
 
 def require_anew(model: Model, permitted: PermittedOutput) -> None:
-    """Check that dbt builds a whole table from the query alone, if the permit has obligations about values.
+    """Check that dbt builds a whole table from the query alone, if the permit changes values or counts persons.
 
     Nobody can tell whether older rows meet today's permit.
 
     Raises:
         UnwritableError: it does not.
     """
-    if not changes_values(permitted):
+    if not is_computed(permitted):
         return
     if model.materialized not in ("table", "incremental"):
         cure = f"This model is materialized as {model.materialized}. Set materialized='table'"

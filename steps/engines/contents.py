@@ -17,7 +17,7 @@ from comity.protocol.encoding import pack
 from comity.protocol.value_obligations import FIXED, PSEUDONYM, Change
 from comity.steps.engines.connections import Belongs, Target
 from comity.steps.engines.port import Engine
-from comity.steps.engines.restricting import too_few
+from comity.steps.engines.restricting import too_few, with_persons
 from comity.steps.engines.table import Name
 from comity.steps.permits.checking import Result, Rows
 from comity.steps.permits.obligations import Obliged, unfit
@@ -73,7 +73,8 @@ class EngineRows(Result):
         return super().meets(change, values)
 
     def too_few(self, obliged: Obliged) -> int:
-        return too_few(self.engine, self.source, self.types, [obliged])
+        rows = with_persons(self.engine, self.source, self.types, obliged)
+        return too_few(self.engine, rows, self.types, [obliged])
 
     def subjects(self, column: str) -> Subjects:
         """Raises: UnwritableError: the column is missing, or its values name nobody."""

@@ -18,6 +18,7 @@ from comity.steps.engines.port import Computed, Engine
 from comity.steps.permits.names import allowed_names, any_case, changes_for, groups_for, require_columns
 from comity.steps.permits.obligations import (
     MIN_COUNT,
+    MIN_GROUP_ROWS,
     PASSES_MAX,
     Obliged,
     Restricted,
@@ -25,6 +26,7 @@ from comity.steps.permits.obligations import (
     changes_in,
     endless,
     no_numbers,
+    person_columns,
     unfit,
 )
 from comity.steps.tables.formats import unwritable
@@ -63,7 +65,7 @@ def narrowed(engine: Engine, rows: str, permitted: PermittedOutput, *, lasts: bo
 
     Args:
         lasts: whether the result has to work without temporary tables, as the query of a view does. The permit must
-            then have no obligations about values.
+            then have no obligations about values, and count no persons.
 
     Raises:
         UnwritableError: no permitted column is left, or an obligation cannot be met.
@@ -81,14 +83,15 @@ def narrowed(engine: Engine, rows: str, permitted: PermittedOutput, *, lasts: bo
     labelled = engine.without_labels(rows) if withheld or permitted.obligations else {}
     if not lasts and (groups or conditions or (engine.joins and any(each.code != FIXED for each in changes))):
         # The rows are read several times, and a query may give other rows each time.
-        read = needed.union(each.column for each in changes)
+        read = needed.union((each.column for each in changes), person_columns(groups))
         columns = {name: _column(engine, name) for name in names}
         columns |= {name: _without_value(columns[name]) for name in names if name not in read}
         rows = engine.temporary(_select(engine, columns, rows))
     before = engine.count(rows) if groups or conditions else None
-    rows = _changed(engine, rows, types, changes, (permitted.values or PermitValues()).of(permitted.asset))
+    values = (permitted.values or PermitValues()).of(permitted.asset)
+    given, rows = rows, _changed(engine, rows, types, changes, values, groups)
     if groups:
-        rows = engine.temporary(f"select * from {rows} comity_rows") if changes else rows
+        rows = engine.temporary(f"select * from {rows} comity_rows") if rows != given else rows
         rows = without_small_groups(engine, rows, engine.columns(rows), groups, lasts=lasts)
     replaced = {each.column for each in changes if each.code not in CONDITIONS and each.how}
     casts = {
@@ -118,10 +121,19 @@ def taken_out(columns: Collection[str], rows: int, permitted: PermittedOutput) -
 
 
 def _changed(
-    engine: Engine, rows: str, types: Mapping[str, str], changes: Sequence[Change], values: PermitValues
+    engine: Engine,
+    rows: str,
+    types: Mapping[str, str],
+    changes: Sequence[Change],
+    values: PermitValues,
+    groups: Sequence[Obliged],
 ) -> str:
-    """The rows that meet all conditions, with their values replaced. No function sees a row that is left out."""
-    if not changes:
+    """The rows that meet all conditions, with their values replaced. No function sees a row that is left out.
+
+    They get a further column for each of the `person_columns` of some groups, from the original values.
+    """
+    persons = person_columns(groups)
+    if not changes and not persons:
         return rows
     columns = {name: _column(engine, name) for name in types}
     for number, change in enumerate(each for each in changes if each.code in CONDITIONS):
@@ -135,8 +147,26 @@ def _changed(
         for each in changes
         if each.code not in CONDITIONS
     }
+    new |= {counted: _persons(engine, rows, types[name], name) for name, counted in persons.items()}
     columns |= {name: each.expression for name, each in new.items()}
     return f"({_select(engine, columns, rows)} {' '.join(each.join for each in new.values())})"
+
+
+def _persons(engine: Engine, rows: str, kind: str, name: str) -> Computed:
+    """The person of each row, in one spelling. A whole number has only one."""
+    if engine.kind(kind) == "whole":
+        return Computed(_column(engine, name))
+    from comity.steps.permits.replacing import persons
+    from comity.steps.tables.arrow import shows_no_value
+
+    if engine.example(rows, name) is None:
+        raise unfit(Change(MIN_GROUP_ROWS, name), f"its type is {kind}")
+    return engine.computed(rows, name, shows_no_value(partial(persons, column=name)), engine.types["text"])
+
+
+def with_persons(engine: Engine, rows: str, types: Mapping[str, str], obliged: Obliged) -> str:
+    """The rows as `too_few` needs them for one obligation."""
+    return _changed(engine, rows, types, (), PermitValues(), [obliged])
 
 
 def _computed(engine: Engine, rows: str, kind: str, change: Change, values: PermitValues) -> Computed:
@@ -195,8 +225,11 @@ def within_obligations(
     names, stays = ", ".join(map(engine.quote, types)), "comity_stays"
     while stays in map(any_case, types):
         stays += "_"
+    persons = person_columns(obligations)
     for each in sorted(obligations, key=lambda each: each.code != MIN_COUNT):
-        judged = f"select comity_rows.*, {_stays(engine, types, each)} as {stays} from {rows} comity_rows"
+        judged = (
+            f"select comity_rows.*, {_stays(engine, types, each, persons)} as {stays} from {rows} comity_rows"
+        )
         rows = f"(select {names} from ({judged}) comity_rows where {stays} = 1)"
     return rows
 
@@ -204,7 +237,7 @@ def within_obligations(
 def too_few(engine: Engine, rows: str, types: Mapping[str, str], obligations: Sequence[Obliged]) -> int:
     """The number of rows in small groups, or with low counts."""
     _require_numbers(engine, rows, types, obligations)
-    stays = " * ".join(_stays(engine, types, each) for each in obligations)
+    stays = " * ".join(_stays(engine, types, each, person_columns(obligations)) for each in obligations)
     judged = f"(select {stays} as comity_stays from {rows} comity_rows)"
     return engine.numbers(judged, ["sum(1 - comity_stays)"])[0]
 
@@ -224,7 +257,7 @@ def _require_numbers(
             raise no_numbers(name)
 
 
-def _stays(engine: Engine, types: Mapping[str, str], obliged: Obliged) -> str:
+def _stays(engine: Engine, types: Mapping[str, str], obliged: Obliged, persons: Mapping[str, str]) -> str:
     """An expression that is 1 for a row that meets an obligation, and otherwise 0."""
     column, kind = _column(engine, obliged.column), engine.kind(types[obliged.column])
     text = engine.cast(column, "text")
@@ -239,6 +272,15 @@ def _stays(engine: Engine, types: Mapping[str, str], obliged: Obliged) -> str:
         # A row without a value is in no group. NaN counts as a missing value.
         test = f"count({column}) over (partition by {group}) >= {obliged.least}"
         test += f" and lower({text}) <> 'nan'" if kind == "fraction" else ""
+        if obliged.distinct:
+            # Few engines count distinct values in a window. A value's ranks from both ends add up to one more.
+            person, over = _column(engine, persons[obliged.distinct]), f"over (partition by {group}"
+            ranks = (
+                f"dense_rank() {over} order by {person} {way})"
+                for way in ("asc nulls first", "desc nulls last")
+            )
+            nobody = f"max(case when {person} is null then 1 else 0 end) {over})"
+            test += f" and {' + '.join(ranks)} - {nobody} > {obliged.least}"
     return f"(case when {test} then 1 else 0 end)"
 
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 from comity.node.client import NodeError, PermittedOutput, ReadAnswer, ReadForm
 from comity.node.client.earlier_values import KEYS_DIFFER
 from comity.node.client.value_forms import PermitValues
-from comity.protocol.value_obligations import LISTS, WITHOUT_FLAGGED
+from comity.protocol.value_obligations import LISTS, REPLACEMENTS, WITHOUT_FLAGGED
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError, WriteRefused, unanswered
 from comity.steps.lakes.fitting import fitted, misfit
@@ -27,8 +27,10 @@ from comity.steps.permits.names import allowed_names, any_case, named, replaced_
 from comity.steps.permits.obligations import (
     MIN_GROUP_ROWS,
     NOT_ENFORCEABLE,
+    all_obliged,
     as_met,
     changes_in,
+    counts_persons,
     limits,
     withheld_groups,
 )
@@ -170,7 +172,10 @@ class LakeOutput:
                 checked = within_permit(found, lake.seen(new), self._held, replace(known, had_data=True))
                 found = replace(checked, rows=found.rows)
                 if gone and self._groups():
-                    self._checked(found, lake, replace(self._held.permitted, obligations=self._groups()))
+                    # The check has to know if the ids of persons are replaced.
+                    codes = (MIN_GROUP_ROWS, *(REPLACEMENTS if counts_persons(self._held.permitted) else ()))
+                    terms = [each for each in self._held.permitted.obligations if each.code in codes]
+                    self._checked(found, lake, replace(self._held.permitted, obligations=terms))
         lake.note(self._hashes)
         met = self._met(lake) if found.columns else ""
         older = [name for name in found.columns if has_old and not named(self._empty, name)]
@@ -255,7 +260,9 @@ class LakeOutput:
     @shows_no_value
     def _require_groups_stay(self, lake: Lake, value: Any, keys: list[str]) -> None:
         """Check before a merge that it leaves no small group behind: it can move rows to other groups."""
-        names = list(dict.fromkeys([*keys, *(str(each.parameters["column"]) for each in self._groups())]))
+        names = list(
+            dict.fromkeys([*keys, *(name for each in all_obliged(self._groups()) for name in each.columns)])
+        )
         old, seen = lake.table(names), seen_in(value)
         for new in (part.cast(old.schema) for part in seen.parts(names)) if seen is not None else ():
             merged = pa.concat_tables(
@@ -283,7 +290,8 @@ def _require_keys(mode: Mode, permitted: PermittedOutput) -> None:
             raise unwritable(NOT_ENFORCEABLE, said)
     for each in withheld_groups(permitted) if mode.merge_on else ():
         if each.code == MIN_GROUP_ROWS:
-            said = f"a merge can make groups small, and the permit withholds their column {each.column!r}"
+            what = "replaces the" if permitted.allowed([each.column]) else "withholds their"
+            said = f"a merge can make groups small, and the permit {what} column {each.column!r}"
             raise unwritable(NOT_ENFORCEABLE, f"{said}. Append or overwrite instead")
 
 

@@ -76,9 +76,11 @@ class Result:
 
     def too_few(self, obliged: Obliged) -> int:
         """The number of rows in small groups, or with low counts."""
+        from comity.steps.permits.replacing import with_persons
         from comity.steps.permits.restriction import counted
 
-        return sum(each.rows for each in counted(self.parts_of([obliged.column]), [obliged]).withheld)
+        parts = (with_persons(part, [obliged]) for part in self.parts_of(sorted(set(obliged.columns))))
+        return sum(each.rows for each in counted(parts, [obliged]).withheld)
 
     def parts_of(self, names: Sequence[str]) -> Iterable[Table]:
         return self.parts(names) if self.parts is not None else ()
@@ -139,13 +141,19 @@ def _require_changed(result: Result, allowed: Mapping[str, str], permitted: Perm
 
 
 def _require_groups(result: Result, allowed: Mapping[str, str], permitted: PermittedOutput) -> None:
-    """Groups by a column that the permit withholds were counted before that column was removed."""
+    """Groups by a column that the permit withholds were counted before that column was removed.
+
+    So were persons whose ids it withholds or replaces. The result then only shows that each group has enough rows.
+    """
+    real = allowed.keys() - replaced_names(allowed, permitted)
     for obliged in groups_for(result.names, permitted, result.folded):
+        seen = obliged if obliged.distinct in real else replace(obliged, distinct="")
         if result.rows == "older":
             _require_shown(obliged, is_shown=obliged.column in allowed)
+            _require_shown(replace(obliged, column=obliged.distinct), is_shown=seen == obliged)
         elif result.rows != "added_to" and permitted.allowed([obliged.column]):
-            require_columns(result.names, [obliged])
-        if obliged.column in allowed and (rows := result.too_few(obliged)):
+            require_columns(result.names, [obliged if result.rows == "written" else seen])
+        if obliged.column in allowed and (rows := result.too_few(seen)):
             said = f"{result.what} has rows that the permit leaves out, by {obliged.code} of {obliged.column!r}: {rows}"
             raise unwritable("staged_rows_not_permitted", said)
 

@@ -50,9 +50,11 @@ def allowed_names(
 
 def groups_for(names: Sequence[str], permitted: PermittedOutput, folded: Folded = exact) -> list[Obliged]:
     """The obligations about groups and counts, with the names that a table gives to their columns, if it has them."""
+    obligations = all_obliged(permitted.obligations)
+    given = {name: as_permitted([name], names, folded)[0] for each in obligations for name in each.columns}
     return [
-        replace(each, column=as_permitted([each.column], names, folded)[0])
-        for each in all_obliged(permitted.obligations)
+        replace(each, column=given[each.column], distinct=given.get(each.distinct, ""))
+        for each in obligations
     ]
 
 
@@ -62,15 +64,16 @@ def require_columns(names: Collection[str], obligations: Iterable[Obliged]) -> N
     Raises:
         UnwritableError: it lacks one.
     """
-    for each in (each for each in obligations if each.column not in names):
-        alike = named(names, each.column)
+    for each, column in ((one, name) for one in obligations for name in one.columns if name not in names):
+        alike = named(names, column)
         cure = (
             f"the policy has to name {alike[0]!r}"
             if alike
             else "add it. Comity counts by it before it withholds it"
         )
-        said = f"the permit asks for {each.code} of {each.column!r}, and the table has no such column: {cure}"
-        raise unwritable("obligation_column_missing", said, column=each.column)
+        asks = f"asks for {each.code} of" if column == each.column else "counts the persons of each group by"
+        said = f"the permit {asks} {column!r}, and the table has no such column: {cure}"
+        raise unwritable("obligation_column_missing", said, column=column)
 
 
 def named(names: Iterable[str], column: str) -> list[str]:

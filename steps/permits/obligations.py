@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.client import PermittedOutput, TermForm, WithheldForm
 from comity.protocol.errors import DecodeError
-from comity.protocol.value_obligations import VALUE_OBLIGATIONS, Change, changes_of
+from comity.protocol.value_obligations import CONDITIONS, VALUE_OBLIGATIONS, Change, changes_of
 from comity.steps.tables.formats import UnwritableError, unwritable
 
 if TYPE_CHECKING:
@@ -22,11 +23,13 @@ PASSES_MAX: Final = 64
 """Most passes over the groups. Removing a group of one column can make a group of another column too small."""
 
 MIN_GROUP_ROWS: Final = "min_group_rows"
-"""Obligation: every group of rows that share a value of `column` has at least `rows` rows."""
+"""Obligation: every group of rows that share a value of `column` has at least `rows` rows, or so many persons."""
 MIN_COUNT: Final = "min_count"
 """Obligation: every row has a number of at least `least` in `column`, for example the number of persons it is about."""
 _LEAST: Final = {MIN_GROUP_ROWS: "rows", MIN_COUNT: "least"}
 """The parameter of each obligation that is a number."""
+_PERSONS: Final = f"comity_{secrets.token_hex(8)}"
+"""Begins the names of the columns that tell persons apart while they are counted. No table has such a name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,11 +53,27 @@ class Restricted:
 
 @dataclass(frozen=True, order=True, slots=True)
 class Obliged:
-    """An obligation that this version can meet."""
+    """An obligation that this version can meet.
+
+    Attributes:
+        distinct: the column that names the person of each row; empty if rows are counted.
+    """
 
     code: str
     column: str
     least: int
+    distinct: str = ""
+
+    @property
+    def columns(self) -> list[str]:
+        """The columns that it reads."""
+        return [self.column, self.distinct] if self.distinct else [self.column]
+
+
+def person_columns(obligations: Iterable[Obliged]) -> dict[str, str]:
+    """The columns that name persons, each with the name under which its ids are counted, in one spelling each."""
+    names = sorted({each.distinct for each in obligations if each.distinct})
+    return {name: f"{_PERSONS}_{number}" for number, name in enumerate(names)}
 
 
 def withholds(permitted: PermittedOutput) -> bool:
@@ -67,14 +86,29 @@ def changes_values(permitted: PermittedOutput) -> bool:
     return any(term.code in VALUE_OBLIGATIONS for term in permitted.obligations)
 
 
+def counts_persons(permitted: PermittedOutput) -> bool:
+    """Whether a permit has an obligation about groups that counts persons."""
+    return any("distinct" in term.parameters for term in permitted.obligations)
+
+
 def limits(permitted: PermittedOutput) -> bool:
     """Whether a table can have more than a permit allows: the permit withholds something, or lists the columns."""
     return withholds(permitted) or bool(permitted.columns)
 
 
 def withheld_groups(permitted: PermittedOutput) -> list[Obliged]:
-    """The obligations about groups and counts by a column that the permit withholds. No result can show them."""
-    return [each for each in all_obliged(permitted.obligations) if not permitted.allowed([each.column])]
+    """The obligations about groups and counts that no result can show, each with the column that is the reason.
+
+    The permit withholds that column, or replaces the persons in it.
+    """
+    terms = permitted.obligations if counts_persons(permitted) else ()
+    replaced = {each.column.casefold() for each in changes_in(terms) if each.code not in CONDITIONS}
+    return [
+        replace(each, column=name)
+        for each in all_obliged(permitted.obligations)
+        for name in each.columns
+        if not permitted.allowed([name]) or (name == each.distinct and name.casefold() in replaced)
+    ]
 
 
 def as_met(permitted: PermittedOutput) -> PermittedOutput:
@@ -135,13 +169,13 @@ def require_known(obligations: Iterable[TermForm]) -> None:
 
 
 def all_obliged(terms: Iterable[TermForm]) -> list[Obliged]:
-    """The obligations of a permit about groups and counts. For one column, the largest number counts.
+    """The obligations of a permit about groups and counts. For the same columns, the largest number counts.
 
     Raises:
         UnwritableError: `obligation_unknown`, `obligation_invalid`.
     """
     largest = {
-        (each.code, each.column): each
+        (each.code, *each.columns): each
         for each in sorted(_obliged(term) for term in terms if term.code not in VALUE_OBLIGATIONS)
     }
     return sorted(largest.values())
@@ -156,11 +190,13 @@ def _obliged(term: TermForm) -> Obliged:
             obligation=term.code,
         )
     column, least = term.parameters.get("column"), term.parameters.get(number)
-    if set(term.parameters) != {"column", number} or not isinstance(column, str):
+    distinct = term.parameters.get("distinct", "") if term.code == MIN_GROUP_ROWS else ""
+    known = {"column", number, "distinct"} if distinct else {"column", number}
+    if set(term.parameters) != known or not isinstance(column, str) or not isinstance(distinct, str):
         raise unwritable("obligation_invalid", f"{term.code} takes a column and `{number}`")
     if not isinstance(least, int) or isinstance(least, bool) or least < 1:
         raise unwritable("obligation_invalid", f"{term.code} has {number}={least!r}, not one or more")
-    return Obliged(term.code, column, least)
+    return Obliged(term.code, column, least, distinct)
 
 
 def endless() -> UnwritableError:

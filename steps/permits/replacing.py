@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, date, datetime, time
 from decimal import Decimal, InvalidOperation
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
@@ -36,7 +37,7 @@ from comity.protocol.value_obligations import (
     Change,
 )
 from comity.steps.permits.names import any_case, changes_for
-from comity.steps.permits.obligations import unfit
+from comity.steps.permits.obligations import MIN_GROUP_ROWS, Obliged, person_columns, unfit
 from comity.steps.tables.arrow import Table, pa, pc, shows_no_value
 from comity.steps.tables.formats import UnwritableError, unwritable
 from comity.steps.tables.pandas_types import decoded
@@ -59,10 +60,14 @@ class Changing:
     """Changes the batches of one table. `withheld` has the rows that were left out of all batches so far.
 
     Args:
-        grouped: columns that are replaced even if the permit withholds them, because rows are counted by them.
+        groups: their columns are replaced even if the permit withholds them, because rows are counted by them. A batch
+            also gets the columns of `with_persons`, from its original values.
     """
 
-    def __init__(self, permitted: PermittedOutput, names: Sequence[str], grouped: Iterable[str] = ()) -> None:
+    def __init__(
+        self, permitted: PermittedOutput, names: Sequence[str], groups: Sequence[Obliged] = ()
+    ) -> None:
+        self._groups, grouped = groups, (each.column for each in groups)
         self.changes = changes_for(names, permitted, {*permitted.allowed(names), *grouped})
         self.conditions = [each for each in self.changes if each.code in CONDITIONS]
         self._values = (permitted.values or PermitValues()).of(permitted.asset)
@@ -80,11 +85,33 @@ class Changing:
             before = table.num_rows
             table = table.filter(_by_distinct(table.column(change.column), change, stays))
             self._taken[change.code, change.column] += before - table.num_rows
+        table = with_persons(table, self._groups)
         for change in self.changes:
             if change.code not in CONDITIONS and change.column in table.column_names:
                 column = _replaced_column(table.column(change.column), change, self._values)
                 table = _with_column(table, change.column, column)
         return table
+
+
+@shows_no_value
+def with_persons(table: Table, obligations: Iterable[Obliged]) -> Table:
+    """The table with a further column for each of `person_columns`. Its equal values are one person."""
+    for name, counted in person_columns(obligations).items():
+        ids = decoded(table.column(name))
+        if not pa.types.is_integer(ids.type):
+            ids = _by_distinct(ids, Change(MIN_GROUP_ROWS, name), partial(persons, column=name))
+        table = table.append_column(counted, ids)
+    return table
+
+
+def persons(distinct: Any, column: str) -> Any:
+    """An array with the plain spelling of each id, as lists compare it. A missing or empty id is no person.
+
+    Raises:
+        UnwritableError: `obligation_column_invalid`.
+    """
+    texts = _canonical(distinct, Change(MIN_GROUP_ROWS, column))
+    return pa.array([plain_spelling((text or b"").decode()) or None for text in texts], pa.string())
 
 
 def _with_column(table: Table, name: str, column: Any) -> Table:

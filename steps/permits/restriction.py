@@ -28,6 +28,7 @@ from comity.steps.permits.obligations import (
     all_obliged,
     endless,
     no_numbers,
+    person_columns,
     withholds,
 )
 from comity.steps.permits.obligations import Restricted as Restricted  # noqa: PLC0414
@@ -70,8 +71,9 @@ def restricted(value: object, permitted: PermittedOutput, *, keeps_class: bool =
         lazy = is_query(value) or not source.again
         return _restricted_whole(pa.concat_tables(first) if lazy and first else value, permitted)
     obligations = all_obliged(permitted.obligations)
-    changing = Changing(permitted, first[0].column_names, (each.column for each in obligations))
-    counting = sorted({each.column for each in obligations} | {each.column for each in changing.conditions})
+    changing = Changing(permitted, first[0].column_names, obligations)
+    read = {name for each in obligations for name in each.columns}
+    counting = sorted(read | {each.column for each in changing.conditions})
     if any(map(_is_ordered, first[0].schema)) or (counting and not source.again):
         # The categories of an ordered column are only known from all rows, and a reader gives its rows once.
         return _restricted_whole(pa.concat_tables(chain(first, rest)), permitted)
@@ -94,15 +96,21 @@ def _restricted_whole(value: object, permitted: PermittedOutput) -> Restricted:
         check_names(list(frame.columns), recorded=False)
         names = list(frame.columns)
         tested = (each.column for each in changes_of_columns(names, permitted) if each.code in CONDITIONS)
-        wanted = {*permitted.allowed(names), *(each.column for each in obligations), *tested}
+        wanted = {
+            *permitted.allowed(names),
+            *(name for each in obligations for name in each.columns),
+            *tested,
+        }
         dropped = [name for name in names if name not in wanted]
         value = frame.drop(columns=dropped)
     table = arrow_table(value)
     require_columns(table.column_names, obligations)
-    changing = Changing(permitted, names or table.column_names, (each.column for each in obligations))
+    changing = Changing(permitted, names or table.column_names, obligations)
     table = changing(table)
     groups = counted([table], obligations)
-    table, gone = _within_columns(groups.kept(table), permitted, dropped=bool(dropped))
+    table, gone = _within_columns(
+        groups.without_persons(groups.kept(table)), permitted, dropped=bool(dropped)
+    )
     check_names(table.column_names)
     return Restricted(table, tuple(sorted(dropped + gone)), (*changing.withheld, *groups.withheld))
 
@@ -127,7 +135,7 @@ def _is_ordered(column: Any) -> bool:
 def _in_batches(tables: Iterable[Table], permitted: PermittedOutput, groups: Groups) -> Restricted:
     rest = iter(tables)
     head = next(rest)
-    example, gone = _within_columns(head.slice(0, 0), permitted)
+    example, gone = _within_columns(groups.without_persons(head.slice(0, 0)), permitted)
     check_names(example.column_names)
 
     def allowed() -> Iterator[Table]:
@@ -135,7 +143,7 @@ def _in_batches(tables: Iterable[Table], permitted: PermittedOutput, groups: Gro
         for table in chain([head], rest):
             kept = groups.kept(table)
             again.add(kept)
-            yield _within_columns(kept, permitted)[0]
+            yield _within_columns(groups.without_persons(kept), permitted)[0]
         again.settle()
         if again.withheld:
             raise unwritable(
@@ -173,7 +181,7 @@ def _within_columns(
 
 
 def counted(tables: Iterable[Table], obligations: Sequence[Obliged]) -> Groups:
-    """The groups of a table that has the columns of the obligations."""
+    """The groups of a table that has the columns of the obligations, and those of `with_persons`."""
     groups = Groups(obligations)
     for table in tables:
         groups.add(table)
@@ -194,6 +202,7 @@ class Groups:
         self._low: dict[str, WithheldForm] = {}
         self._counts: list[Table] = []
         self._counted_max = GROUPS_TOGETHER
+        self._persons = list(person_columns(obligations).values())
         # By column, the values whose rows stay. A column of which all rows stay is missing.
         self._allowed: dict[str, Any] = {}
 
@@ -211,9 +220,9 @@ class Groups:
         columns = self._columns
         if not columns:
             return
-        values = [_group_values(table.column(column)) for column in columns]
+        values = [_group_values(table.column(column)) for column in (*columns, *self._persons)]
         ones = pa.array(np.ones(table.num_rows, dtype="int64"))
-        names = list(map(str, range(len(columns) + 1)))
+        names = list(map(str, range(len(values) + 1)))
         self._counts.append(_summed(pa.table([*values, ones], names=names)))
         if sum(each.num_rows for each in self._counts) > self._counted_max:
             self._counts = [_summed(pa.concat_tables(self._counts))]
@@ -226,9 +235,9 @@ class Groups:
         if not self._counts:
             return
         table = self._counts[0] if len(self._counts) == 1 else _summed(pa.concat_tables(self._counts))
-        table = table.rename_columns([*self._columns, ""])
+        table = table.rename_columns([*self._columns, *self._persons, ""])
         kept = np.ones(table.num_rows, dtype=bool)
-        rows = table.column(len(self._columns)).to_numpy()
+        rows = table.column(table.num_columns - 1).to_numpy()
         self.withheld += _keep_large_groups(table, self.obligations, kept, rows)
         if not kept.all():
             stay = table.filter(pa.array(kept))
@@ -243,6 +252,10 @@ class Groups:
         for column, values in self._allowed.items():
             table = table.filter(pc.is_in(_group_values(table.column(column)), value_set=values))
         return table
+
+    def without_persons(self, table: Table) -> Table:
+        """A batch without the columns of `with_persons`."""
+        return table.drop_columns(self._persons) if self._persons else table
 
     @property
     def _columns(self) -> list[str]:
@@ -271,7 +284,7 @@ def _too_low(table: Table, each: Obliged) -> tuple[Any, list[str]]:
 
 
 def _keep_large_groups(
-    table: Table, obligations: Iterable[Obliged], kept: Any, rows: Any
+    table: Table, obligations: Sequence[Obliged], kept: Any, rows: Any
 ) -> list[WithheldForm]:
     """Clear the rows of small groups in a mask, and report them.
 
@@ -281,19 +294,23 @@ def _keep_large_groups(
     Args:
         rows: how many rows each row of the table stands for.
     """
-    groups = [
-        (each.column, each.least, *_group_codes(table.column(each.column)))
-        for each in obligations
-        if each.code == MIN_GROUP_ROWS
-    ]
-    taken: dict[str, Any] = {column: np.zeros_like(kept) for column, _, _, _ in groups}
+    obliged = [each for each in obligations if each.code == MIN_GROUP_ROWS]
+    groups = {each.column: _group_codes(table.column(each.column)) for each in obliged}
+    persons = {name: _codes(table.column(counted))[0] for name, counted in person_columns(obliged).items()}
+    taken: dict[str, Any] = {column: np.zeros_like(kept) for column in groups}
     for _ in range(PASSES_MAX):
         before = int(kept.sum())
-        for column, least, codes, values in groups:
+        for each in obliged:
+            codes, values = groups[each.column]
             here = kept & (codes >= 0)
-            counts = np.bincount(codes[here], weights=rows[here], minlength=len(values) or 1)
-            small = kept & ((codes < 0) | (counts[np.maximum(codes, 0)] < least))
-            taken[column] |= small
+            if each.distinct:
+                here &= persons[each.distinct] >= 0
+                pairs = np.unique(codes[here] * len(kept) + persons[each.distinct][here])
+                counts = np.bincount(pairs // (len(kept) or 1), minlength=len(values) or 1)
+            else:
+                counts = np.bincount(codes[here], weights=rows[here], minlength=len(values) or 1)
+            small = kept & ((codes < 0) | (counts[np.maximum(codes, 0)] < each.least))
+            taken[each.column] |= small
             kept &= ~small
         if int(kept.sum()) == before:
             break
@@ -303,7 +320,7 @@ def _keep_large_groups(
         WithheldForm(
             MIN_GROUP_ROWS, column, int(rows[taken[column]].sum()), _named(codes[taken[column]], values)
         )
-        for column, _, codes, values in groups
+        for column, (codes, values) in groups.items()
         if taken[column].any()
     ]
 
@@ -318,15 +335,20 @@ def numbers_in(column: Any, name: str) -> Any:
 
 def _group_codes(column: Any) -> tuple[Any, list[str]]:
     """A column's groups: the index of each row's value, -1 for none, and the values."""
+    codes, values = _codes(column)
+    return codes, [_text(value) for value in values.to_pylist()]
+
+
+def _codes(column: Any) -> tuple[Any, Any]:
+    """As `_group_codes`, with the values in an array."""
     array = _group_values(column).combine_chunks()
     if pa.types.is_null(array.type):
-        return array.is_null().to_numpy(zero_copy_only=False).astype("int64") * -1, []
+        return array.is_null().to_numpy(zero_copy_only=False).astype("int64") * -1, pa.nulls(0)
     try:
         encoded = array.dictionary_encode()
     except pa.ArrowException:
         raise unwritable("obligation_column_invalid", f"rows cannot be grouped by a {array.type}") from None
-    codes = encoded.indices.fill_null(-1).to_numpy(zero_copy_only=False).astype("int64")
-    return codes, [_text(value) for value in encoded.dictionary.to_pylist()]
+    return encoded.indices.fill_null(-1).to_numpy(zero_copy_only=False).astype("int64"), encoded.dictionary
 
 
 def _group_values(column: Any) -> Any:

@@ -80,6 +80,8 @@ def test_has_stands_only_behind_a_point(condition: str, allowed: bool) -> None: 
         ("rows=x", False),
         ("rows=5, column=5", False),
         ("rows=5, more=1", False),
+        ("rows=5, distinct=patient", True),
+        ("rows=5, distinct=5", False),
         ("column=inst", False),
     ],
 )

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -31,7 +31,8 @@ from comity.node.cli.decisions.why_verdicts import (
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.options import Here, argument, flag, option
 from comity.node.cli.terminal.output import Console, show
-from comity.node.cli.terminal.words import short, slot_of, term, when
+from comity.node.cli.terminal.words import short, slot_of, statement_said, term, when
+from comity.node.client.problems import first_of
 from comity.node.messages.escaping import named, visible, word
 from comity.node.messages.version_states import version_state
 from comity.protocol.errors import ComityError, ConfigError
@@ -39,6 +40,7 @@ from comity.protocol.value_obligations import columns_of
 
 if TYPE_CHECKING:
     from comity.node.client.answers import ApprovalSummary, IntentDetails, VoteCause, WaitingSummary
+    from comity.node.client.code_forms import CodeStatement
     from comity.node.client.reason_answers import BridgeRefusal, ReasonIntent, Reasons
     from comity.node.client.version_answers import WrongVersionDetails
     from comity.node.messages.catalogue import CausePage, Family
@@ -390,6 +392,7 @@ def _say_told(out: Console, each: ReasonIntent, found: Reasons, *, full: bool) -
     _say_code(out, each)
     if full or asked.get("way", "staged") != "staged":
         say_ways(out, asked)
+    _say_statements(out, each.get("statements", {}))
     _say_approvals(out, asked["approvals"])
     has_failed = bool(failures_of(each, found["refused"]))
     # A node of an earlier release does not list them.
@@ -417,6 +420,18 @@ def _say_code(out: Console, each: ReasonIntent) -> None:
     revision = f", revision {named(code['revision'])}" if code.get("revision") else ""
     changed = f"; the code was changed in between, before it was {short(before)}" if before else ""
     out.print(f"  asked with the code {short(code['digest'])}{revision}{changed}")
+
+
+def _say_statements(out: Console, by_asset: Mapping[str, Sequence[CodeStatement]]) -> None:
+    """Print who wrote and reviewed the code, as the decision counted it, and which statements have lapsed since."""
+    for record, row in {row["record"]: row for rows in by_asset.values() for row in rows}.items():
+        assets = [
+            named(name) for name, rows in by_asset.items() if any(each["record"] == record for each in rows)
+        ]
+        period = f"{when(row['at'])}, until {when(row['not_after'])}"
+        out.print(f"  code of {first_of(assets)}: {statement_said(row)}, {period}")
+        if row["state"] != "counts":
+            out.print(f"    which counted then, and does not count now: {row['why'] or row['state']}")
 
 
 def _say_approvals(out: Console, approvals: Iterable[ApprovalSummary]) -> None:

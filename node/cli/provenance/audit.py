@@ -68,7 +68,9 @@ def audit(
     ] = None,
     asset: Annotated[Several, option("PATTERN", "Assets that were written, read or copied.")] = None,
     purpose: Annotated[Several, option("NAME", "The purpose that a request states.")] = None,
-    person: Annotated[Several, option("NAME", "Somebody who asked, delegated, approved or declined.")] = None,
+    person: Annotated[
+        Several, option("NAME", "Somebody who asked, delegated, approved, declined, reviewed or looked.")
+    ] = None,
     agent: Annotated[Several, option("NAME", "An agent that asked, such as agent/a1.")] = None,
     partner: Annotated[
         Several, option("DOMAIN", "A member that asked, owns the data, or got a copy.")
@@ -138,7 +140,7 @@ def _write(
     from comity.node.audit.report import Writer
 
     with new_folder(out) as folder, work("reading the store", as_json=as_json) as shown:
-        report = Audit(v=3, claim="audit", **given.heading(), question=question, coverage=Coverage())
+        report = Audit(v=4, claim="audit", **given.heading(), question=question, coverage=Coverage())
         log = LogWriter(given, question, report.coverage, shown.told)
         given.cover(report.coverage, question.since, question.before, log.pruned, shown.told)
         report.log = log.write(folder, asked, with_headers=with_bundles)

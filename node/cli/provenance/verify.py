@@ -160,6 +160,11 @@ _EARLIER_ROOTS = (
     "ask a member for the roots of an epoch that the bundle reaches (comity coalition roots --epoch N). Get them "
     "through the same channel as these roots, never with the bundle. Or have the bundle exported again"
 )
+_OF_CODE = {
+    "authors": "Its code was written by {}.",
+    "reviewers": "Its code was reviewed by {}.",
+    "forge_reviews": "The CI {} says that a forge recorded a review of its code.",
+}
 _RECORD_OF_BUNDLE = re.compile(r"(?:record|epoch) \d+(?=: )")
 
 
@@ -210,6 +215,8 @@ def _say_report(out: Console, report: Report, pinned: Roots, found: str) -> None
                 target["tier"] > "1" and target["outcome"] == "promoted"
             )
             out.print(f"  It was written at trust tier {target['tier']}{signed}.")
+        for name in filter(target.get, _OF_CODE):
+            out.print(f"  {_OF_CODE[name].format(target[name])}")
         if target.get("accused"):
             out.print(f"  It shows that {target['accused']} contradicted itself: {target['rule']}.")
         elif "rule" in target:

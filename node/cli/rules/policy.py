@@ -242,7 +242,7 @@ def _counting(obliged: Obliged) -> str:
     from comity.protocol.outcome import Obligation
 
     obligation = obliged.obligation
-    if obligation.parameters.keys() == {"rows"}:
+    if obligation.parameters.keys() - {"distinct"} == {"rows"}:
         if obliged.entry is not None:
             return f"refuses everything there, because {cause_sentence(ROWS_BY_MISSING, {})}"
         obligation = Obligation(obligation.code, {**obligation.parameters, "column": "`rows_by`"})

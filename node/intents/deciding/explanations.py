@@ -25,6 +25,7 @@ from comity.attestation.policy.obligation_lint import (
     compared_columns,
     count_doubt,
     looks_like_count,
+    person_doubt,
 )
 from comity.node.client.forms import (
     ExplainAnswer,
@@ -249,15 +250,17 @@ def _supposed_input(core: Core, asset: str, state: GovernanceState) -> Input:
 
 
 def row_counts(case: Case, group: ItemClass, obligations: Sequence[Obligation]) -> list[str]:
-    """Warn if an output probably has counts in a column, and the obligations do not compare them.
+    """Warn if an output probably has counts in a column, or persons, and the obligations count rows instead.
 
     The columns are those of the intent, and those that the policies list for the asset.
     """
     rules = (bundle.rule_for(group.asset) for bundle in case.governance.bundles)
-    listed = (column for rule in rules if rule is not None for column in rule.columns)
+    listed = [column for rule in rules if rule is not None for column in rule.columns]
     counting = [*filter(looks_like_count, group.columns), *(c.name for c in listed if classed_as_count(c))]
     compared = compared_columns(obligations)
-    doubts = (count_doubt(each, counting, compared) for each in obligations)
+    doubts = [count_doubt(each, counting, compared) for each in obligations]
+    classes = dict.fromkeys(group.columns, "") | {each.name: each.column_class for each in listed}
+    doubts += (person_doubt(each, obligations, classes) for each in obligations)
     return list({code: message for code, message, _ in filter(None, doubts)}.values())
 
 

@@ -41,7 +41,7 @@ _FORMS: Final[tuple[type[msgspec.Struct], ...]] = (
 )
 _GROUPS: Final = {
     "min_count": "min_count(column=persons, least=5)",
-    "min_group_rows": "min_group_rows(rows=5), perhaps with column=ward",
+    "min_group_rows": "min_group_rows(rows=5), perhaps with column=ward and distinct=patient_id",
 }
 
 

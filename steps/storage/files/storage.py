@@ -245,7 +245,7 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             raise staged.prepared.beyond
         if self.form == "csv":
             wanted = {
-                *(each.column for each in all_obliged(permitted.obligations)),
+                *(name for each in all_obliged(permitted.obligations) for name in each.columns),
                 *declared.belongs,
                 declared.subject,
             }

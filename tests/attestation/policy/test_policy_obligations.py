@@ -7,6 +7,9 @@ from msgspec.structs import replace
 
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.obligation_lint import looks_like_count, obligations_of
+from comity.node.coalition.founding import require_known_rules
+from comity.protocol.editions import Edition
+from comity.protocol.errors import ConfigError
 from comity.protocol.governance import AssetRule, AuthorityClass, ColumnClass
 from world import policy_body, taxonomy_body
 
@@ -86,6 +89,32 @@ def test_groups_of_rows_in_a_table_of_counts_are_doubted() -> None:
     assert "min_count(column=patients, least=10)" in doubt[1]
     assert found(rows + obliging("min_count(column=patients, least=10)", "b"), monthly) == {}
     assert found(obliging("min_count(column=patients, least=10)"), monthly) == {}
+
+
+@pytest.mark.parametrize(
+    ("column", "given", "more"),
+    [
+        ("PatientId", "plain", ""),
+        ("k", "identifier", ""),
+        ("k", "plain", "; without_listed(column=k, list=gone)"),
+    ],
+)
+def test_groups_of_rows_in_a_table_of_persons_are_doubted(column: str, given: str, more: str) -> None:
+    columns = (ColumnClass(column, given), ColumnClass("visit_id", "plain"), ColumnClass("ward", "plain"))
+    visits = names(
+        AssetRule("*/visits", "counts", columns=columns, rows_by="ward"), AssetRule("*/gone", "list")
+    )
+    rows, hint = (
+        obliging(f"min_group_rows(rows=5){more}"),
+        f"min_group_rows(column=ward, rows=5, distinct={column})",
+    )
+    assert hint in found(rows, visits)["persons_not_counted"]
+    assert found(rows + obliging(hint, "b"), visits) == {}
+    assert list(found(obliging("min_group_rows(rows=5, distinct=nobody)"), visits)) == ["unknown_column"]
+    require_known_rules(BASE + rows, Edition.THIRD, "policy")
+    require_known_rules(BASE + obliging(hint), Edition.FOURTH, "policy")
+    with pytest.raises(ConfigError, match=r"the rule a uses `distinct`.*comity coalition upgrade"):
+        require_known_rules(BASE + obliging(hint), Edition.THIRD, "policy")
 
 
 def test_each_count_of_a_wide_table_has_to_be_compared() -> None:

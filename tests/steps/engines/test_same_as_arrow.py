@@ -18,11 +18,14 @@ from comity.node.client.subject_index import keyed
 from comity.node.client.value_forms import LISTED_BYTES, ListedValues, PermitValues
 from comity.protocol.column_classes import column_key
 from comity.protocol.spelling import column_spelled
-from comity.steps.engines.connections import connected
+from comity.steps.engines.connections import connected, opened
+from comity.steps.engines.looking import Before, look_after
 from comity.steps.engines.restricting import narrowed
 from comity.steps.permits.restriction import restricted
 from comity.steps.tables.formats import UnwritableError
 from engine_contract import ENGINES, FAST_ENGINES, in_every_engine, published
+from visits import COUNTED, SPELLED
+from visits import permit as permit_for
 from warehouses import warehouse_of
 
 THOROUGH = 25
@@ -88,6 +91,13 @@ def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
             ANY if chance.random() < 0.1 else [*COLUMNS[name][3], *ALWAYS], chance.choice([0, 1, 1, 2])
         )
     ]
+    for each in terms:
+        if each.code == "min_group_rows" and (person := names[seed % len(names)]) not in (
+            "v",
+            "zoned",
+            "moment",
+        ):
+            each.parameters.update({"distinct": person} if seed % 2 else {})
     before = Replaced("pseudonym", "north/first", 'the "text"', kind="own", stays=True)
     values = PermitValues(
         {"own": b"o" * 32, "shared": b"s" * 32},
@@ -101,7 +111,7 @@ def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
     return table, PermittedOutput(ASSET, "", "restrict", columns, is_all, terms, keys, values)
 
 
-def query_of(table: pa.Table, warehouse) -> str:
+def query_of(table: pa.Table, warehouse, kinds=None) -> str:
     """A query that gives the rows of a table, with the names that the engine makes of words without quotes."""
     with connected(warehouse.connection, "the test") as engine:
         rows = [
@@ -110,7 +120,8 @@ def query_of(table: pa.Table, warehouse) -> str:
         ]
         columns = []
         for number, name in enumerate(table.column_names):
-            value = f"cast(c{number} as {engine.types.get(COLUMNS[name][0], COLUMNS[name][0])})"
+            kind = kinds[name] if kinds else COLUMNS[name][0]
+            value = f"cast(c{number} as {engine.types.get(kind, kind)})"
             if name == "any_case":
                 value = ENGINES[warehouse.dialect].any_case.replace("{0}", value)
             columns.append(f"{value} as {engine.quote(engine.unquoted(name))}")
@@ -194,6 +205,31 @@ def test_cases_that_chance_seldom_finds(warehouse, case):
     values = next(each.values for _, each in map(example, range(99)) if each.values.earlier)
     permit = PermittedOutput(ASSET, "", "restrict", list(columns), True, terms, values=values)
     assert outcome(in_engine, warehouse, "t", table, permit) == outcome(in_memory, table, permit)
+
+
+def test_every_engine_counts_persons_alike(warehouse, thorough):
+    is_fast = thorough or ENGINES[warehouse.dialect].examples > 6
+    for number, (columns, permit, expected) in enumerate(list(COUNTED.values())[: None if is_fast else 1]):
+        table = pa.table(columns)
+        kinds = {pa.string(): "text", pa.int64(): "whole", pa.float64(): "fraction"}
+        query = query_of(table, warehouse, {each.name: kinds[each.type] for each in table.schema})
+        found = outcome(published, warehouse, f"p{number}", query, permit)
+        if isinstance(expected, str):
+            assert found == expected
+        else:
+            assert counted(warehouse.rows(f"p{number}")) == counted(zip(*expected.values(), strict=True)), (
+                number
+            )
+
+
+def test_a_look_at_a_written_table_counts_persons(warehouse):
+    table = pa.table(SPELLED)
+    warehouse.run(f"create table {{s}}.t as {query_of(table, warehouse, dict.fromkeys(SPELLED, 'text'))}")
+    with opened(warehouse.table("t"), "asset") as target:
+        with pytest.raises(UnwritableError, match=r"19 rows of .* break min_group_rows"):
+            look_after(target, permit_for("ward patient"), {"": {}}, "", Before())
+        with pytest.raises(UnwritableError, match="no look at a table confirms"):
+            look_after(target, permit_for("ward"), {"": {}}, "", Before())
 
 
 def test_the_query_of_a_view_needs_no_temporary_table(warehouse):

@@ -17,6 +17,7 @@ import pytest
 
 from comity.node.client import PermittedOutput, StepAnswer, TermForm
 from comity.protocol.column_classes import column_key
+from comity.steps.agent_queries.extracts import _restricted
 from comity.steps.dbt.held_models import BuiltRelation
 from comity.steps.dbt.narrowing import narrow
 from comity.steps.permits.checking import require_within
@@ -35,6 +36,7 @@ from comity.steps.tables.kept_types import typed
 from comity.steps.tables.seen_tables import seen_in
 from dbt_adapter import Adapted
 from permits import permit_of
+from visits import COUNTED, by_persons, visits
 
 Columns = dict[str, list[Any]]
 Caller = Callable[[pa.Table, PermittedOutput, Path], Any]
@@ -70,6 +72,7 @@ APPLIED: dict[str, tuple[Columns, PermittedOutput, Columns | str]] = {
     "many passes": (chain(50), permit("ward day", BY_WARD, BY_DAY), {"ward": ["w"] * 2, "day": ["d"] * 2}),
     "too many passes": (chain(300), permit("ward day", BY_WARD, BY_DAY), "obligation_unmet"),
     "nothing left": ({"id": ["a"]}, permit("ward"), "columns_none_permitted"),
+    **COUNTED,
 }
 """A table, its permit, and the table that may be stored or the code of the refusal."""
 
@@ -83,6 +86,8 @@ CHECKED: dict[str, tuple[Columns, PermittedOutput, list[str] | None]] = {
     "a real value": ({"Email": ["e"]}, permit("", HIDE), None),
     "a flagged row": ({"OUT": ["yes"]}, permit("", FLAG), None),
     "a small group": ({"ward": [*"xxy"]}, permit("ward", BY_WARD), None),
+    "two persons": (visits(a=["p", "q"]), permit("ward patient", by_persons()), ["ward", "patient"]),
+    "one person": (visits(a=["p", "P", None]), permit("ward patient", by_persons()), None),
 }
 """A table that Comity has not restricted, its permit, and the columns of its record; None if it gets no record."""
 
@@ -175,6 +180,11 @@ def test_every_caller_leaves_the_same_table(
         name: made.cause.code if isinstance(made, UnwritableError) else pa.table(made).to_pydict()
         for name, made in results(APPLYING, case, APPLIED[case], tmp_path).items()
     }
+    if case in COUNTED and isinstance(found["dbt"], dict):
+        # An engine gives its rows in any order.
+        rows = sorted(zip(*found["dbt"].values(), strict=True), key=repr)
+        assert rows == sorted(zip(*COUNTED[case][2].values(), strict=True), key=repr)
+        del found["dbt"]
     assert found == dict.fromkeys(found, APPLIED[case][2])
 
 
@@ -197,6 +207,26 @@ def test_groups_by_a_withheld_column_count_only_if_comity_has_built_the_table(tm
     found = results(CHECKING, "", ({"id": ["a"]}, permit("id", BY_WARD)), tmp_path)
     assert found.pop("dbt") == ["id"]
     assert all("nobody can" in str(each) for each in found.values())
+
+
+@pytest.mark.parametrize("columns", ["ward", "ward patient"])
+def test_hidden_persons_count_only_if_comity_has_built_the_table(columns: str, tmp_path: Path) -> None:
+    table = {name: visits(a=["p_" + each * 32 for each in "01"])[name] for name in columns.split()}
+    permitted = permit(columns, by_persons(), TermForm("pseudonym", {"column": "patient"}))
+    found = results(CHECKING, "", (table, permitted), tmp_path)
+    assert found.pop("dbt") == columns.split()
+    assert all(isinstance(each, UnwritableError) for each in found.values())
+    assert "'patient' is withheld or replaced" in str(found["own store"])
+    with duckdb.connect() as connection, pytest.raises(UnwritableError, match="materialized='table'"):
+        narrow(Adapted("duckdb", connection).model("select 1", materialized="view"), permit("", by_persons()))
+
+
+def test_an_extract_counts_persons_again_only_if_it_can_lose_rows() -> None:
+    made, rows = pa.table({"ward": ["a", "a"], "out": ["no", "yes"]}), permit("ward", by_persons())
+    assert _restricted(made, rows, [by_persons()]).num_rows == 2
+    for permitted, met in ((rows, [BY_WARD]), (permit("ward", by_persons(), FLAG), [by_persons()])):
+        with pytest.raises(UnwritableError, match="counts the persons of each group by 'patient'"):
+            _restricted(made, permitted, met)
 
 
 def test_no_table_in_python_gets_a_withheld_field_or_index_through(tmp_path: Path) -> None:

@@ -1,0 +1,105 @@
+"""A report, `comity why` and `comity verify` name the reviewers of code, and who has seen and answered a result."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from api_calls import equip, make, step, submit, submit_record
+from audited import Month, rows_of, run, signed_again
+from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.machines.releasing import version_agreement, version_decline
+from comity.node.client import ReleaseForm
+from comity.node.client.forms import SourcesForm
+from comity.node.home.keystore import create_key
+from comity.node.signing.credentials import Wish, issued, revocation_of
+from comity.protocol.execution import Observation
+from comity.protocol.governance import Release
+from comity.protocol.identifiers import sha256
+from comity.protocol.reviews import OUTCOMES, parameters_of
+from command_line import comity
+from houses import found, hand_of, inhabited
+from world import NORTH, SOUTH, policy_body
+
+OFFICER = "data-protection-officer"
+POLICY = policy_body(releases=(Release("plain", (SOUTH,), (OFFICER,), True, ("each_version",)),))
+SOURCES = SourcesForm([{"assets.py": sha256(b"code").hex()}], {"plain/a": [0]})
+DIGEST = SOURCES.digests(["plain/a"])["plain/a"]
+
+
+async def holder(house, place: Path, kind: str, name: str):
+    """An author with a new credential that may approve."""
+    create_key(key := place / f"{name}.pem")
+    public = place / f"{name}.pub.json"
+    wish = Wish(f"{kind}/{name}", kind, (OFFICER,), public, actions=("approve",), assets=("**",))
+    record, _ = issued(hand_of(house.home), wish)
+    await submit_record(house, record)
+    return hand_of(house.home).holder(key, record)
+
+
+async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: Path) -> None:
+    async with inhabited(found(place, (NORTH, SOUTH), policy=POLICY)) as houses:
+        north, now = houses[NORTH], int(time.time())
+        month = Month(place, north, houses[SOUTH])
+        await equip(north)
+        anna, ben = [await holder(north, place, "person", name) for name in ("anna", "ben")]
+        forge = await holder(north, place, "automation", "ci")
+
+        async def say(who, claim: str, *authors: str):
+            body = Observation(
+                NO_SALT, claim, not_after=now + 3_600, parameters=parameters_of("*/**", authors)
+            )
+            record = who.write("observation", body, now, subject=(DIGEST,), outcome=OUTCOMES[claim])
+            await submit_record(north, record)
+            return record
+
+        await say(ben, "authored")
+        # An author's own review does not count.
+        await say(ben, "reviewed")
+        await say(forge, "reviewed")
+        review = await say(anna, "reviewed", f"spiffe://{NORTH}/person/cleo")
+        versions = []
+        for content in (b"declined", b"approved"):
+            await make(
+                north, await submit(north, step("plain/a", run=content.decode(), sources=SOURCES)), content
+            )
+            versions.append((await run(north, "lineage", "show", "plain/a", "--json")).json["target"])
+            await north.ask(lambda client: client.releasable(ReleaseForm(versions[-1], SOUTH, copying=True)))
+        declined, approved = map(bytes.fromhex, versions)
+        await submit_record(north, version_decline(anna, declined, SOUTH, "too small", now))
+        look = Observation(NO_SALT, "looked")
+        await submit_record(
+            north, anna.write("observation", look, now, subject=(approved,), outcome="observed")
+        )
+        await submit_record(
+            north, version_agreement(anna, approved, sha256(b"approved"), SOUTH, now + 3_600, now)
+        )
+        await north.ask(lambda client: client.releasable(ReleaseForm(versions[-1], SOUTH, copying=True)))
+        await submit_record(north, revocation_of(anna, review, "withdrawn"))
+        named, _ = await month.audit("--names")
+        unnamed, _ = await month.audit("--no-bundles")
+        why = (await run(north, "why", "plain/a")).output
+        await run(north, "lineage", "export", "plain/a", "--out", place / "a.bundle")
+        forged = signed_again(named, north, "decisions.jsonl", '"reviewers":["', '"reviewers":["x')
+
+    person = f"{NORTH}/person/anna ({OFFICER})"
+    rows = {(row["outcome"], *row["versions"]): row for row in rows_of(named)}
+    made = rows["execute", versions[1]]
+    assert made["authors"] == [f"{NORTH}/person/ben", f"{NORTH}/person/cleo (named by a review)"]
+    assert (made["reviewers"], made["forge_reviews"]) == ([person], [f"{NORTH}/automation/ci ({OFFICER})"])
+    assert made["code_digest"] == DIGEST.hex()
+    assert f"the code review {review.id.hex()[:16]} of {NORTH}/person/anna was withdrawn" in made["text"]
+    assert rows["result_declined", versions[0]]["declined_by"] == [person]
+    assert rows["looked", versions[1]]["looked_by"] == [person]
+    assert rows["result_approved", versions[1]]["approved_by"] == [person]
+    assert {("result_waits", each) for each in versions} <= rows.keys()
+    assert f"Code reviewed by {person}." in (named / "report.html").read_text()
+    for name in (b"person/anna", b"person/ben", b"cleo", b"too small"):
+        assert not any(name in each.read_bytes() for each in unnamed.rglob("*.*"))
+    checked = comity("verify", named, "--json").json
+    assert (checked["rows"], checked["rows_unproved"], checked["reworded"]) == (len(rows), 0, [])
+    assert "differs from its records in: reviewers" in comity("verify", forged, status=None).errors
+    said = comity("verify", place / "a.bundle", "--roots", north.home.roots).output
+    assert f"code of {NORTH}/plain/a: reviewed by spiffe://{NORTH}/person/anna" in why
+    assert (f"reviewed by spiffe://{NORTH}/person/ben" in why, why.count("does not count now")) == (False, 1)
+    assert f"Its code was reviewed by spiffe://{NORTH}/person/anna." in said
