@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import Final, TypeVar
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
 
 from comity.attestation.judgement.case import Governance
 from comity.node.client.code_forms import AssetCode
@@ -18,8 +18,6 @@ from comity.protocol.reviews import REVIEWED
 from comity.protocol.toml_values import date_of
 from comity.protocol.verified import VerifiedRecord
 
-T = TypeVar("T")
-
 EARLIER_MAX: Final = 100
 """Earlier requests for an asset among which the last approval is looked for: three months of a nightly job."""
 
@@ -31,17 +29,14 @@ def code_lines(core: Core, intent: VerifiedRecord[Intent]) -> list[str]:
 
 def _of_code(code: AssetCode) -> Iterator[str]:
     authors = words.row(map(words.subject, code["authors"]))
-    yield (f"Written by {authors}." if authors else "No author has signed it.") + (
+    yield (f"Written by {authors}." if authors else "Your node knows no author.") + (
         " It counts as written by an agent." * code["by_agent"]
     )
     reviews = [each for each in code["statements"] if (each["claim"], each["state"]) == (REVIEWED, "counts")]
     for each in reviews:
-        by = (
-            "Reviewed by {}"
-            if each["kind"] == "person"
-            else "Reviewed in a forge, as the pipeline {} reports"
-        )
-        yield f"{by.format(words.subject(each['by']))}, on {_day(each['at'])}."
+        who, day = words.subject(each["by"]), _day(each["at"])
+        by_ci = f"The pipeline {who} reported on {day} that its forge has recorded a review."
+        yield f"Reviewed by {who} on {day}." if each["kind"] == "person" else by_ci
     if not reviews:
         yield "Your node knows no review that counts for this code."
 
@@ -58,20 +53,14 @@ def changes(
     earlier = core.store.asking(
         core.coalition, asset=asset, member=intent.member, before=until, limit=EARLIER_MAX
     )
-    for each in earlier:
-        old = (
-            core.holdings.get(each, Intent)
-            if each != intent.id and core.store.about(each, "observation")
-            else None
-        )
-        if old is None or old.header.realm != intent.header.realm:
-            continue
-        for approval in approvals_of(core, old):
+    answered = (each for each in earlier if each != intent.id and core.store.about(each, "observation"))
+    for old in filter(None, (core.holdings.get(each, Intent) for each in answered)):
+        for approval in approvals_of(core, old) if old.header.realm == intent.header.realm else ():
             if not why_not_counted(core, approval, old, max(approval.header.at, old.header.at)):
                 return _compared(core, governance, old, approval, intent, read)
     if len(earlier) == EARLIER_MAX:
         return [f"None of the last {EARLIER_MAX} requests for {words.assets([asset])} has an approval."]
-    return [f"This is the first: your node knows no earlier approval for {words.assets([asset])}."]
+    return [f"This is the first: your node knows no earlier valid approval for {words.assets([asset])}."]
 
 
 def _compared(
@@ -83,37 +72,30 @@ def _compared(
     read: Sequence[Data],
 ) -> list[str]:
     then, was, now = governance_at(core, approval.header.at) or governance, old.body, new.body
-    before = data_read(core, then, old)
+    a, b = _compares(was, data_read(core, then, old)), _compares(now, read)
 
-    def versions(intent: Intent) -> set[bytes]:
-        return {*intent.inputs(), *(each.origin for group in intent.classes for each in group.crossings)}
-
-    def written(intent: Intent) -> dict[tuple[str, str], None]:
-        return {(group.asset, name): None for group in intent.classes for name in group.columns or ("",)}
-
-    def columns(found: Iterable[tuple[str, str]]) -> str:
-        return words.row(
-            [words.columns(name for _, name in found if name)] + ["unnamed ones" for _, n in found if not n]
+    def differ(what: str, said: Callable[[list[str]], str]) -> list[str]:
+        new, gone = (
+            [each for each in one[what] if each not in other[what]] for one, other in ((b, a), (a, b))
         )
+        return [
+            f"{when}: it {what} {said(some)}." for when, some in (("New", new), ("No longer", gone)) if some
+        ]
 
-    def effects(intent: Intent) -> set[str]:
-        return {group.asset for group in intent.classes if group.external_effect}
+    def columns(found: list[str]) -> str:
+        return words.columns(each.partition(" ")[2] for each in found)
 
-    inputs = _differ(
-        "reads", [e.asset for e in before if e.asset], [e.asset for e in read if e.asset], words.assets
-    )
-    inputs += _differ(
-        "reads the columns",
-        *([n for e in x for n, _ in e.columns if n] for x in (before, read)),
-        words.columns,
-    )
+    def other(what: str) -> list[str]:
+        return [f"It has other {what}."] * (a[what] != b[what])
+
     found = {
         "code": _code_changed(core, was, now),
-        "outputs": _differ("writes", *([g.asset for g in e.classes] for e in (was, now)), words.assets)
-        + _differ("has an effect outside for", effects(was), effects(now), words.assets),
-        "columns": _differ("writes the columns", written(was), written(now), columns),
+        "outputs": (differ("writes", words.assets) or other("partitions"))
+        + differ("has an effect outside for", words.assets),
+        "columns": differ("asks for the columns", columns) + differ("names no columns for", words.assets),
         "purpose": [f"The purpose was {words.name(was.purpose)}."] * (was.purpose != now.purpose),
-        "inputs": inputs or ["It reads other versions of the data."] * (versions(was) != versions(now)),
+        "inputs": differ("reads", words.assets) + differ("reads the columns", columns)
+        or other("input versions"),
         "requester": [f"The requester was {words.subject(was.requester)}."]
         * (was.requester != now.requester),
         "coalition's rules": ["The coalition's rules have changed."]
@@ -125,6 +107,24 @@ def _compared(
         *(line for lines in found.values() for line in lines),
         *[f"Unchanged: {same}."] * bool(same),
     ]
+
+
+def _compares(intent: Intent, read: Sequence[Data]) -> dict[str, dict[str, None]]:
+    """The sets in which two requests are compared, each in its order. A column has its asset before it."""
+    groups = intent.classes
+    found = {
+        "writes": (group.asset for group in groups),
+        "partitions": (f"{group.asset} {item.partition}" for group in groups for item in group.items),
+        "has an effect outside for": (group.asset for group in groups if group.external_effect),
+        "asks for the columns": (f"{group.asset} {name}" for group in groups for name in group.columns),
+        "names no columns for": (group.asset for group in groups if not group.columns),
+        "reads": (each.asset for each in read if each.asset),
+        "reads the columns": (f"{each.asset} {name}" for each in read for name, _ in each.columns if name),
+        "input versions": map(
+            bytes.hex, (*intent.inputs(), *(c.origin for g in groups for c in g.crossings))
+        ),
+    }
+    return {what: dict.fromkeys(some) for what, some in found.items()}
 
 
 def _code_changed(core: Core, was: Intent, now: Intent) -> list[str]:
@@ -139,17 +139,6 @@ def _code_changed(core: Core, was: Intent, now: Intent) -> list[str]:
     known = [each for each in found if each is not None]
     files = words.row(words.name(path) for e in known for path in (*e["changed"], *e["added"], *e["removed"]))
     more = ", and in further files" * (len(known) < len(found) or any(each["more"] for each in known))
-    said = (
-        f"The code has changed in {files}{more}."
-        if files
-        else "The code has changed. Your node cannot compare the files."
-    )
-    return [said] * bool(found)
-
-
-def _differ(what: str, was: Collection[T], now: Collection[T], said: Callable[[list[T]], str]) -> list[str]:
-    before, after = set(was), set(now)
-    added, gone = [each for each in now if each not in before], [each for each in was if each not in after]
-    return [
-        f"{begin}: it {what} {said(some)}." for begin, some in (("New", added), ("No longer", gone)) if some
-    ]
+    if files:
+        return [f"The code has changed in {files}{more}."]
+    return ["The code has changed. Your node cannot compare the files."] * bool(found)

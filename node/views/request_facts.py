@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from comity.attestation.judgement.case import Case, Fault, Governance
+from comity.attestation.judgement.case import Case, Governance, Judgement
 from comity.attestation.judgement.claims import PermittedClass, permitted_classes
 from comity.attestation.judgement.explain import both, supposing
 from comity.attestation.judgement.judge import judge
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 FORESEEN_MAX: Final = 16
 """Dry runs that are kept. Each open tab asks again at each event, and votes wait during a dry run."""
 _PREVIEW: Final = "preview/"
+_KINDS: Final = {"person": "The person ", "agent": "The agent ", "automation": "The automated pipeline "}
 
 
 def request_facts(core: Core, intent_id: bytes) -> list[RequestFact]:
@@ -84,9 +85,7 @@ def request_facts(core: Core, intent_id: bytes) -> list[RequestFact]:
 def _requester(core: Core, intent: VerifiedRecord[Intent]) -> str:
     chain = [link.body for link in chain_of(intent.body.credential, core.holdings)]
     kind = chain[0].subject_kind if chain and chain[0].subject == intent.body.requester else ""
-    who = {"person": "The person ", "agent": "The agent ", "automation": "The automated pipeline "}.get(
-        kind, ""
-    )
+    who = _KINDS.get(kind, "")
     above = words.row(words.subject(link.subject) for link in chain[1:] if kind)
     return who + words.subject(intent.body.requester) + (f", on behalf of {above}." if above else ".")
 
@@ -99,12 +98,8 @@ def _outputs(
     judged = vote.body.judgements if vote is not None else ()
     claims = decision.body.claims if is_a(decision, Permit) else ()
     # A vote under older rules says nothing about those in force.
-    if (
-        vote
-        and is_open(core, intent)
-        and vote.body.epoch == governance.epoch.id
-        and not missing_behind(core, vote)
-    ):
+    is_current = vote is not None and vote.body.epoch == governance.epoch.id and is_open(core, intent)
+    if vote is not None and is_current and not missing_behind(core, vote):
         judged = _foreseen(core, vote.id) or judged
         claims = tuple(
             Claim(index, each.outcome.mode, each.outcome.extent, each.state, each.outcome.obligations)
@@ -138,11 +133,10 @@ def _foreseen(core: Core, vote_id: bytes) -> tuple[ClassJudgement, ...]:
     judged = vote.body.judgements
     for _ in range(LIFT_SET_MAX):
         granted = both(case.granted, supposing(need for each in judged for need in each.outcome.needs))
-        if granted == case.granted or isinstance(
-            again := judge(case := replace(case, granted=granted)), Fault
-        ):
+        again = judge(replace(case, granted=granted)) if granted != case.granted else None
+        if not isinstance(again, Judgement):
             break
-        judged = again.classes
+        judged, case = again.classes, replace(case, granted=granted)
     return judged
 
 
@@ -188,9 +182,8 @@ def _readers(
         if not any(each.withheld for each in found):
             roles = words.row(words.name(name) for each in found for name in each.approvals)
             what = "of each version" if any(each.each_version for each in found) else "of the copies"
-            after.setdefault(
-                f", with a separate approval {what} in the role {roles}" * bool(roles), []
-            ).append(member)
+            needs = f", with a separate approval {what} in the role {roles}" if roles else ""
+            after.setdefault(needs, []).append(member)
     for needs, members in after.items():
         yield f"The rules let {words.row(members)} get a copy{needs}."
     if partners and not after:

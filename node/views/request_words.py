@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
@@ -40,8 +41,9 @@ def assets(ids: Iterable[str]) -> str:
 
 
 def subject(spiffe: str) -> str:
-    member, _, path = spiffe.removeprefix("spiffe://").partition("/")
-    return f"{name(path)} of {member}" if path else name(spiffe)
+    """A SPIFFE id. A review can name any text as an author, and such a text stays a name."""
+    found = re.fullmatch(r"spiffe://([a-z0-9.-]+)/(.+)", spiffe)
+    return f"{name(found[2])} of {found[1]}" if found else name(spiffe)
 
 
 def by_asset(said: Sequence[tuple[str, Iterable[str]]]) -> list[str]:

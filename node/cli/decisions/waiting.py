@@ -17,8 +17,8 @@ def waiting(at: Lister) -> None:
     """List the intents that wait, and what each of them needs.
 
     The list has this node's own intents. It also has partners' intents that this organization's own vote deferred for
-    an approval which its people may give, and steps whose results partners get as soon as somebody agrees. After the
-    list come the proposals of a new configuration version (epoch) that this organization has not signed.
+    an approval or a review which its people may give, and results that partners get as soon as somebody agrees. After
+    the list come the proposals of a new configuration version (epoch) that this organization has not signed.
     """
     hand = at.hand()
     page = page_of(at, "waiting")

@@ -7,6 +7,7 @@ import { get } from "./server.js";
 import { badge } from "./words.js";
 
 const ORCHESTRATOR = "comity-mcp";
+const COLUMNS_MAX = 12; // the details of a request name all
 const placeOf = (agent, before = "") => `#/agents/${encodeURIComponent(`${agent} ${before}`.trim())}`;
 
 /** SQL as text, with its lines. Characters that cannot be seen are shown as escapes. */
@@ -25,7 +26,7 @@ export async function statement({ body }, said) {
   if (body.run.orchestrator !== ORCHESTRATOR) return null;
   const known = said.statement && (await isSigned(said.statement, body));
   const opens = body.classes.every((group) => sourceOf(group.asset));
-  const tables = body.classes.map((group) => [quoted(sourceOf(group.asset) || group.asset), " with the columns ", row((group.columns ?? []).map(quoted))]);
+  const tables = body.classes.map((group) => [quoted(sourceOf(group.asset) || group.asset), " with the columns ", row((group.columns ?? []).map(quoted), COLUMNS_MAX)]);
   return el(
     "section",
     { class: "card", id: "statement" },

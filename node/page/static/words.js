@@ -59,7 +59,13 @@ export function because(asked) {
   const missing = over ? [] : needs.filter((each) => each.code !== "approval");
   const approvals = over || asked.open === false ? [] : roles(needs, asked.approvals).map((role) => ["needed: an approval in the role ", quoted(role)]);
   const said = (each) => each.code === "approval_declined" ? declined(each.parameters) : each.message || (each.rule ? ["the rule ", quoted(each.rule), " says ", quoted(each.code)] : quoted(each.code));
-  return list([...told.map(said), ...approvals, ...missing.map((each) => [each.code.startsWith("copy_") ? "" : "needed: ", said(each)])], { class: "because" });
+  return list([...told.map(said), ...approvals, ...missing.map((each) => [each.code.startsWith("copy_") ? "" : "needed: ", each.code === "code_review" ? review(said(each)) : said(each)])], { class: "because" });
+}
+
+/** The need of a review. Its sentence ends with the command, if somebody can review. */
+function review(message) {
+  const [, words, typed] = /^(.*)`(comity [^`]+)`$/s.exec(message) || [];
+  return typed ? [words.replaceAll("spiffe://", ""), el("code", {}, typed)] : message;
 }
 
 /** Who declined a request, and why. */

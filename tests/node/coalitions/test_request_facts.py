@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from comity.node.client import OutputForm
+from comity.node.client import OutputForm, SourcesForm
+from comity.node.client.governance_forms import ReleaseForm
 from studies import (
     APPROVED,
     DEFERRED,
@@ -27,13 +28,17 @@ AT_HOME = policy(
     ("care", "study"),
 )
 IN_STUDY = policy(
-    {"*/released": "shared"},
+    {"*/released": "shared", "*/pooled": "pooled"},
     more=f'[[releases]]\ndata_class = "shared"\nrecipients = ["{INSTITUTE}"]\n'
     'approvals = ["officer"]\neach_version = true\n',
 )
 PSEUDONYMS = '@mode("restrict") @reason("identifier") @obliges("pseudonym(columns=id)")'
 HOME_RULES = on("letters", DEFERRED, APPROVED) + on("wide*", DEFERRED, APPROVED)
 STUDY_RULES = NOTHING_PERSONAL + on("released", DEFERRED, APPROVED) + on("released", PSEUDONYMS)
+REVIEWED = f'context.code_reviewer_members.contains("{INSTITUTE}")'
+STUDY_RULES += on(
+    "pooled", f'@mode("defer") @reason("unreviewed") @needs("code_review(member={INSTITUTE})")', REVIEWED
+)
 
 
 def clinic(here: Studies, north: Member, institute: Member) -> None:
@@ -44,6 +49,12 @@ def clinic(here: Studies, north: Member, institute: Member) -> None:
 
 def ask(north: Member, *outputs: OutputForm, **changes: Any) -> None:
     assert north.step(outputs, "patients", **{"wait_s": 0.0, **changes}).outcome in ("defer", "held")
+
+
+def code(wording: str) -> SourcesForm:
+    return SourcesForm(
+        [{"assets.py": "00" * 32, "wording.py": wording * 32}], {"letters": [0], "pooled": [0]}
+    )
 
 
 def newest(member: Member, coalition: str, run: str) -> str:
@@ -71,7 +82,7 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
     )
 
     # Letters are no table, so the records of the input have to tell.
-    ask(north, OutputForm("letters", external_effect=True), run="letters", purpose="care")
+    ask(north, OutputForm("letters", external_effect=True), run="letters", purpose="care", sources=code("aa"))
     said = facts(north, "home", "letters")
     assert said["Who asks"] == f"The automated pipeline <automation/dagster> of {NORTH}."
     assert said["Data read"].startswith(patients)
@@ -84,14 +95,19 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
     assert '"patients": "personal" data' in north.says("intent", "show", letters)
 
     officer(north, "home")(letters)
-    ask(north, OutputForm("letters", columns=["name"], external_effect=True), run="again", code="ab" * 32)
+    ask(north, OutputForm("letters", columns=["name"], external_effect=True), run="again", sources=code("bb"))
     changed = facts(north, "home", "again")["Since the last approval"]
-    for line in ("The code has changed.", "New: it writes the columns <name>.", "The purpose was <care>."):
+    for line in (
+        "changed in <wording.py>.",
+        "New: it asks for the columns <name>.",
+        "The purpose was <care>.",
+    ):
         assert line in changed
     assert changed.endswith("Unchanged: outputs, inputs, requester and coalition's rules.")
 
     # Only the clinic's own node knows the names of data that cross into the study.
-    ask(north, OutputForm("released", columns=["name", "id", "days"], reversible=True), run="study")
+    released = OutputForm("released", columns=["name", "id", "days"], reversible=True)
+    ask(north, released, run="study")
     for member in (north, institute):
         said = facts(member, "study", "study")
         assert said["Data read"].startswith(patients if member is north else "Data whose name")
@@ -100,6 +116,19 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
         assert "would have to leave out <name>." in said["Withheld or replaced"]
         assert "would have to replace id by a pseudonym" in said["Withheld or replaced"]
         assert f"let {INSTITUTE} get a copy, with a separate approval of each version" in said["Who gets it"]
+
+    # A partner's people find a request whose code they have to review.
+    ask(north, OutputForm("pooled"), run="review", sources=code("aa"))
+    said = facts(institute, "study", "review")
+    assert "knows no review" in said["Code"]
+    assert "The rules let no other member get a copy." in said["Who gets it"]
+    assert "comity code review" in institute.says("waiting")
+
+    # A result waits, too.
+    officer(north, "study")(waits := newest(north, "study", "study"))
+    version = north.work(north.bridge.step(waits, 20.0))["released"].actuation
+    assert not north.bridge.releasable(ReleaseForm(version, INSTITUTE, copying=True)).allowed
+    assert version in [row.get("version") for row in north.reader("study").waiting()]
 
     # A classed column is not lost among many others.
     wide = [OutputForm(f"wide{n}", columns=[f"c{n}_{c}" for c in range(20)]) for n in range(8)]
