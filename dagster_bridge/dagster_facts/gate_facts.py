@@ -8,19 +8,23 @@ process again.
 from __future__ import annotations
 
 from collections.abc import Mapping, MutableMapping
+from functools import partial
 from typing import Any, Final
 
 import dagster as dg
 import msgspec
 
-from comity.node.client import ContextForm
+from comity.node.client import ContextForm, SourcesForm
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import sha256
+from comity.steps.evidence.sources import form_of
 from comity.steps.storage.port import Reversibility
 
 GATE_PREFIX: Final = "comity/gate/"
 FACTS_BYTES_MAX: Final = 4_194_304
 """Some ten thousand assets, each with its store and its purpose."""
+SOURCES_BYTES_MAX: Final = 2_097_152
+"""The sources of all assets: half of a request to the node. With more, only the steps ask."""
 
 
 class GateFacts(msgspec.Struct, frozen=True):
@@ -41,6 +45,7 @@ class GateFacts(msgspec.Struct, frozen=True):
     stores: dict[str, Reversibility] = {}  # msgspec copies it
     purposes: dict[str, str] = {}
     unseen: tuple[str, ...] = ()
+    sources: SourcesForm = msgspec.field(default_factory=SourcesForm)
 
 
 class SeveralGatesError(ConfigError):
@@ -58,6 +63,8 @@ def announce(definitions: dg.Definitions, facts: GateFacts) -> None:
         raise ConfigError(
             f"Dagster {dg.__version__} keeps the metadata of definitions in a way that is not known"
         )
+    if len(msgspec.json.encode(facts.sources)) > SOURCES_BYTES_MAX:
+        facts = msgspec.structs.replace(facts, sources=SourcesForm(), asks_at_step=True)
     data = msgspec.json.encode(facts, order="deterministic")
     metadata[GATE_PREFIX + sha256(data).hex()[:16]] = dg.TextMetadataValue(data.decode())
 
@@ -73,14 +80,23 @@ def gate_facts(metadata: Mapping[str, object]) -> GateFacts | None:
     if not said:
         return None
     first, *others = (_read(value) for value in said)
-    bare = msgspec.structs.replace(first, stores={}, purposes={}, unseen=())
-    if any(msgspec.structs.replace(other, stores={}, purposes={}, unseen=()) != bare for other in others):
+    bare = partial(msgspec.structs.replace, stores={}, purposes={}, unseen=(), sources=SourcesForm())
+    if any(bare(other) != bare(first) for other in others):
         raise SeveralGatesError("definitions of this code location were governed with different options")
     stores = {name: kind for each in (first, *others) for name, kind in each.stores.items()}
     purposes = {name: purpose for each in (first, *others) for name, purpose in each.purposes.items()}
     unseen = tuple(sorted({name for each in (first, *others) for name in each.unseen}))
+    forms = [each.sources for each in (first, *others)]
+    given = [(name, [form.lists[at] for at in ats]) for form in forms for name, ats in form.assets.items()]
+    sources = dict(given)
     return msgspec.structs.replace(
-        first, stores=dict(sorted(stores.items())), purposes=purposes, unseen=unseen
+        first,
+        stores=dict(sorted(stores.items())),
+        purposes=purposes,
+        unseen=unseen,
+        sources=form_of(sources),
+        # If two files have governed an asset, only its step knows which was the last.
+        asks_at_step=first.asks_at_step or any(sources[name] != lists for name, lists in given),
     )
 
 

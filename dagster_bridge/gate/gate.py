@@ -28,6 +28,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
     ops_of,
 )
 from comity.dagster_bridge.dagster_facts.purposes import Purposes
+from comity.dagster_bridge.dagster_facts.source_facts import Sources, listed
 from comity.dagster_bridge.dagster_facts.step_facts import StepFacts, assets_concerned, step_facts
 from comity.dagster_bridge.dagster_facts.stores import NO_STORES, Stores
 from comity.dagster_bridge.gate.engine_tables import TRIAL, EngineTables
@@ -68,6 +69,7 @@ from comity.steps.course.asking import (
 )
 from comity.steps.course.errors import DENIED, StepRefused, unavailable
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
+from comity.steps.evidence.sources import with_sources
 from comity.steps.node_access.governed_assets import may_govern, read_governed_assets
 from comity.steps.node_access.node_place import NO_NODE, NodePlace, client_of
 from comity.steps.node_access.patient_client import PatientClient
@@ -109,6 +111,7 @@ class GateOptions:
     """The abilities of the stores of assets. They are not compared: the same op may be in several definitions."""
     unseen: frozenset[str] = field(default=frozenset(), compare=False)
     """The assets whose declared columns Comity cannot check."""
+    sources: Sources = field(default_factory=Sources, compare=False)
 
 
 @dataclass(slots=True)
@@ -327,7 +330,9 @@ class Gate:
             client = PatientClient(
                 self.client(), self.options.wait_max_s, self._clock, self._pause, context.log.warning
             )
-            form = self._form(facts)
+            form, code = with_sources(
+                self._form(facts), self.options.code, listed(self.options.sources, facts.made)
+            )
             answer = decided(client, form, self.options.wait_max_s, tell)
         except (NodeUnreachableError, ConfigError) as exc:
             # A worker has no list of its own. It has waited for the node already, so it does not ask for the list.
@@ -351,7 +356,7 @@ class Gate:
                 client,
                 form,
                 answer,
-                own.code,
+                code,
                 origins=facts.origins,
                 unbound=own.unbound,
                 may_govern=partial(may_govern, own.home, ()),

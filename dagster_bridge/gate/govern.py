@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import inspect
 import os
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -24,6 +24,7 @@ from comity.dagster_bridge.dagster_facts.internals import (
 )
 from comity.dagster_bridge.dagster_facts.private_names import check_dagster
 from comity.dagster_bridge.dagster_facts.purposes import purposes_of
+from comity.dagster_bridge.dagster_facts.source_facts import listed, sources_of
 from comity.dagster_bridge.dagster_facts.stores import stores_of, warn_of_misspelled
 from comity.dagster_bridge.gate.enforceable import engine_assets, unseen_assets
 from comity.dagster_bridge.gate.gate import Gate, GateOptions
@@ -34,13 +35,14 @@ from comity.dagster_bridge.ungoverned_tests import in_test
 from comity.node.client.connections import HOME_VARIABLE
 from comity.node.client.local_node import OUTSIDE, LocalNode
 from comity.protocol.errors import ConfigError
-from comity.steps.evidence.caller import measure_caller
+from comity.steps.evidence.caller import calling_files, measure_caller
 from comity.steps.evidence.measurement import (
     CodeMeasurement,
     measure_context,
     pass_on_distributions,
     take_over_distributions,
 )
+from comity.steps.evidence.sources import form_of
 from comity.steps.node_access.attesting_client import own_device, with_device
 from comity.steps.node_access.node_place import NodePlace, chosen_place
 from comity.steps.node_access.requester import Requester, who_asks
@@ -95,7 +97,9 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
     check_dagster()
     _check_definitions(definitions)
     _check_options(socket, token, credential, requester, ticket)
-    code = _measured(code_root, _names_of_caller())
+    caller = sys._getframe(1)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    code = _measured(code_root, caller.f_globals)
+    entry = calling_files(caller)[-1]
     place = _node(home, socket, code)
     definitions = _kept_apart(definitions, place)
     credential, requester = who_asks(credential, requester, ticket, place)
@@ -114,6 +118,7 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
         data=dict(data or {}),
         stores=stores_of(definitions, set(engine_assets(definitions, data or {}))),
         unseen=frozenset(unseen_assets(definitions, data or {})),
+        sources=sources_of(definitions, entry) if entry is not None else {},
     )
     _place(definitions, Gate(options))
     return definitions
@@ -134,6 +139,8 @@ def _kept_apart(definitions: dg.Definitions, place: NodePlace | None) -> dg.Defi
 
 def _facts(gate: Gate) -> GateFacts:
     options = gate.options
+    # No launcher reads the facts of a step's process.
+    sources = listed(options.sources, () if is_step_process() else options.sources)
     return GateFacts(
         code=options.code.digest,
         context=with_device(measure_context(options.code)),
@@ -145,6 +152,7 @@ def _facts(gate: Gate) -> GateFacts:
         stores=dict(sorted(options.stores.items())),
         unseen=tuple(sorted(options.unseen)),
         purposes=dict(sorted(options.purpose.of_assets.items())),
+        sources=form_of({name: each.lists for name, each in sources.items()}),
     )
 
 
@@ -191,6 +199,9 @@ def _place(definitions: dg.Definitions, gate: Gate) -> None:
             raise ConfigError(
                 f"op {op.name} is governed already, with other options: govern all definitions in one call"
             )
+        elif before is not gate:
+            # The last call knows all resources.
+            before.options.sources.update(gate.options.sources)
     announce(definitions, _facts(gate))
 
 
@@ -201,13 +212,6 @@ def _node(home: Path | str | None, socket: Path | str | None, code: CodeMeasurem
         home = os.environ.get(HOME_VARIABLE, "") or None
         return Path(local_path("home", home)) if home else None
     return chosen_place(home, code.root, notebook=bool(code.cells))
-
-
-def _names_of_caller() -> Mapping[str, object]:
-    """The global names of the code that called `govern`."""
-    here = inspect.currentframe()
-    caller = here.f_back.f_back if here is not None and here.f_back is not None else None
-    return caller.f_globals if caller is not None else {}
 
 
 def _measured(code_root: Path | str | None, names: Mapping[str, object]) -> CodeMeasurement:

@@ -490,6 +490,7 @@ def _form_of(
         recurring=_is_recurring(run),
         holds=holds,
         wait_s=ASK_WAIT_S,
+        sources=gate.sources.only(sorted(facts.made)),
     )
 
 

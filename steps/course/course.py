@@ -387,6 +387,10 @@ class Course:
         Raises:
             StepError: a version is not recorded. Those before it may be.
         """
+        if self.code is not None and (changed := self.code.changed_source()):
+            cause = TermForm("context_drifted", message=f"{changed} was changed during the work")
+            text = f"the result of step {self.name} was stored and is not recorded: {cause.message}. Run it again"
+            raise WriteRefused(text, [cause], self.answer)
         new = [
             NewVersion(slot, self.begun(self.permitted(slot.name, slot.partition)), measured=content)
             for slot, content in contents.items()

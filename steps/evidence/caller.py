@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
-from collections.abc import Mapping
+import sysconfig
+import time
+import traceback
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from types import CodeType, FrameType, ModuleType
-from typing import Any, cast
+from types import CodeType, FrameType, FunctionType, ModuleType
+from typing import Any, Final, cast
 
+from comity.node.client import StepForm
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.loaded_files import digest_of, is_installed
-from comity.steps.evidence.measurement import CELLS, CodeMeasurement, code_root, measure_code
+from comity.steps.evidence.measurement import CELLS, CodeMeasurement, code_root, is_touched, measure_code
+from comity.steps.evidence.python_text import text_of
+from comity.steps.evidence.sources import Code, with_sources
 
+_LIBRARY: Final = sysconfig.get_path("stdlib")
 _first_seen: dict[str, tuple[object, bytes]] = {}
 """By file of a loaded module: the spec under which it was loaded, and its digest when a step first saw it."""
 
@@ -51,6 +59,95 @@ def measure_running(caller: FrameType, root: Path | str | None) -> CodeMeasureme
     return code
 
 
+def calling_files(caller: FrameType, *, past_libraries: bool = False) -> list[Path | None]:
+    """The file of a caller, and those of the project that have called it, up to the top level of a module.
+
+    None stands for code without a file.
+    """
+    files: list[Path | None] = []
+    package = code_root(Path(str(caller.f_globals.get("__file__"))))
+    for frame, _ in traceback.walk_stack(caller):
+        file = str(frame.f_globals.get("__file__"))
+        if not Path(file).is_file():
+            return [*files, None]
+        is_library = is_installed(file) or file.startswith(_LIBRARY) or not file.endswith(".py")
+        if not is_library or (is_installed(str(package)) and Path(file).is_relative_to(package)) or not files:
+            files.append(Path(file).parent.resolve() / Path(file).name)
+            if frame.f_code.co_name == "<module>":
+                break
+        elif not past_libraries:
+            break
+    return files
+
+
+def with_source(
+    form: StepForm, measured: CodeMeasurement, caller: FrameType
+) -> tuple[StepForm, CodeMeasurement]:
+    """Add the source of a step. Its entry is the nearest calling file that names all outputs, or else the outermost.
+
+    There is none if that code has no file, cannot be read, or is not the code that this process has loaded.
+    """
+    files, outputs = calling_files(caller, past_libraries=True), {each.asset for each in form.outputs}
+    with contextlib.suppress(ConfigError, OSError):
+        entry = next((f for f in files if f and outputs.issubset(text_of(str(f)).strings)), files[-1])
+        if entry is not None:
+            code, inner = Code(entry), map(str, files[: files.index(entry)])
+            own = code.own([code.entry, *(file for file in inner if not is_installed(file))])
+            if _runs_as_written(own | code.shared, caller):
+                return with_sources(form, measured, dict.fromkeys(outputs, code.source(own)))
+    return form, measured
+
+
+def _runs_as_written(files: Iterable[str], caller: FrameType) -> bool:
+    """Whether the process runs the present text of the files that were written after it had started."""
+    started_s = 0.0
+    with contextlib.suppress(OSError):
+        ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
+        started_s = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
+    newer = [file for file in files if file.endswith(".py") and is_touched(file, int(started_s * 1e9))]
+    frames = [frame for frame, _ in traceback.walk_stack(caller)]
+    for file in newer:
+        running = [each.f_code for each in frames if _is_file(each.f_globals, file)]
+        for names in (names for names in _loaded_names() if _is_file(names, file)):
+            own = [
+                each for each in names.values() if type(each) is FunctionType and each.__globals__ is names
+            ]
+            running += [each.__code__ for each in own if each.__code__.co_filename == names["__file__"]]
+            with contextlib.suppress(OSError):
+                # The header of the byte code has the time of the text that was loaded.
+                header = Path(str(names.get("__cached__"))).read_bytes()[4:12]
+                if not any(header[:4]) and int.from_bytes(header[4:], "little") != int(
+                    Path(file).stat().st_mtime
+                ):
+                    return False
+        try:
+            written = [compile(Path(file).read_bytes(), file, "exec", dont_inherit=True)] if running else []
+        except (OSError, SyntaxError, ValueError):
+            return False
+        for each in written:
+            written += [value for value in each.co_consts if isinstance(value, CodeType)]
+        if not all(each in written for each in running):
+            return False
+    return True
+
+
+def _is_file(names: Mapping[str, object], path: str) -> bool:
+    file = names.get("__file__")
+    return (
+        isinstance(file, str)
+        and file.endswith(Path(path).name)
+        and Path(file).resolve() == Path(path).resolve()
+    )
+
+
+def _loaded_names() -> list[Mapping[str, object]]:
+    """The global names of each loaded module. Reading an attribute of a module that is loaded lazily would load it."""
+    modules: list[object] = list(sys.modules.values())
+    return [
+        object.__getattribute__(each, "__dict__") for each in modules if issubclass(type(each), ModuleType)
+    ]
+
+
 def _described(code: CodeType) -> str:
     """A text that differs if the code does. It has the names that the code mentions."""
     constants = [
@@ -69,10 +166,7 @@ def _constant(value: Any) -> str:
 def _require_as_loaded(root: Path) -> None:
     """Check that no loaded module below a folder was edited since an earlier step, unless it was loaded again."""
     below = f"{root.resolve()}{os.sep}"
-    modules: list[object] = list(sys.modules.values())
-    for module in [module for module in modules if issubclass(type(module), ModuleType)]:
-        # Reading an attribute of a module that is loaded lazily would load it.
-        names: Mapping[str, object] = object.__getattribute__(module, "__dict__")
+    for names in _loaded_names():
         file = names.get("__file__")
         if not isinstance(file, str) or is_installed(file) or not os.path.realpath(file).startswith(below):
             continue

@@ -5,12 +5,26 @@ Spec: docs/spec/evidence.md, "The source of an asset".
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+import os
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from fnmatch import fnmatchcase
 from pathlib import Path
+from typing import Final
 
 from comity.node.client import SourcesForm
 from comity.protocol.errors import ConfigError
+from comity.steps.evidence.code_files import code_files
+from comity.steps.evidence.python_text import Text, strings_in, text_of
+from comity.steps.evidence.sources import Code
+
+_TEST: Final = re.compile(r"(?:^|/)(?:test_\w+|\w+_test|conftest)\.py$")
+_DECLARED: Final = re.compile(
+    r'(?:\b(?:name|key)\s*=|AssetSpec\()\s*(?:[\w.]*AssetKey\()?(?:\[[^\]]*?)?"\d+"(?!,\s*")|"\d+":\s*[\w.]*AssetOut'
+)
+_OUTPUTS: Final = re.compile(r'\boutputs\s*=\s*[\[(][^\])]*|\.write\(\s*"\d+"')
+_COMPUTED: Final = re.compile(r"\boutputs\s*=\s*(?!\[[\s\d\",]*\])")
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +34,7 @@ class Found:
     entry: str
     """The file that a reviewer reads first, by its path from the checkout."""
     assets: tuple[str, ...]
-    """The wanted names that the code mentions. Empty if it computes its names."""
+    """The wanted names that the code may make. For a pattern: the names that it declares, without prefixes."""
     lists: list[dict[str, str]]
     """As in `SourcesForm`."""
     root: Path
@@ -40,14 +54,120 @@ def sources_in(checkout: Path, patterns: Sequence[str], files: Sequence[Path] = 
 
     Args:
         patterns: names of assets as steps give them, without the member. They may have `*`.
-        files: files that define the assets. If there are any, only these are searched.
+        files: files that define the assets. If there are any, only sources with one of them are given.
 
     Raises:
         ConfigError: no code of the checkout makes such an asset, or a file cannot be read.
     """
-    found: list[Found] = []
-    if not found:
-        raise ConfigError(
-            f"no code in {', '.join(map(str, files or [checkout]))} makes {', '.join(patterns)}"
+    hinted = {f"{file.parent.resolve()}/{file.name}" for file in files}
+    try:
+        candidates = [
+            each for each in _candidates(checkout.resolve(), hinted) if not hinted or hinted & each.files
+        ]
+    except OSError as exc:
+        raise ConfigError(f"the code in {checkout} cannot be read: {exc}") from exc
+    found: dict[bytes, Found] = {}
+    for pattern in patterns:
+        chosen = _chosen(candidates, pattern) or (candidates if hinted else [])
+        if not chosen:
+            raise ConfigError(
+                f"no governed code in {', '.join(map(str, files or [checkout]))} makes {pattern}. Check the name and"
+                " the folder. If the code computes the name, give its file with --file"
+            )
+        for each in chosen:
+            entry, lists = os.path.relpath(each.file, checkout.resolve()), each.code.source(each.roots).lists
+            one = Found(entry, (), lists, Path(each.code.root))
+            one = found.get(digest := one.digest, one)
+            names = {pattern} if "*" not in pattern else {n for n in each.names if _ends(pattern, n)}
+            found[digest] = replace(one, assets=tuple(sorted(names.union(one.assets))))
+    return list(found.values())
+
+
+@dataclass(frozen=True, slots=True)
+class _Candidate:
+    """Code that makes assets. `names` are those that it declares, without prefixes; "" stands for computed ones."""
+
+    code: Code
+    file: str
+    roots: set[str]
+    names: set[str]
+
+    @property
+    def files(self) -> set[str]:
+        return self.code.own(self.roots) | (self.code.shared if self.file == self.code.entry else set())
+
+    def mentions(self, part: str) -> bool:
+        """Whether the code has a part of a name as a word, or in a string that may have placeholders."""
+        texts = [self.code.text(path) for path in self.code.own(self.roots) | self.code.shared]
+        strings = {each for text in texts for string in text.strings for each in string.split("/")}
+        forms = (re.sub(r"{[^}]*}|%s", "*", each) for each in strings)
+        return any(part in text.others or part in text.definitions for text in texts) or any(
+            form.strip("*_") and fnmatchcase(part, form) for form in forms
         )
+
+
+def _chosen(candidates: Sequence[_Candidate], pattern: str) -> list[_Candidate]:
+    """The code that declares a name; if none does, the code that may compute it."""
+    parts = [part for part in pattern.split("/") if "*" not in part]
+    declaring = [each for each in candidates if any(_ends(pattern, name) for name in each.names)]
+    sure = [each for each in declaring if all(map(each.mentions, parts[: pattern.count("/")]))]
+    if sure and "*" not in pattern:
+        return sure
+    mentioning = [each for each in candidates if "" in each.names or not each.names]
+    mentioning = [each for each in mentioning if all(map(each.mentions, parts))]
+    # Without a factory in the project, only an installed package can make the asset.
+    return sure + [each for each in mentioning if each.names] or declaring + mentioning
+
+
+def _ends(pattern: str, name: str) -> bool:
+    """Whether a name can be the end of an asset that a pattern matches."""
+    return bool(name) and pattern.rpartition("/")[2] in ("*", "**", name.rpartition("/")[2])
+
+
+def _candidates(checkout: Path, hinted: set[str]) -> Iterator[_Candidate]:
+    paths = hinted.union(
+        str(path) for name, path in code_files(checkout, ()).items() if not _TEST.search(name)
+    )
+    texts = {path: text_of(path) for path in sorted(paths) if path.endswith(".py")}
+    for entry in _calling(texts, "govern"):
+        code = Code(Path(entry))
+        for path in sorted(code.reachable):
+            if (text := code.text(path)).assets:
+                yield _Candidate(code, path, {path}, {n for each in text.assets for n in _names(text, each)})
+        factories = (
+            any(code.text(path).factories for path in code.reachable)
+            or code.makers & code.discovered - texts.keys()
+        )
+        yield _Candidate(code, entry, code.makers, {""} if factories else set())
+    for entry in _calling(texts, "step"):
+        text = texts[entry]
+        names = set(strings_in(text, "".join(_OUTPUTS.findall(text.code))))
+        is_computed = not names or any("{" in name for name in names) or _COMPUTED.search(text.code)
+        yield _Candidate(Code(Path(entry)), entry, {entry}, names | ({""} if is_computed else set()))
+
+
+def _names(text: Text, function: str) -> set[str]:
+    """The names that the decorators of a function give."""
+    decorators = text.assets[function]
+    if not re.search(r"multi_asset|_assets\b|\b(?:name|key)\s*=", decorators):
+        return {function}
+    names = {name for name in strings_in(text, "".join(_DECLARED.findall(decorators))) if "{" not in name}
+    return names | {""} if not names or "multi_asset" in decorators else names
+
+
+def _calling(texts: Mapping[str, Text], function: str) -> list[str]:
+    """The files that call a function of Comity: by themselves, or through a function of another file."""
+
+    def calls(text: Text, package: str, names: Collection[str]) -> bool:
+        bound = [each for each in text.imports if package in f"{each[0]}.{each[1]}".split(".")]
+        aliases = [alias for _, name, alias in bound if name in names and alias]
+        return bool(bound) and any(
+            re.search(rf"\b{name}\(|@{name}\b", text.code) for name in [*names, *aliases]
+        )
+
+    found = [path for path, text in texts.items() if calls(text, "comity", [function])]
+    for path in found:
+        module = Path(path.removesuffix("/__init__.py")).stem
+        functions = [name for name, value in texts[path].others.items() if not value]
+        found += [each for each in texts if each not in found and calls(texts[each], module, functions)]
     return found

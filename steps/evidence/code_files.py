@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 PYTHON_SUFFIX: Final = ".py"
+SUFFIXES: Final = (PYTHON_SUFFIX, ".sql", ".j2", ".jinja", ".jinja2", ".sh", ".R", ".yaml", ".yml")
+"""The endings of the files that the source of an asset can have."""
 WITHOUT_CODE_MAX: Final = 100
 """Folders in a row without code, after which the other folders beside them are taken for data."""
 RUNS_MAX: Final = 500
@@ -55,18 +57,28 @@ def until_changed(read: Callable[[str], _T]) -> Callable[[str], _T]:
     return current
 
 
-def code_files(root: Path, in_use: Collection[str]) -> dict[str, Path]:
+def code_files(
+    root: Path, in_use: Collection[str], suffixes: tuple[str, ...] = (PYTHON_SUFFIX,)
+) -> dict[str, Path]:
     """The files of code below a folder, by their path from there.
 
     Args:
         in_use: paths from `root` of files that are known to be code. Their folders are never taken for data.
     """
     files: dict[str, Path] = {}
-    _walk(root, "", in_use, files, in_dbt=False)
+    _walk(root, "", in_use, files, suffixes, in_dbt=False)
     return files
 
 
-def _walk(folder: Path, prefix: str, in_use: Collection[str], files: dict[str, Path], *, in_dbt: bool) -> int:
+def _walk(
+    folder: Path,
+    prefix: str,
+    in_use: Collection[str],
+    files: dict[str, Path],
+    suffixes: tuple[str, ...],
+    *,
+    in_dbt: bool,
+) -> int:
     """Add the code in and below a folder to `files`. Returns the number of folders that were read."""
     if prefix and any(os.path.exists(folder / mark) for mark in (_DBT_MARKS if in_dbt else _MARKS)):  # noqa: PTH110
         return 1
@@ -75,7 +87,7 @@ def _walk(folder: Path, prefix: str, in_use: Collection[str], files: dict[str, P
     except OSError:
         return 1
     in_dbt = in_dbt or _DBT_PROJECT in names
-    code = (name for name in names if in_dbt or name.endswith(PYTHON_SUFFIX))
+    code = (name for name in names if name.endswith(suffixes + _DBT_SUFFIXES * in_dbt))
     files |= {prefix + name: folder / name for name in code if (folder / name).is_file()}
     used: dict[str, list[str]] = {}
     for path in in_use:
@@ -86,7 +98,9 @@ def _walk(folder: Path, prefix: str, in_use: Collection[str], files: dict[str, P
         if without_code >= WITHOUT_CODE_MAX and name not in used:
             continue
         known = len(files)
-        below = _walk(folder / name, f"{prefix}{name}{os.sep}", used.get(name, ()), files, in_dbt=in_dbt)
+        below = _walk(
+            folder / name, f"{prefix}{name}{os.sep}", used.get(name, ()), files, suffixes, in_dbt=in_dbt
+        )
         read += below
         # A large `data` counts once, so that it does not hide `src`. A year counts with all of its months and days.
         without_code = (
@@ -107,7 +121,7 @@ def _entries(folder: str, runs_max: int | None = None) -> tuple[list[str], list[
             if runs == runs_max and not Path(folder, "__init__.py").exists():
                 return [], []
             if not entry.is_dir(follow_symlinks=False):
-                if name.endswith(_DBT_SUFFIXES):
+                if name.endswith(SUFFIXES):
                     names.append(name)
             elif not name.startswith(".") and name not in _NOT_CODE:
                 folders.append(name)

@@ -18,7 +18,7 @@ import sys
 import sysconfig
 import time
 from base64 import urlsafe_b64encode
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import ModuleType
@@ -91,6 +91,8 @@ class CodeMeasurement:
     """The words of these files, and of the cells."""
     _later: Mapping[str, bytes] = field(default_factory=dict[str, bytes], compare=False)
     """The digests of the other files, which may be read later."""
+    sources: Sequence[Callable[[], str]] = field(default=(), compare=False)
+    """For each source of a step's outputs, a function that gives a file which has changed."""
 
     def changed(self, *, ran: bool = False) -> str:
         """A file that may run from now on, and that was changed, added or removed since the measurement; else empty.
@@ -106,7 +108,11 @@ class CodeMeasurement:
         changed = {name for name, _ in now.items() ^ self._later.items()}
         if ran and not words & (_COMPUTED | _NEW_PROCESSES):
             changed = {name for name in changed if name in loaded or not name.endswith(PYTHON_SUFFIX)}
-        return min(changed, default="")
+        return min(changed, default="") or self.changed_source()
+
+    def changed_source(self) -> str:
+        """A file of the outputs' sources that was changed, added or removed; else empty."""
+        return max((each() for each in self.sources), default="")
 
 
 @dataclass(frozen=True, slots=True)

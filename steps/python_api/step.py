@@ -31,7 +31,7 @@ from comity.steps.course.errors import (
 )
 from comity.steps.course.left_out import left_out
 from comity.steps.course.versions import NewVersion
-from comity.steps.evidence.caller import measure_running
+from comity.steps.evidence.caller import measure_running, with_source
 from comity.steps.evidence.measurement import CELLS, CodeMeasurement, measure_context
 from comity.steps.node_access.asset_names import file_problem, name_problem, not_ours
 from comity.steps.node_access.governed_assets import read_governed_assets
@@ -154,7 +154,7 @@ def step(  # noqa: PLR0913  # every option has a default; nobody gives them by p
         purpose=purpose,
         together=True,
     )
-    form = _with_authority(form, credential, ticket, node)
+    form, code = with_source(_with_authority(form, credential, ticket, node), code, caller)
     return _governed(form, code, node, wait_max_s, reading, writing)
 
 

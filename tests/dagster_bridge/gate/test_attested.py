@@ -19,7 +19,7 @@ import made_evidence
 from comity.attestation.judgement import evidence as appraisal
 from comity.dagster_bridge import govern
 from comity.node.api import step_requests
-from comity.node.client import ActuationForm, NodeError, OutputForm, StartForm
+from comity.node.client import ActuationForm, NodeError, OutputForm, SourcesForm, StartForm
 from comity.node.client.evidence_forms import Challenged, ChallengesForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm, StandingsForm
 from comity.node.facts import evidence
@@ -299,9 +299,18 @@ def test_a_step_of_two_coalitions_attests_in_both(here: Studies, monkeypatch: An
     tpm = MadeTpm()
     monkeypatch.setattr(attesting_client, "own_device", lambda: tpm)
     client = PatientClient(north.bridge, 0.0)
-    answer = client.submit_step(north.form("joint"))
+    sources = SourcesForm([{"a.py": DIGEST}, {"b.py": DIGEST}], {"joint": [0], "other": [1]})
+    answer = client.submit_step(north.form("joint", sources=sources))
     assert answer.outcome == "execute"
+    source = sources.digests(["joint"])["joint"]
     for coalition in ("home", "study"):
+        (intent,) = map(decode_body, north.records(coalition, "intent"))
+        assert [each.source for each in intent.classes] == [source]
+        bound = {
+            (each.type, each.context.sources)
+            for each in map(decode_body, north.records(coalition, "attestation"))
+        }
+        assert ("tpm2", (source,)) in bound
         (asked,) = north.reader(coalition).intents()
         shown = north.reader(coalition).intent(asked["intent"])
         assert (shown["evidence"][0]["type"], shown["asks"]) == ("tpm2", 1), "no ask came before the quote"

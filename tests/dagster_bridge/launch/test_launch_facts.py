@@ -234,7 +234,11 @@ def test_a_step_says_what_its_launch_has_said(tmp_path: Path, node: FakeNode, fo
             assert own.together == ("dbt" not in form)
             same = replace(own, run=asked.run, location=asked.location, wait_s=0.0, checks=[], goes_on=[])
             same = replace(same, together=asked.together)
-            assert same == replace(asked, wait_s=0.0)
+            assert asked.sources is not None
+            sources = asked.sources.only(sorted(each.asset for each in asked.outputs))
+            assert own.sources is not None
+            assert own.sources.digests(own.sources.assets) == sources.digests(sources.assets)
+            assert replace(same, sources=None) == replace(asked, wait_s=0.0, sources=None)
 
 
 def test_a_run_of_many_steps_is_asked_for_in_one_question(tmp_path: Path, node: FakeNode) -> None:

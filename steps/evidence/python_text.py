@@ -1,0 +1,161 @@
+"""Reads from the text of a file what it imports, defines and names.
+
+Regular expressions do this, not `ast`: they give the same answer under every version of Python, and are faster.
+Spec: docs/spec/evidence.md, "The source of an asset".
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from comity.protocol.identifiers import sha256
+from comity.steps.evidence.code_files import SUFFIXES, until_changed
+
+FILE_BYTES_MAX: Final = 16 * 1_048_576
+"""One file of code. A larger file is a dump of data, which nobody reviews."""
+_ENDING: Final = f"(?:{'|'.join(map(re.escape, SUFFIXES))})"
+_FILE: Final = re.compile(rf"(?<![\w./*%{{}}\]?-])[\w./*%{{}}\]?-]*{_ENDING}(?![\w.])")
+_WHOLE_FILE: Final = re.compile(rf"\w[\w./-]*{_ENDING}")
+_ASIDE: Final = re.compile(
+    r'''(#[^\n]*|"(?:""(?:[^"\\]++|\\.|"(?!""))*+""|(?:[^"\\\n]++|\\.)*+)"'''
+    r"""|'(?:''(?:[^'\\]++|\\.|'(?!''))*+''|(?:[^'\\\n]++|\\.)*+)')""",
+    re.DOTALL,
+)
+_JOINED: Final = re.compile(r'"\d+"(?:\s*[/,]\s*"\d+"){0,2}\s*[/,]\s*"\d+f"')
+_IMPORT: Final = re.compile(r"import\b[ \t]*(\([^)]*\)|[^\n;]*)")
+_FROM: Final = re.compile(r"(?:\bfrom\s*([\w.]+?)|^|[;:])\s*$")
+_LOADS: Final = re.compile(r"import_module\b|__import__|spec_from_file_location|runpy|pkgutil|\bexec\(")
+_STATEMENT: Final = re.compile(r"\n(?=[^\s)\]}])")
+_BINDS: Final = re.compile(
+    r"(?:async\s+)?(?:def|class|type)\s+(\w+)|(?!else|try|finally|except)([\w, ]+?)\s*(?::[^=\n]+)?=(?!=)\s*([\w.]*)"
+)
+_IDLE: Final = re.compile(
+    r"""(?:import|from)\b|\w?"\d+f?"\s*$|if (?:__name__ ==|[\w.]*TYPE_CHECKING:)|\s*$"""
+)
+_PATCHES: Final = re.compile(r"setattr|\b(?:exec|eval|globals|vars|patch|with_resources)\b")
+_ASSET: Final = re.compile(r"@(?:\w+\.)*(?:asset|multi_asset|\w+_assets)\b")
+_FACTORY: Final = re.compile(r"@[\w.]*asset(?:s|\b)|\b(?:multi_)?asset\(|AssetsDefinition[.(]")
+_OTHER: Final = re.compile(
+    r"@?(?:\w+\.)*(?:op|job|\w*(?:asset_check|sensor|schedule|source_asset)|define_asset_job|AssetSpec|SourceAsset"
+    r"|\w*(?:Schedule|Sensor)Definition|build_schedule\w+|build_\w+_checks)\b(?!\.)"
+)
+_VALUE: Final = re.compile(r"(?:\w+\.)*(?:(?!Assets)[A-Z]\w*|get\w*ogger|compile)$")
+
+
+@dataclass(slots=True)
+class Text:
+    """One file. Only `digest` and `paths` are known of a file that is not Python."""
+
+    digest: str
+    paths: set[str] = field(default_factory=set[str])
+    """Strings that may name a file of code, or a folder."""
+    code: str = ""
+    """The text without comments. Each string is replaced by its position in `strings`."""
+    strings: list[str] = field(default_factory=list[str])
+    imports: list[tuple[str, str, str]] = field(default_factory=list[tuple[str, str, str]])
+    """The module, the name that is taken from it or nothing, and the alias or nothing."""
+    assets: dict[str, str] = field(default_factory=dict[str, str])
+    """The decorators of each top-level function that is an asset."""
+    definitions: set[str] = field(default_factory=set[str])
+    """The top-level names of assets, jobs, checks, sensors and schedules."""
+    others: dict[str, str] = field(default_factory=dict[str, str])
+    """The other top-level names, each with the value that is assigned to it."""
+    factories: set[str] = field(default_factory=set[str])
+    """The top-level names whose code makes assets."""
+    may_make: bool = False
+    """Whether importing the file may make assets that are not in `assets`."""
+    acts: bool = False
+    """Whether importing the file may change how other code runs."""
+
+
+@until_changed
+def text_of(path: str) -> Text:
+    """Raises: OSError: the file cannot be read, or is too large."""
+    if Path(path).stat().st_size > FILE_BYTES_MAX:
+        raise OSError(f"{path} has more than {FILE_BYTES_MAX:,} bytes")
+    data = Path(path).read_bytes().replace(b"\r\n", b"\n")
+    text, whole = Text(sha256(data).hex()), data.decode("utf-8-sig", "replace").replace("\r", "\n")
+    if not path.endswith(".py"):
+        text.paths.update(_FILE.findall(whole))
+        text.strings = re.findall(r"[\w.]+", whole) if path.endswith((".yaml", ".yml")) else []
+        return text
+
+    parts = _ASIDE.split(whole)
+    text.strings = [each.strip(each[0]) if each[0] != "#" else "" for each in parts[1::2]]
+    parts[1::2] = [f'"{at}"' if each[0] != "#" else "" for at, each in enumerate(parts[1::2])]
+    for at in [at for at, each in enumerate(text.strings) if "." in each and _WHOLE_FILE.fullmatch(each)]:
+        parts[2 * at + 1] = f'"{at}f"'
+    text.code = "".join(parts).replace("\\\n", " ")
+    _read_imports(text)
+    _read_paths(text)
+    _read_statements(text)
+    return text
+
+
+def strings_in(text: Text, code: str) -> list[str]:
+    """The strings in a part of a file's code."""
+    return [text.strings[int(at)] for at in re.findall(r'"(\d+)f?"', code) if int(at) < len(text.strings)]
+
+
+def _read_imports(text: Text) -> None:
+    code = text.code
+    for found in _IMPORT.finditer(code):
+        if head := _FROM.search(code[code.rfind("\n", 0, found.start()) + 1 : found.start()]):
+            for name, alias in re.findall(r"([\w.]+|\*)(?:\s+as\s+(\w+))?", found[1]):
+                text.imports.append((head[1], name, alias) if head[1] else (name, "", alias))
+    if any(word in code for word in ("import_", "spec_from", "runpy", "pkgutil", "exec(")):
+        fixed = r'import_module\("\d+"\)'
+        text.imports += [(name, "", "") for name in strings_in(text, "".join(re.findall(fixed, code)))]
+        if _LOADS.search(_IMPORT.sub(lambda m: m[0].replace("import_module", ""), re.sub(fixed, "", code))):
+            text.paths.add("*.py")
+
+
+def _read_paths(text: Text) -> None:
+    strings = set(text.strings)
+    if 'f"' in text.code:
+        # In `here / "sql" / "a.sql"`, the first string does not stand for the whole folder.
+        strings = set(strings_in(text, _JOINED.sub("", text.code)))
+        strings.update("/".join(strings_in(text, each)) for each in _JOINED.findall(text.code))
+    for string in strings:
+        if "." in string:
+            # Sentences in docstrings and messages name Python files that never run.
+            is_prose = " " in string and "python" not in string
+            named = [each for each in _FILE.findall(string) if not (is_prose and each.endswith(".py"))]
+            text.paths.update(named)
+        if string and " " not in string and "\n" not in string:
+            text.paths.add(string)
+
+
+def _read_statements(text: Text) -> None:
+    text.acts = "Definitions" in text.code and ("resources" in text.code or "executor" in text.code)
+    decorators: list[str] = []
+    for statement in _STATEMENT.split(text.code):
+        if statement.startswith("@"):
+            decorators.append(statement)
+            continue
+        if _IDLE.match(statement) and ";" not in statement:
+            continue
+        if (bound := _BINDS.match(statement)) is None:
+            text.acts = True
+            continue
+        name, callee = bound[1] or bound[2], bound[3] or ""
+        value = "" if bound[1] else statement[bound.start(3) :]
+        text.acts |= bool(value and (_PATCHES.search(value) or ";" in value))
+        unknown = [each for each in decorators if not (_ASSET.match(each) or _OTHER.match(each))]
+        text.may_make |= bool(unknown) or (
+            "(" in value and not (_OTHER.match(callee) or _VALUE.match(callee))
+        )
+        if "sset" in (rest := "".join([*unknown, statement])) and _FACTORY.search(rest):
+            text.factories.add(name)
+        if any(map(_ASSET.match, decorators)):
+            text.assets[name] = "".join(decorators)
+        is_list = value.startswith("[") and {""} < {"", *re.findall(r"\w+", value)} <= {"", *text.definitions}
+        is_graph = any("graph_" in each for each in unknown)
+        if len(unknown) < len(decorators) or is_graph or is_list or _OTHER.match(callee):
+            text.definitions.add(name)
+        else:
+            text.others |= dict.fromkeys(re.findall(r"\w+", name), value)
+        decorators = []

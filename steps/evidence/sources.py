@@ -1,0 +1,314 @@
+"""Lists the files that make an asset. A step and a reviewer get the same lists, because no code runs for them.
+
+Spec: docs/spec/evidence.md, "The source of an asset".
+"""
+# Each step's process looks at all files of a project, and `Path` takes three times as long.
+# ruff: noqa: PTH112, PTH113, PTH114, PTH119, PTH120, PTH208
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cache, cached_property
+from pathlib import Path
+from typing import Final
+
+from comity.node.client import SourcesForm, StepForm
+from comity.protocol.errors import ConfigError
+from comity.steps.evidence.code_files import SUFFIXES, code_files
+from comity.steps.evidence.loaded_files import is_installed
+from comity.steps.evidence.measurement import FILES_MAX, CodeMeasurement, code_root, module_files
+from comity.steps.evidence.python_text import Text, text_of
+
+_INIT: Final = "/__init__.py"
+_DISCOVERS: Final = (
+    "_from_package_",
+    "load_from_defs_folder",
+    "load_defs",
+    "component_defs",
+    "ComponentTree",
+)
+_CLIMBS: Final = re.compile(r"parent\.parent|parents\[|dirname\([\w.]*dirname")
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """The lists of one source. `changed` gives a file that is no longer as it was listed; else it is empty."""
+
+    lists: list[dict[str, str]]
+    changed: Callable[[], str]
+
+
+def form_of(sources: Mapping[str, Sequence[dict[str, str]]]) -> SourcesForm:
+    """The form with the lists of each asset. It has equal lists once."""
+    form, by_content, by_id = SourcesForm(), dict[frozenset[tuple[str, str]], int](), dict[int, int]()
+    for asset, lists in sources.items():
+        for each in lists:
+            if id(each) not in by_id:
+                by_id[id(each)] = by_content.setdefault(frozenset(each.items()), len(form.lists))
+                form.lists.extend([each] if len(by_content) > len(form.lists) else [])
+        form.assets[asset] = sorted({by_id[id(each)] for each in lists})
+    return form
+
+
+def with_sources(
+    form: StepForm, code: CodeMeasurement, sources: Mapping[str, Source]
+) -> tuple[StepForm, CodeMeasurement]:
+    """A step with the sources of its outputs, and its code, which then also counts as changed if a source does."""
+    listed = form_of({name: each.lists for name, each in sources.items()})
+    watched = list(dict.fromkeys(each.changed for each in sources.values()))
+    return replace(form, sources=listed), replace(code, sources=watched)
+
+
+class Code:
+    """The project around an entry: the file that governs definitions, or runs a step. Each file is read once.
+
+    Raises:
+        ConfigError: in any method, a file cannot be read, or there are too many.
+    """
+
+    def __init__(self, entry: Path) -> None:
+        folder = entry.parent.resolve()
+        top = code_root(folder / "(entry)")
+        self.entry, self._is_package = f"{folder}/{entry.name}", (top / "__init__.py").is_file()
+        self.root = str(top.parent if self._is_package else top)
+        self._is_alone = self._is_package and (is_installed(str(top)) or self.root == "/")
+        self._home = str(top) if self._is_alone else self.root.removesuffix("/src") or self.root
+        self._texts: dict[str, Text] = {}
+        self._entries, self._below = cache(_entries), cache(_below)
+        self.edges, self._named = cache(self._edges), cache(self._files_named)
+        self._module, self._single = cache(self._find_module), cache(lambda path: self._listed([path]))
+        self.discovered: set[str] = set()
+        self.reachable = self._closure([self.entry], self._loaded_by)
+        self._loaded = {self.entry, *map(os.path.abspath, module_files())}
+
+    def text(self, path: str) -> Text:
+        if path not in self._texts:
+            if len(self._texts) >= FILES_MAX or not path.isprintable():
+                raise ConfigError(
+                    f"the code around {self.entry} has too many files, or an odd name: {path!r}"
+                )
+            try:
+                self._texts[path] = text_of(path)
+            except OSError as exc:
+                raise ConfigError(f"the code around {self.entry} cannot be read: {exc}") from exc
+        return self._texts[path]
+
+    def own(self, roots: Iterable[str]) -> set[str]:
+        """Some files, and all that they import or name."""
+        return self._with_packages(
+            self._closure(roots, lambda path: [*(edge[0] for edge in self.edges(path)), *self._named(path)])
+        )
+
+    @cached_property
+    def shared(self) -> set[str]:
+        """The files that count for every asset."""
+        files, new = set[str](), {self.entry, *(path for path in self.reachable if self.text(path).acts)}
+        while new:
+            files |= new
+            edges = [(path, edge) for path in files for edge in self.edges(path) if edge[0] not in files]
+            new = {named for path in new for named in self._named(path)} - files
+            new.update(edge[0] for path, edge in edges if self._takes_code(path, edge, files))
+        return self._with_packages(files)
+
+    def _takes_code(self, path: str, edge: tuple[str, str, str], users: set[str]) -> bool:
+        """Whether an import may give some files more than the assets and other definitions of its target."""
+        (target, name, alias), defined = edge, self._definitions(edge[0])
+        if not defined or name not in ("", "*"):
+            return name not in defined or f"{alias}(" in self.text(path).code
+        codes, pattern = (
+            [self.text(each).code for each in users],
+            rf"{re.escape(alias)}\.(\w+)" if not name else r"\w+",
+        )
+        taken = {word for code in codes if name or f"{alias}." in code for word in re.findall(pattern, code)}
+        return bool(
+            (taken - defined) & {*self.text(target).others, *(each[2] for each in self.edges(target))}
+        )
+
+    @cached_property
+    def makers(self) -> set[str]:
+        """The files that may make assets in other ways than by a decorator: through factories, graphs or YAML."""
+        found = {path for path in self.reachable if self.text(path).may_make}
+        return found.union(path for path in self.discovered if not path.endswith(".py")) - self.shared
+
+    def made_by(self, functions: Collection[tuple[str, str]]) -> Source:
+        """The source of a definition that runs these functions, each given by its file and its qualified name."""
+        known = [(self._by_real.get(os.path.realpath(file), file), name) for file, name in functions]
+        if len(known) == 1 and known[0][0] in self.reachable and known[0][1] in self.text(known[0][0]).assets:
+            return self.source([known[0][0]])
+        beside = {file for file, _ in known if file not in self._made and os.path.isfile(file)}
+        return self.source(self.makers.union(file for file in beside if not is_installed(file)))
+
+    def source(self, roots: Iterable[str]) -> Source:
+        """The shared list, and a list for each own file. So a launch of many assets has each file once."""
+        files = self.own(roots)
+        lists = [self._shared_list, *map(self._single, sorted(files - self.shared))]
+        return Source(lists, lambda: self._changed(files | self.shared))
+
+    @cached_property
+    def _made(self) -> set[str]:
+        return self.own(self.makers) | self.shared
+
+    @cached_property
+    def _by_real(self) -> dict[str, str]:
+        return {os.path.realpath(path) if os.path.islink(path) else path: path for path in self.reachable}
+
+    @cached_property
+    def _shared_list(self) -> dict[str, str]:
+        return self._listed(self.shared)
+
+    @cached_property
+    def _factories(self) -> set[str]:
+        return {name for path in self.reachable for name in self.text(path).factories}
+
+    def _definitions(self, path: str) -> set[str]:
+        text = self.text(path)
+        made = (
+            n for n, value in text.others.items() if self._factories.intersection(re.findall(r"\w+", value))
+        )
+        return text.definitions.union(made)
+
+    def _listed(self, files: Iterable[str]) -> dict[str, str]:
+        return {os.path.relpath(path, self.root): self.text(path).digest for path in sorted(files)}
+
+    def _changed(self, files: set[str]) -> str:
+        """A file that was changed, added or removed. The process does not read a module again that it had loaded."""
+        entries, below = cache(_entries), cache(_below)
+        found = {
+            each for path in files for each in self._files_named(path, entries, below) ^ self._named(path)
+        }
+        for path in files - self._loaded:
+            with contextlib.suppress(OSError):
+                if text_of(path).digest == self.text(path).digest:
+                    continue
+            found.add(path)
+        return os.path.relpath(min(found), self.root) if found else ""
+
+    def _closure(self, roots: Iterable[str], follow: Callable[[str], Iterable[str]]) -> set[str]:
+        files, new = set[str](), set(roots)
+        while new:
+            files |= new
+            new = {each for path in new for each in follow(path)} - files
+        return files
+
+    def _with_packages(self, files: set[str]) -> set[str]:
+        folders = {os.path.dirname(path) for path in files if path.endswith(".py")}
+        above = {each for folder in folders for each in self._upwards(folder) if each != self.root}
+        return files.union(each + _INIT for each in above | folders if "__init__.py" in self._entries(each))
+
+    def _upwards(self, folder: str) -> Iterator[str]:
+        """A folder, and those above it inside of the project."""
+        yield folder
+        while folder.startswith(f"{self._home}/"):
+            yield (folder := os.path.dirname(folder))
+
+    def _loaded_by(self, path: str) -> set[str]:
+        """The files that a process may load with a file, also by Dagster's search of packages."""
+        text, folder = self.text(path), os.path.dirname(path)
+        found = self._with_packages({path}).union(edge[0] for edge in self.edges(path))
+        found.update(each for each in self._named(path) if each.endswith(".py"))
+        if any(word in text.code for word in _DISCOVERS):
+            modules = [f"{each}.{name}" for each, name, _ in text.imports] + text.strings + ["defs", ".defs"]
+            places = {self._module(folder, re.sub(r"^(\.+)\.(?=\w)|\.$", r"\1", each)) for each in modules}
+            places |= {f"{folder}/{each}" for each in text.paths & self._entries(folder)}
+            below = {each for place in places - {"", folder} for each in self._below(place)}
+            below = {each for each in below or self._below(folder) if each.endswith((".py", ".yaml", ".yml"))}
+            self.discovered |= below
+            found |= below
+        return found
+
+    def _edges(self, path: str) -> list[tuple[str, str, str]]:
+        """The files that a file imports, each with the name that it takes or nothing, and the name that it binds."""
+        text, folder, edges = self.text(path), os.path.dirname(path), list[tuple[str, str, str]]()
+        classes = [each.rpartition(".")[::2] for each in text.strings] if path.endswith("/defs.yaml") else []
+        for module, name, alias in [*text.imports, *((module, name, "") for module, name in classes)]:
+            if place := self._module(folder, module):
+                if name and (inner := self._file(f"{place}/{name}")):
+                    edges.append((inner, "", alias or name))
+                    if not self._file(place).endswith(_INIT) or name not in self.text(place + _INIT).others:
+                        continue
+                # `import a.b` also binds `a`.
+                for _ in range(1 if name or alias else module.count(".") + 1):
+                    edges.append((self._file(place), name, alias or name or os.path.basename(place)))
+                    place = os.path.dirname(place)
+        return [edge for edge in edges if edge[0]]
+
+    def _find_module(self, folder: str, module: str) -> str:
+        """The path of a module of the project, without its ending; empty if the project has none."""
+        parts = module.lstrip(".").split(".")
+        if not re.fullmatch(r"[\w.]+", module) or module.partition(".")[0] == "comity":
+            return ""
+        bases = [self.root, f"{self.root}/src", self._home]
+        if dots := len(module) - len(module.lstrip(".")):
+            bases = [os.path.normpath(folder + "/.." * (dots - 1))]
+        elif self._is_alone:
+            bases = [self.root] if parts[0] == os.path.basename(self._home) else []
+        elif not self._is_package or "__init__.py" not in self._entries(folder):
+            above = os.path.dirname(self.root)
+            bases += [
+                folder,
+                above,
+                f"{above}/src",
+                *(str(p.parent) for p in Path(folder).parents if p.name == parts[0]),
+            ]
+        places = [os.path.normpath("/".join([base, *parts])) for base in bases]
+        return next(filter(self._file, places), "") or next(filter(self._entries, places), "")
+
+    def _file(self, place: str) -> str:
+        folder, _, name = place.rpartition("/")
+        if name in self._entries(folder) and "__init__.py" in self._entries(place):
+            return place + _INIT
+        return f"{place}.py" if f"{name}.py" in self._entries(folder) else ""
+
+    def _files_named(
+        self,
+        path: str,
+        entries: Callable[[str], frozenset[str]] | None = None,
+        below: Callable[[str], list[str]] | None = None,
+    ) -> set[str]:
+        """The files of code that the strings of a file name: by their names, their folder, or their kind."""
+        text, entries, below = self.text(path), entries or self._entries, below or self._below
+        bases, above = list(self._upwards(os.path.dirname(path))), os.path.dirname(self._home)
+        climbs = "parent" in text.code or "dirname" in text.code
+        further = [above] if climbs and not self._is_alone and _CLIMBS.search(text.code) else []
+        exact, loose = set[str](), set[str]()
+        near = {name for base in bases + further for name in text.paths & entries(base)}
+        for named in near.union(each for each in text.paths if "." in each or "/" in each):
+            is_file, fixed = named.endswith(SUFFIXES), re.sub(r"[^/]*[{}*%?\]].*", "", named).lstrip("/")
+            places = [
+                os.path.normpath(f"{base}/{fixed}")
+                for base in ([*bases, above] if is_file and "/" in fixed else bases + further)
+                if fixed.startswith("..") or fixed.partition("/")[0] in entries(base)
+            ]
+            places = [each for each in places if not f"{self._home}/".startswith(f"{each.rstrip('/')}/")]
+            exact.update(files := [each for each in places if is_file and os.path.isfile(each)])
+            runs_any = "sys.path" in text.code or named.endswith(".py")
+            loose.update(f for each in places for f in below(each) if runs_any or not f.endswith(".py"))
+            if is_file and not files:
+                name = named.rpartition("/")[2]
+                ending = f"/{name}" if re.fullmatch(r"\w[\w.-]*", name) else name[name.rfind(".") :]
+                loose.update(each for each in below(self._home) if each.endswith(ending))
+        if any(each.endswith("/dbt_project.yml") for each in loose) and self._has_dbt():
+            # Each model has its own source.
+            dbt = tuple(
+                each.removesuffix("dbt_project.yml") for each in loose if each.endswith("/dbt_project.yml")
+            )
+            loose = {each for each in loose if not each.startswith(dbt)}
+        return exact | loose
+
+    def _has_dbt(self) -> bool:
+        imported = self._closure([self.entry], lambda path: [edge[0] for edge in self.edges(path)])
+        return any("dagster_dbt" in self.text(path).code for path in imported)
+
+
+def _entries(folder: str) -> frozenset[str]:
+    with contextlib.suppress(OSError, ValueError):
+        return frozenset(os.listdir(folder or "/"))
+    return frozenset()
+
+
+def _below(folder: str) -> list[str]:
+    return list(map(str, code_files(Path(folder), (), SUFFIXES).values())) if os.path.isdir(folder) else []

@@ -1,0 +1,238 @@
+"""The source of an asset: steps and a reviewer's checkout agree on it, and only the asset's code changes it."""
+
+from __future__ import annotations
+
+import importlib
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import dagster as dg
+import pytest
+
+from comity.node.client import SourcesForm
+from comity.node.client.problems import Refused
+from comity.protocol.errors import ConfigError
+from comity.steps.evidence.checkout import sources_in
+from dagster_runs import failure
+from fake_node import FakeNode, execute, fake_home
+
+pytestmark = pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning")
+
+DG = "import dagster as dg\n"
+GOVERN = DG + "from comity.dagster_bridge import govern\n"
+UNRELATED = {"README.md": "", "tests/test_it.py": GOVERN + "govern(None)\n", "tools/tidy.py": "print(1)\n"}
+PACKAGE = {
+    "src/ward/__init__.py": "",
+    "src/ward/definitions.py": GOVERN
+    + "from . import assets\nfrom .jobs import nightly\nfrom .resources import Lab\n"
+    "found = dg.load_assets_from_package_module(assets, key_prefix='raw')\n"
+    "defs = govern(dg.Definitions(found, jobs=[nightly], resources={'lab': Lab()}))\n",
+    "src/ward/jobs.py": DG + "nightly = dg.define_asset_job('nightly')\n",
+    "src/ward/resources.py": DG + "class Lab(dg.ConfigurableResource): ...\n",
+    "src/ward/assets/__init__.py": "",
+    "src/ward/assets/visits.py": DG
+    + "from pathlib import Path\nfrom ..clean import (\n  tidy,  # import other\n)\n"
+    "@dg.asset\ndef visits() -> None:\n    '''As in tidy.py.'''\n    import ward_units\n"
+    "    (Path(__file__).parent.parent / 'sql' / 'visits.sql').read_text()\n",
+    "src/ward/assets/beds.py": DG + "from .counting import N\nMOST = 3\n"
+    "@dg.asset(name='free_beds', deps=['visits'])\ndef beds() -> None: ...\n",
+    "src/ward/assets/counting.py": "N = 1\n",
+    "src/ward/clean.py": "def tidy(): ...\n",
+    "src/ward/sql/visits.sql": "{% include 'dates.j2' %} select 1\n",
+    "src/ward/sql/dates.j2": "",
+    "src/ward/sql/other.sql": "",
+    "src/ward_units.py": "",
+}
+SHARED = {"ward/__init__.py", "ward/definitions.py", "ward/resources.py", "ward/assets/__init__.py"}
+VISITS = {
+    "ward/assets/visits.py",
+    "ward/clean.py",
+    "ward_units.py",
+    "ward/sql/visits.sql",
+    "ward/sql/dates.j2",
+}
+AUTOLOADED = {
+    "pyproject.toml": '[tool.dg]\ndirectory_type = "project"\n[tool.dg.project]\nroot_module = "ward"\n',
+    "src/ward/__init__.py": "",
+    "src/ward/definitions.py": GOVERN + "from pathlib import Path\n@dg.definitions\ndef defs():\n"
+    "    return govern(dg.load_from_defs_folder(project_root=Path(__file__).parent.parent.parent))\n",
+    "src/ward/defs/__init__.py": "",
+    "src/ward/defs/lab.py": DG
+    + "@dg.definitions\ndef lab():\n    return dg.Definitions(resources={'lab': 1})\n",
+    "src/ward/defs/a.py": DG + "@dg.multi_asset(specs=[dg.AssetSpec(['x', 'a']), dg.AssetSpec('a2')])\n"
+    "def both():\n    yield from (dg.MaterializeResult(asset_key=key) for key in (['x', 'a'], 'a2'))\n",
+    "src/ward/defs/b.py": DG + "@dg.asset(key=dg.AssetKey(['x', 'b']))\ndef other() -> None: ...\n",
+}
+LOADING = {"ward/__init__.py", "ward/definitions.py", "ward/defs/__init__.py", "ward/defs/lab.py"}
+FACTORIES = {
+    "ward.py": DG + "import ward_plain, ward_sites\nfrom ward_gate import gated\n"
+    "defs = gated(dg.Definitions([ward_plain.plain, *ward_sites.sites]))\n",
+    "ward_gate.py": GOVERN + "def gated(defs):\n    return govern(defs)\n",
+    "ward_plain.py": DG + "@dg.asset\ndef plain() -> None: ...\n",
+    "ward_sites.py": "from ward_factory import make\nsites = [make(site) for site in ('east', 'west')]\n",
+    "ward_factory.py": DG + "def make(site):\n    @dg.asset(name=f'{site}_visits')\n"
+    "    def made() -> None:\n        f'{site}.sql'\n    return made\n",
+    "queries/east.sql": "",
+}
+GATED = {"ward.py", "ward_gate.py"}
+LAYOUTS = {
+    "package": (
+        PACKAGE,
+        "ward.definitions",
+        {
+            "raw/visits": SHARED | VISITS,
+            "raw/free_beds": SHARED | {"ward/assets/beds.py", "ward/assets/counting.py"},
+        },
+    ),
+    "autoloaded": (
+        AUTOLOADED,
+        "ward.definitions",
+        {"x/a": LOADING | {"ward/defs/a.py"}, "x/b": LOADING | {"ward/defs/b.py"}},
+    ),
+    "factories": (
+        FACTORIES,
+        "ward",
+        {
+            "plain": GATED | {"ward_plain.py"},
+            "east_visits": GATED | {"ward_sites.py", "ward_factory.py", "queries/east.sql"},
+        },
+    ),
+}
+STEPS = {
+    "ward_letters.py": "from ward_steps import making\ndef main():\n    with making('letters'): ...\n",
+    "ward_steps.py": "import comity, contextlib\n@contextlib.contextmanager\ndef making(name):\n"
+    "    with comity.step(outputs=[name]) as step:\n        yield step\n",
+    "ward_counts.py": "from comity import Asset, step\ndef main():\n"
+    "    with step(inputs=[], outputs=[Asset('counts')]):\n        return 'counts.sql'\n",
+    "sql/counts.sql": "select 1\n",
+}
+
+
+def write(folder: Path, files: dict[str, str], newline: str = "\n") -> Path:
+    for name, text in {**UNRELATED, **files}.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text, newline=newline)
+    return folder
+
+
+@pytest.fixture
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeNode]:
+    with fake_home() as home, FakeNode(home, otherwise=execute).running() as running:
+        running.governs("*/**")
+        monkeypatch.setenv("COMITY_HOME", str(home))
+        monkeypatch.chdir(tmp_path)
+        yield running
+
+
+@pytest.fixture
+def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Any]]:
+    def loaded(files: dict[str, str], module: str) -> Any:
+        project = write(tmp_path / "project", files)
+        monkeypatch.syspath_prepend(project / "src" if (project / "src").exists() else project)
+        return importlib.import_module(module)
+
+    yield loaded
+    for name in [name for name in sys.modules if name.startswith("ward")]:
+        del sys.modules[name]
+
+
+def run(defs: Any) -> dg.ExecuteInProcessResult:
+    defs = defs if isinstance(defs, dg.Definitions) else defs()
+    return defs.resolve_implicit_global_asset_job_def().execute_in_process(raise_on_error=False)
+
+
+def sent(node: FakeNode) -> dict[str, bytes]:
+    forms = [form.sources for form in node.steps if form.sources is not None]
+    return {name: digest for form in forms for name, digest in form.digests(form.assets).items()}
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_run_and_another_checkout_agree(
+    node: FakeNode, load: Any, tmp_path: Path, layout: str, *, thorough: bool
+) -> None:
+    files, module, expected = LAYOUTS[layout]
+    other = write(tmp_path / "elsewhere" / "clone", files, "\r\n")
+    found = {asset: sources_in(other, [asset]) for asset in expected}
+    assert {asset: set(one.files) for asset, (one,) in found.items()} == expected
+    with pytest.raises(ConfigError, match="makes misspelled"):
+        sources_in(other, ["misspelled"])
+    # To load a folder, Dagster imports all of its plugins, which takes seconds.
+    if thorough or layout != "autoloaded":
+        assert run(load(files, module).defs).success
+        assert {asset: one.digest for asset, (one,) in found.items()}.items() <= sent(node).items()
+        assert {each.digest for each in sources_in(other, ["**"])} == set(sent(node).values())
+
+
+def test_steps_and_another_checkout_agree(node: FakeNode, load: Any, tmp_path: Path) -> None:
+    other = write(tmp_path / "clone", STEPS, "\r\n")
+    for asset, beside in (("letters", "ward_steps.py"), ("counts", "sql/counts.sql")):
+        load(STEPS, f"ward_{asset}").main()
+        (found,) = sources_in(other, [asset])
+        assert (set(found.files), found.digest) == ({f"ward_{asset}.py", beside}, sent(node)[asset])
+    assert [each.entry for each in sources_in(other, ["computed"], [other / "ward_counts.py"])] == [
+        found.entry
+    ]
+
+
+def test_a_step_has_no_source_if_its_process_runs_an_older_text(node: FakeNode, load: Any) -> None:
+    older = load({**STEPS, "ward_counts.py": STEPS["ward_counts.py"].replace("return", "_ =")}, "ward_counts")
+    Path(older.__file__).write_text(STEPS["ward_counts.py"])
+    older.main()
+    assert [form.sources for form in node.steps] == [None]
+
+
+@pytest.mark.parametrize(
+    ("file", "added", "counts"),
+    [
+        ("assets/beds.py", "LEAST = min(1, 2)\nif __name__ == '__main__':\n    print(1)\n", False),
+        ("assets/new.py", DG + "@dg.asset\ndef new(): ...\n", False),
+        ("assets/beds.py", "dg.asset.x = 1\n", True),
+        ("assets/beds.py", "_ = setattr(dg, 'x', 1)\n", True),
+        ("assets/counting.py", "for each in ():\n    pass\n", True),
+        ("definitions.py", "from .assets.beds import beds\n", False),
+        ("definitions.py", "from .assets.beds import MOST\n", True),
+        ("definitions.py", "from .assets import beds as b\nx = b.MOST\n", True),
+        ("definitions.py", "from .assets.beds import *\nx = MOST\n", True),
+        ("clean.py", "import importlib\nx = importlib.import_module('ward.assets.beds')\n", True),
+        ("clean.py", "x = __import__(name)\n", True),
+    ],
+)
+def test_another_assets_file_counts_only_if_it_can_matter(
+    tmp_path: Path, file: str, added: str, *, counts: bool
+) -> None:
+    path = f"src/ward/{file}"
+    (found,) = sources_in(write(tmp_path, {**PACKAGE, path: PACKAGE.get(path, "") + added}), ["raw/visits"])
+    assert (set(found.files) != SHARED | VISITS) == counts
+
+
+def test_a_linked_file_counts_by_its_content(tmp_path: Path) -> None:
+    (before,) = sources_in(write(tmp_path / "clone", PACKAGE), ["raw/visits"])
+    file = tmp_path / "clone/src/ward/clean.py"
+    file.symlink_to(shutil.move(file, tmp_path / "kept.py"))
+    assert sources_in(tmp_path / "clone", ["raw/visits"]) == [before]
+
+
+def test_a_result_is_discarded_if_its_sql_changes_during_the_work(node: FakeNode, load: Any) -> None:
+    path = "src/ward/assets/visits.py"
+    result = run(
+        load(
+            {**PACKAGE, path: PACKAGE[path].replace("read_text()", "write_text('')")}, "ward.definitions"
+        ).defs
+    )
+    assert "ward/sql/visits.sql was changed" in str(failure(result, "visits"))
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        SourcesForm([], {"a": [0]}),
+        SourcesForm([{"a.py": "no digest"}], {"a": [0]}),
+        SourcesForm([dict.fromkeys(map(str, range(20_001)), "00" * 32)], {"a": [0]}),
+    ],
+)
+def test_malformed_sources_are_refused(form: SourcesForm) -> None:
+    with pytest.raises(Refused, match="sources"):
+        form.digests(["a"])
