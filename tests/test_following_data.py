@@ -126,6 +126,10 @@ class Clinic(RuleBasedStateMachine):
     def teardown(self):
         with self.stack:
             if self.operations.oracle.trail:
+                if STUDY in self.operations.at.coalitions:
+                    # It comes last, because most ways of writing are refused under its rule.
+                    self.operations.do("settle")
+                    self.operations.do("approve_results")
                 self.operations.do("report")
                 self.operations.do("end")
 

@@ -11,18 +11,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final
 
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.lineage import transitions_for, was_member
+from comity.attestation.machines.aftermath import taken_back, versions_before
 from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.holdings import Holdings
-from comity.attestation.policy.releases import EVERYBODY, releasable
+from comity.attestation.policy.releases import EVERYBODY, checks_versions, releasable
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation, Intent, Observation, Transition
-from comity.protocol.governance import Suspension
+from comity.protocol.governance import Policy, Suspension
 from comity.protocol.identifiers import sha256
 from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 
@@ -108,6 +110,24 @@ def released(holdings: Holdings, made: AnyRecord, member: str) -> bytes | None:
     return None
 
 
+def back_to_copy(
+    holdings: Holdings, made: VerifiedRecord[Actuation], member: str
+) -> list[VerifiedRecord[Actuation]]:
+    """The versions from one back to the newest that a member can have. Empty if it has none.
+
+    Under `each_version` the member has the version that was copied last. Otherwise it is the version itself.
+    """
+    governance, found = holdings.governance(), list[VerifiedRecord[Actuation]]()
+    policies = [bundle.policy for bundle in governance.bundles] if governance is not None else []
+    if member == made.member or not checks_versions(policies, made.header.governance, member):
+        return [made]
+    for each in chain([made], versions_before(holdings, made)):
+        found.append(each)
+        if released(holdings, each, member) is not None and "rolled_back" not in taken_back(holdings, each):
+            return found
+    return []
+
+
 def recipients_waited_for(holdings: Holdings, made: AnyRecord) -> list[str]:
     """The members, or `EVERYBODY`, for which the writer's store has kept a version."""
     said = (each for each in only(Observation, holdings.about(made.id)) if each.body.claim == COPY_WAITS)
@@ -191,6 +211,11 @@ def agreements(
             yield each
 
 
+def has_results(holdings: Holdings) -> bool:
+    """Whether any policy of the coalition, in force or not, asks for the approval of each version."""
+    return any(each.each_version for policy in holdings.every(Policy) for each in policy.body.releases)
+
+
 def _is_for(record: AnyRecord, member: str) -> bool:
     body = record.body
     return (
@@ -232,14 +257,14 @@ def _classes(
     if credential is None or state is None or intent is None:
         return ()
     links = {link.id: link for link in chain_of(credential, holdings)}
-    chain = read_chain(credential, links, governance.epoch, governance.taxonomy, t)
-    if not isinstance(chain, Chain):
+    held = read_chain(credential, links, governance.epoch, governance.taxonomy, t)
+    if not isinstance(held, Chain):
         return ()
     requester = Chain(tuple(chain_of(intent.body.credential, holdings)))
-    if chain.subjects & requester.subjects or chain.keys & requester.keys:
+    if held.subjects & requester.subjects or held.keys & requester.keys:
         return ()
-    beyond = bound_problem(chain, "approve", made.body.asset, state.realm, state.purpose)
-    return chain.classes if beyond is None else ()
+    beyond = bound_problem(held, "approve", made.body.asset, state.realm, state.purpose)
+    return held.classes if beyond is None else ()
 
 
 def _transitions(

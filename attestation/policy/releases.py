@@ -5,7 +5,7 @@ Spec: docs/spec/policy.md section 8.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from comity.protocol.governance import Policy, Release
@@ -47,6 +47,14 @@ def releasable(policies: Iterable[Policy], state: GovernanceState, member: str) 
                 approvals.update(found.approvals)
                 each_version.update(found.approvals if found.each_version else ())
     return Releasable(tuple(sorted(withheld)), tuple(sorted(approvals)), tuple(sorted(each_version)))
+
+
+def checks_versions(policies: Sequence[Policy], state: GovernanceState | None, member: str) -> bool:
+    """Whether a member gets copies of some data, but only of versions that were approved one by one."""
+    if state is None or not any(release.each_version for policy in policies for release in policy.releases):
+        return False
+    found = releasable(policies, state, member)
+    return bool(found.each_version) and not found.withheld
 
 
 def class_within(inner: str, outer: str) -> bool:

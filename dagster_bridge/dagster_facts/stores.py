@@ -58,6 +58,14 @@ def _stores(definitions: dg.Definitions) -> Iterator[tuple[str, Reversibility]]:
                 yield "/".join(key.path), manager.reversibility
 
 
+def copied_from(job: dg.JobDefinition, assets: dg.AssetsDefinition | None) -> Iterator[dg.AssetKey]:
+    """The assets whose IO manager gives copies to partners. An op within a graph has not built that IO manager."""
+    for key in assets.keys if assets is not None else ():
+        defined = job.resource_defs.get(assets.get_io_manager_key_for_asset_key(key)) if assets else None
+        if hasattr(getattr(defined, "configurable_resource_cls", None), "copy_approved"):
+            yield key
+
+
 def warn_of_misspelled(definitions: dg.Definitions) -> None:
     """Warn if an IO manager publishes an asset that does not exist, and an asset has nearly the same name.
 

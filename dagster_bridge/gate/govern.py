@@ -45,6 +45,7 @@ from comity.steps.evidence.measurement import (
 from comity.steps.evidence.sources import form_of
 from comity.steps.node_access.attesting_client import own_device, with_device
 from comity.steps.node_access.node_place import NodePlace, chosen_place
+from comity.steps.node_access.preview_choice import PREVIEW
 from comity.steps.node_access.requester import Requester, who_asks
 from comity.steps.project_stores.kept_content import DataPlace
 from comity.steps.storage.disk.local_paths import local_path
@@ -120,8 +121,18 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
         unseen=frozenset(unseen_assets(definitions, data or {})),
         sources=sources_of(definitions, entry) if entry is not None else {},
     )
-    _place(definitions, Gate(options))
-    return definitions
+    _place(definitions, gate := Gate(options))
+    return _with_sensors(definitions, gate)
+
+
+def _with_sensors(definitions: dg.Definitions, gate: Gate) -> dg.Definitions:
+    """The definitions with the sensors that copy approved versions, unless nothing is copied from here."""
+    is_apart = isinstance(gate.options.home, LocalNode) or gate.options.credential.startswith(PREVIEW)
+    if is_apart or is_step_process() or in_test():
+        return definitions
+    from comity.dagster_bridge.gate.copy_sensor import with_copy_sensors
+
+    return with_copy_sensors(definitions, gate)
 
 
 def _kept_apart(definitions: dg.Definitions, place: NodePlace | None) -> dg.Definitions:

@@ -13,6 +13,7 @@ import dagster as dg
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext, reports_values
 from comity.dagster_bridge.dagster_facts.project_managers import newest_value, place_of_output
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in, named_inputs, partitions_of
+from comity.dagster_bridge.dagster_facts.stores import copied_from
 from comity.dagster_bridge.gate.check_reports import CheckReports
 from comity.dagster_bridge.gate.dbt_models import DbtModels, dbt_models, say_left_out
 from comity.dagster_bridge.gate.enforceable import require_enforceable
@@ -349,9 +350,16 @@ class GovernedStep(Course):
         if not own:
             # An op within a graph: its results become a part of what the graph makes.
             begins = [each for each in self.answer.outputs if each.mode in PERMITTED]
+            names = {
+                asset_spelled(name_in(context, key))
+                for key in copied_from(context.job_def, context.assets_def)
+            }
+            self.copied_from |= {each.asset for each in begins if each.asset.partition("/")[2] in names}
         elif not begins:
             _, key = own[0]
             self.permitted(name_in(context, key), partitions_of(context, key)[0])
+        # Under a local node, a folder of the node takes the place of every store.
+        self.copied_from |= {each.asset for each in begins if self.tables.is_trial}
         # The ops of a graph are steps with one intent, and may run in separate processes.
         goes_on = context.node_handle.parent is not None and context.previous_attempt_count == 0
         has_read = any(self.verifies(each.asset) for each in self.form.inputs)

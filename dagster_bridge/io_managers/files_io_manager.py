@@ -13,6 +13,7 @@ from pydantic import Field, field_validator
 
 from comity.dagster_bridge.io_managers.governed_io_manager import GovernedIOManager, Reader
 from comity.dagster_bridge.ungoverned_tests import place_of
+from comity.node.client import NodeClient
 from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.storage.disk.local_paths import local_setting
 from comity.steps.storage.exchange.shared_locations import locations_setting
@@ -73,6 +74,10 @@ class GovernedFilesIOManager(GovernedIOManager):
     _local = field_validator("base", "home", mode="before")(local_setting)
     _shared_with = field_validator("exchange", "read_from", mode="before")(locations_setting)
     _written_kind: ClassVar[type] = WrittenFile
+
+    def copy_approved(self, client: NodeClient, within_s: float) -> tuple[list[str], list[str]]:
+        """Copy the versions that people have approved one by one, as `comity.Files.copy_approved` does."""
+        return self._store().copy_approved(client, within_s)
 
     def _store(self) -> Files:
         return Files(

@@ -11,7 +11,7 @@ from starlette.responses import Response
 
 from comity.node.api import step_requests as api_steps
 from comity.node.api.coalitions_out import remembered_partner_assets
-from comity.node.api.context import At, RecordId, RequestContext, id_of, json_answer, routes_for
+from comity.node.api.context import At, RecordId, RequestContext, id_of, in_turns, json_answer, routes_for
 from comity.node.api.openapi import answer_named, list_named
 from comity.node.client.forms import (
     ActuationAnswer,
@@ -158,6 +158,13 @@ async def release(at: At, form: ReleaseForm) -> Response:
     """Check whether a member may get a copy of a version."""
     await at.admit(form)
     return await at.answer(copies.releasable_to, at.core, id_of(form.actuation), form)
+
+
+@routes.get("/kept-results", list_named("KeptResults"))
+async def kept_results(at: At) -> Response:
+    """The versions that stores keep for an approval of each version. A worker gets those of its assets."""
+    found = await in_turns(at.service, copies.all_kept(at.core))
+    return json_answer([each for each in found if at.worker is None or at.worker.covers(each.asset)])
 
 
 @routes.post("/explanations", answer_named("ExplainAnswer"))

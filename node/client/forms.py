@@ -346,6 +346,8 @@ class StartForm:
     of that start yet, it is the answer."""
     also: list[str] = field(default_factory=list[str])
     """Further partitions of the asset that begin together with this one, at most `STARTED_TOGETHER_MAX`."""
+    copies: bool = False
+    """Whether the output goes into a store from which only Comity gives copies to partners."""
 
 
 @dataclass(frozen=True, slots=True)

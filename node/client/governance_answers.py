@@ -342,8 +342,9 @@ class ReleaseEntry(TypedDict):
     """The asset. It is empty if the agreement is about an asset of a partner that this node does not hold."""
     to: str
     """The member that gets copies; `*` for every member."""
-    state: Literal["approved", "waiting"]
-    """`waiting` if policy gives the asset to this member, but somebody has to agree first."""
+    state: Literal["approved", "waiting", "declined", "outdated"]
+    """`waiting` if policy gives the asset to this member, but somebody has to agree first. Only the entry of one
+    version can be `declined` or `outdated`. It leaves the list when the copy is made."""
     who: list[str]
     """The person or organization that agreed; or the classes and organizations that still have to."""
     until: int
@@ -354,6 +355,15 @@ class ReleaseEntry(TypedDict):
     """The data classes of the newest version; empty if this node does not hold the asset."""
     record: str
     """The id of the agreement, for `comity release withdraw`; empty if it is waiting."""
+    version: NotRequired[str]
+    """The id of the version, if a release asks for the approval of each version. The next five keys come with it."""
+    partition: NotRequired[str]
+    generation: NotRequired[int]
+    digest: NotRequired[str]
+    """The digest of the version's content."""
+    rows: NotRequired[int]
+    reason: NotRequired[str]
+    """Why the version is declined or outdated; otherwise empty."""
 
 
 class WaitingResult(TypedDict):

@@ -40,13 +40,28 @@ class ReleaseForm:
 
 
 @dataclass(frozen=True, slots=True)
+class KeptResults:
+    """The versions of one partition that a store keeps, because a release asks for the approval of each version.
+
+    `version` is the id of the newest version. `digests` are those of the versions that wait or were copied last.
+    `approved` has the recipient, the id and the digest of each version that is approved, the newest first.
+    """
+
+    asset: str
+    partition: str
+    version: str
+    digests: list[str]
+    approved: list[tuple[str, str, str]]
+
+
+@dataclass(frozen=True, slots=True)
 class ReleaseAnswer:
     """Whether the member may get the copy now.
 
     `approvals` are the classes of authority whose approvals policy asks for, given or not. `withheld` are the data
     classes of the version that policy does not release to the member. `causes` says what is missing, and what helps.
     `record` is the id of the record of the release, if there is one. `sidecar` belongs beside a copy that is made
-    now, in base64.
+    now, in base64. `kept` is as `digests` of `KeptResults`; if it is null, the store changes nothing.
     """
 
     allowed: bool
@@ -55,6 +70,9 @@ class ReleaseAnswer:
     causes: list[TermForm] = field(default_factory=list[TermForm])
     record: str = ""
     sidecar: str = ""
+    kept: list[str] | None = None
+    each_version: bool = False
+    """Whether the copy needs an approval of the version itself."""
 
 
 @dataclass(frozen=True, slots=True)

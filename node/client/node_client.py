@@ -102,6 +102,7 @@ if TYPE_CHECKING:
         DraftForm,
         GovernedForm,
         InvitationForm,
+        KeptResults,
         ProposalForm,
         ReleaseAnswer,
         ReleaseForm,
@@ -307,6 +308,12 @@ class NodeClient:
         from comity.node.client.governance_forms import ReleaseAnswer
 
         return self._post("/v1/releases", form, ReleaseAnswer)
+
+    def kept_results(self) -> list[KeptResults]:
+        """The versions that stores keep for an approval of each version, and those that are approved."""
+        from comity.node.client.governance_forms import KeptResults
+
+        return self._get("/v1/kept-results", list[KeptResults])
 
     def explain(self, form: StepForm, tier: int | None = None) -> ExplainAnswer:
         """What would be decided of a step. Nothing is submitted.

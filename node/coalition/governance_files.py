@@ -229,9 +229,6 @@ class ReleaseEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     approvals: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=TERMS_MAX)] = ()
     each_version: bool = False
 
-    def __post_init__(self) -> None:
-        Release(self.data_class, self.recipients, self.approvals, self.each_version)
-
 
 class PolicyFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A policy: the top level of `policy.toml`.
@@ -412,6 +409,10 @@ def read_policy(path: Path) -> PolicySource:
     for rule in read.sentences:
         if f'@id("{rule}")' not in rules:
             raise document.error(("sentences", rule), f"{rules_path} has no rule with this @id")
+    for index, entry in enumerate(read.releases):
+        if entry.each_version and not entry.approvals:
+            said = "each_version needs approvals: name the class of authority that approves each version"
+            raise document.error(("releases", index, "each_version"), said)
     policy = Policy(
         salt=secrets.token_bytes(SALT_BYTES),
         language="cedar-4",

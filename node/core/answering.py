@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from comity.attestation.machines.gathering import certificate_records, has_approval_set_aside
+from comity.attestation.machines.releasing import back_to_copy, has_results, released
 from comity.attestation.machines.voter import AskArrived
 from comity.node.client.problems import Refused
 from comity.node.core.batches import FRAME_RECORDS_BYTES_MAX, Brought, are_dear
@@ -206,7 +207,7 @@ def head_records(core: Core, asset: str, partition: str, realm: str = PRODUCTION
     """The newest promoted actuation of a slot, its certificate, and the authorities over the keys in it.
 
     If the actuation was rolled back, the version that counts in its place is included. For a preview, the preview's own
-    version is included, too.
+    version is included, too. Under `each_version`, so are the versions back to the one that each member got last.
     """
     names = {asset} if realm in APART else {asset, filed_as(asset, realm)}
     wanted: set[bytes] = set()
@@ -214,6 +215,12 @@ def head_records(core: Core, asset: str, partition: str, realm: str = PRODUCTION
         stands = standing(core.holdings, head)
         wanted |= {head.actuation, stands.actuation if stands is not None else head.actuation}
     found = {r.id: r for i in sorted(wanted) for r in certificate_records(core.holdings, i)}
+    for made in core.holdings.get_all(wanted if has_results(core.holdings) else (), Actuation):
+        for member in core.holdings.epoch.members:
+            versions = back_to_copy(core.holdings, made, member)
+            if versions and (copy := core.holdings.get(released(core.holdings, versions[-1], member))):
+                found |= {each.id: each.record for each in (*versions, copy)}
+                found |= {each.id: each for each in certificate_records(core.holdings, versions[-1].id)}
     return [found[i] for i in sorted(found)]
 
 

@@ -17,6 +17,7 @@ from dataclasses import replace
 
 from comity.attestation.machines.aftermath import standing_version
 from comity.attestation.machines.holdings import Holdings
+from comity.attestation.machines.releasing import back_to_copy, has_results
 from comity.node.core.coalitions import BaseCore
 from comity.node.store.head_names import PREVIEWS, filed_as, names_raised
 from comity.node.store.rows import Head
@@ -71,7 +72,18 @@ def standing_heads(
         before = newest.get(head.partition)
         if before is None or realm not in APART or before.generation < head.generation:
             newest[head.partition] = head
-    return [newest[key] for key in sorted(newest)]
+    return [at_hand(core, newest[key]) or newest[key] for key in sorted(newest)]
+
+
+def at_hand(core: BaseCore, head: Head) -> Head | None:
+    """The version of a slot that this organization can read. None if a partner has approved no version for it yet."""
+    holdings, member = core.holdings, core.identity.member
+    is_copy = holdings.epoch.writer_of(head.asset) != member and has_results(holdings)
+    made = holdings.get(head.actuation, Actuation) if is_copy else None
+    if made is None:
+        return head
+    copied = back_to_copy(holdings, made, member)[-1:]
+    return replace(head, generation=copied[0].body.generation, actuation=copied[0].id) if copied else None
 
 
 def own_heads(core: BaseCore, asset: str, partition: str | None, realm: str) -> list[Head]:

@@ -6,7 +6,7 @@ from typing import Final
 
 from comity.node.client.forms import PartnerAsset
 from comity.node.core.core import Core
-from comity.node.core.heads import standing
+from comity.node.core.heads import at_hand, standing
 from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.facts.versions import lineage_problem
 from comity.node.messages.terms import governance_form
@@ -35,7 +35,7 @@ def partner_assets(core: Core) -> list[PartnerAsset]:
     """
     rows: list[PartnerAsset] = []
     for head in _partner_heads(core)[0]:
-        stands = standing(core.holdings, head)
+        stands = at_hand(core, newest) if (newest := standing(core.holdings, head)) is not None else None
         made = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
         if made is None or made.header.governance is None:
             continue

@@ -26,11 +26,13 @@ from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import asset_id, governance_in, named_here
 from comity.node.facts.entitlements import credential_of
+from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.facts.versions import lineage_problem
 from comity.node.messages.escaping import named
+from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.store.rows import Head
-from comity.protocol.execution import Actuation, Ask, Permit
+from comity.protocol.execution import Actuation, Ask, Observation, Permit
 from comity.protocol.governance import OwnerPolicy, Policy
 from comity.protocol.value_obligations import LISTS
 from comity.protocol.verified import VerifiedRecord
@@ -63,10 +65,12 @@ def own_slots(core: Core) -> Iterator[Head]:
     own, policies = core.holdings.epoch.members.get(core.identity.member), core.holdings.every(Policy)
     classes = {r.data_class for each in policies for r in each.body.releases if r.each_version}
     for domain in own.namespaces if own is not None and classes else ():
-        for heads in heads_by_asset(core.store, domain, core.coalition):
+        for heads in heads_by_asset(core.store, filed_as(domain, usual_realm(core)), core.coalition):
             made = core.holdings.get(heads[-1].actuation, Actuation)
-            had = made.header.governance.data_classes if made is not None and made.header.governance else ()
-            has = (rule.data_class for each in core.policies if (rule := each.rule_for(heads[0].asset)))
+            if made is None or made.header.governance is None:
+                continue
+            had = made.header.governance.data_classes
+            has = (rule.data_class for each in core.policies if (rule := each.rule_for(made.body.asset)))
             yield from (
                 heads if any(class_within(name, each) for name in (*had, *has) for each in classes) else ()
             )
@@ -98,7 +102,9 @@ def result_of(core: Core, made: Made, to: str, *, again: bool = False) -> Result
         again: whether a copy that was made is judged as if it were to be made now.
     """
     body = made.body
-    heads = core.store.heads(body.asset, body.partition, coalition=core.coalition)
+    heads = core.store.heads(
+        filed_as(body.asset, made.header.realm), body.partition, coalition=core.coalition
+    )
     head = heads[0] if heads else Head(core.coalition, body.asset, body.partition, body.generation, made.id)
     last, is_copied = _last_copied(core, head, to), _is_copied(core, made, to)
     if is_copied and not again:
@@ -119,9 +125,9 @@ def _versions(core: Core, head: Head) -> Iterator[Made]:
 
 
 def _last_copied(core: Core, head: Head, to: str) -> Made | None:
-    """The newest version that was copied, and that its writer has not taken back."""
+    """The newest version that was copied, and that was not rolled back."""
     copied = (each for each in _versions(core, head) if _is_copied(core, each, to))
-    return next((each for each in copied if not taken_back(core.holdings, each)), None)
+    return next((each for each in copied if "rolled_back" not in taken_back(core.holdings, each)), None)
 
 
 def _is_copied(core: Core, made: Made, to: str) -> bool:
@@ -139,12 +145,38 @@ def _uncopied(core: Core, made: Made, to: str, last: Made | None) -> Result:
                 each.body.parameters.get("reason", ""),
             )
             return Result(made, to, "declined", lacks, f"{who} has declined it: {named(str(why))}", last)
-    changes = (_changed(*each) for each in ((core, made), *core.coalitions.twins(core, made)))
-    if reason := next(
-        filter(None, changes), "no release gives it to everybody who would get it" * bool(lacks.withheld)
-    ):
+    withheld = "no release gives it to everybody who would get it" if lacks.withheld else ""
+    if reason := why_outdated(core, made) or withheld:
         return Result(made, to, "outdated", lacks, reason, last)
     return Result(made, to, "waiting" if lacks else "approved", lacks, last_approved=last)
+
+
+def approvals_of(core: Core, result: Result) -> list[VerifiedRecord[Observation]]:
+    """The approvals of a version itself that count for its copy."""
+    found = {
+        said.id: said
+        for member in lacking_for(core, result.made, result.to)
+        for said, classes in answers(
+            core.holdings, governance_in(core), result.made, member, core.clock.now()
+        )
+        if said.body.claim != COPY_DECLINED and set(classes) & set(result.lacks.each_version)
+    }
+    return list(found.values())
+
+
+def why_outdated(core: Core, made: Made) -> str:
+    """The change since its permit that outdates a version, in any of its coalitions; empty if there is none."""
+    records, found = [(core, made), *core.coalitions.twins(core, made)], set[str]()
+    for each, twin in records:
+        if reason := _changed(each, twin) or _list_changed(each, twin, found):
+            return reason
+    # These lists have crossed from another coalition, so no record here names their version. The time decides.
+    for name in sorted({name for _, twin in records for name in _lists(twin)} - found):
+        permit = core.holdings.get(made.body.permit, Permit)
+        newest = _newest(core, asset_id(core, name), made.header.realm)
+        if any(permit is None or each.header.at >= permit.body.t for each in newest):
+            return f"the list {name} has changed since it was permitted"
+    return ""
 
 
 def lacking_for(core: Core, made: Made, to: str) -> dict[str, Lacking]:
@@ -172,7 +204,7 @@ def _is_wrong(core: Core, made: Made) -> bool:
 
 
 def _changed(core: Core, made: Made) -> str:
-    """The change since its permit that outdates a version; empty if there is none."""
+    """A finding, a restore or a change of rules that outdates a version; empty if there is none."""
     holdings, state = core.holdings, made.header.governance
     permit = holdings.get(made.body.permit, Permit)
     ask = holdings.get(permit.body.ask, Ask) if permit is not None else None
@@ -190,30 +222,29 @@ def _changed(core: Core, made: Made) -> str:
         is_in_force = rules.member in state.owners and not holdings.state.successors(rules)
         if is_new and is_in_force and rules.id not in ask.body.relied:
             return f"the rules of the owner {rules.member} have changed since it was permitted"
-    return _list_changed(core, made, permit.body.t)
+    return ""
 
 
-def _list_changed(core: Core, made: Made, permitted: int) -> str:
-    """Name a list that has changed since it was applied to a version, or to data that the version was made from."""
-    names, unseen = _lists(made), {asset_id(core, name) for name in _lists(made)}
-    todo, seen = [made] if names else [], set[bytes]()
+def _list_changed(core: Core, made: Made, found: set[str]) -> str:
+    """Name a list that has changed since it was last applied: to a version, or to data that it was made from.
+
+    Args:
+        found: gets the lists that the records name as inputs.
+    """
+    todo, seen = [(made, _lists(made))], set[bytes]()
     while todo:
-        reader = todo.pop()
-        for read in core.holdings.get_all(set(reader.body.inputs) - seen, Actuation):
-            seen.add(read.id)
-            todo += [read] if _lists(read) else []
-            if names & {read.body.asset, read.body.asset.partition("/")[2]}:
-                unseen.discard(asset_id(core, read.body.asset.partition("/")[2]))
-                if any(_differ(read, each) for each in _newest(core, read.body.asset)):
+        reader, names = todo.pop()
+        inputs = core.holdings.get_all(reader.body.inputs if names else (), Actuation)
+        for read in inputs:
+            if applied := names & {read.body.asset, read.body.asset.partition("/")[2]}:
+                names = names - applied
+                found |= applied
+                if any(_differ(read, each) for each in _newest(core, read.body.asset, made.header.realm)):
                     name, table = named_here(core, read.body.asset), named_here(core, reader.body.asset)
                     return f"the list {name} has changed since {table} was permitted"
-    # Only another coalition has the records that name these lists.
-    later = (
-        name for name in sorted(unseen) if any(each.header.at >= permitted for each in _newest(core, name))
-    )
-    return next(
-        (f"the list {named_here(core, name)} has changed since it was permitted" for name in later), ""
-    )
+        todo += [(read, names & _lists(read)) for read in inputs if read.id not in seen]
+        seen.update(read.id for read in inputs)
+    return ""
 
 
 def _lists(made: Made) -> set[str]:
@@ -221,8 +252,10 @@ def _lists(made: Made) -> set[str]:
     return {str(each.parameters.get("list")) for each in restrictions if each.code in LISTS}
 
 
-def _newest(core: Core, asset: str) -> list[Made]:
-    heads = ((each, head) for each in core.coalitions.present() for head in standing_heads(each, asset, ""))
+def _newest(core: Core, asset: str, realm: str) -> list[Made]:
+    heads = (
+        (each, head) for each in core.coalitions.present() for head in standing_heads(each, asset, "", realm)
+    )
     found = [
         made for each, head in heads if (made := each.holdings.get(head.actuation, Actuation)) is not None
     ]

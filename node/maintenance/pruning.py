@@ -5,8 +5,8 @@ These records stay:
 - everything that a standing version, the version before it, or a newer record depends on, and every record about these;
 - all governance records: authority, policies, and every record that counts against another;
 - every actuation, because a slot is filled only once;
-- every record of a copy that a partner got;
 - statements about code that have not ended;
+- every record of a copy that a partner got, and the newest versions of a slot whose copies wait for approvals;
 - every change of control, and the id of each record in the log;
 - launch tickets, and intents under a ticket that can still be used.
 
@@ -22,7 +22,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-from comity.attestation.machines.releasing import RELEASED_TO
+from comity.attestation.machines.aftermath import VERSIONS_BACK_MAX
+from comity.attestation.machines.releasing import COPY_DECLINED, COPY_WAITS, RELEASED_TO
 from comity.node.clock import SystemClock
 from comity.node.store.pruning import PrunedStore
 from comity.node.store.rows import log_of
@@ -156,15 +157,21 @@ def _needed(store: PrunedStore, before: int, told: Told) -> set[bytes]:
 
 
 def _standing(store: PrunedStore, newest: bytes) -> Iterator[bytes]:
-    """The versions of a slot from its newest one back, until `SOUND_KEPT` of them were not taken back."""
-    sound, version = 0, newest
-    while version and sound < SOUND_KEPT:
+    """The versions of a slot from its newest one back, until `SOUND_KEPT` of them were not taken back.
+
+    If versions of the slot are approved one by one, all follow that may still wait or be the last approved one.
+    """
+    sound, version, seen, has_results = 0, newest, 0, False
+    while version and (sound < SOUND_KEPT or (has_results and seen <= VERSIONS_BACK_MAX)):
         yield version
         made = decoded(store.get(version), Actuation)
         if made is None:
             return
-        said = store.actuations_about(version, made.member)
+        said = store.said_about(version, "actuation", made.member)
         sound += not any(each.header.outcome in _TAKEN_BACK for each in said)
+        noted = (decoded(each, Observation) for each in store.said_about(version, "observation", made.member))
+        has_results |= any(each is not None and each.body.claim == COPY_WAITS for each in noted)
+        seen += 1
         version = made.body.previous or b""
 
 
@@ -178,7 +185,8 @@ def _still_counts(observation: SignedRecord, now: int) -> bool:
     """Whether an observation is about copies, or is a statement about code that has not ended."""
     said = decoded(observation, Observation)
     return said is not None and (
-        said.body.claim == RELEASED_TO or (said.body.claim in OUTCOMES and now < said.body.not_after)
+        said.body.claim in (RELEASED_TO, COPY_DECLINED)
+        or (said.body.claim in OUTCOMES and now < said.body.not_after)
     )
 
 

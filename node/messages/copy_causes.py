@@ -4,15 +4,35 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
+from typing import Final
 
 from comity.attestation.machines.releasing import Lacking
 from comity.node.client.forms import TermForm
 from comity.node.client.governance_forms import EVERYBODY
+from comity.protocol.execution import Actuation
+
+UNTIL_COPIED: Final = (
+    "the project's sensor comity_copies makes the copy within a minute. If it does not, check that Dagster's daemon and"
+    " the sensor run. Without Dagster, call Files.copy_approved"
+)
 
 
-def copy_lacks(asset: str, member: str, lacks: Lacking) -> Iterator[TermForm]:
+def copy_ended(made: Actuation, member: str, state: str, reason: str) -> TermForm:
+    """Why a version that needs an approval of its own will not be copied: it is `declined` or `outdated`."""
+    said = (
+        f"{_version(made)} is not copied: {reason}. Make the asset again, and have the new version approved"
+    )
+    code = "copy_declined" if state == "declined" else "copy_outdated"
+    return TermForm(code, {"asset": made.asset, "member": member}, message=said)
+
+
+def _version(made: Actuation) -> str:
+    return f"version {made.generation} of {made.asset}" + (f"@{made.partition}" if made.partition else "")
+
+
+def copy_lacks(made: Actuation, member: str, lacks: Lacking) -> Iterator[TermForm]:
     """The permissions that a copy for a member lacks, and what would help."""
-    to = "every member" if member == EVERYBODY else member
+    asset, to = made.asset, "every member" if member == EVERYBODY else member
     about: dict[str, int | str] = {"asset": asset, "member": member}
     for name in lacks.withheld:
         data = f"data of class {name}" if name else "data without a class"
@@ -21,7 +41,8 @@ def copy_lacks(asset: str, member: str, lacks: Lacking) -> Iterator[TermForm]:
     command = f"comity release approve {asset} --to {shlex.quote(member)}"
     for name in lacks.approvals:
         said = (
-            f"a copy for {to} needs the approval of a {name}: `{command} --key KEY --credential CREDENTIAL`"
+            f"a copy for {to} needs the approval of a {name}{' for each version' * (name in lacks.each_version)}:"
+            f" `{command} --key KEY --credential CREDENTIAL`"
         )
         yield TermForm("copy_not_approved", {**about, "class": name}, message=said)
     for owner in lacks.owners:

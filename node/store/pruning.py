@@ -94,9 +94,9 @@ class PrunedStore:
             row = self._connection.execute(RECORD, {"id": record_id}).fetchone()
         return record_of(row) if row is not None else None
 
-    def actuations_about(self, version: bytes, member: str) -> list[SignedRecord]:
-        """The actuations by a member that speak of a version."""
-        given = {"kind": "actuation", "member": member}
+    def said_about(self, version: bytes, kind: str, member: str) -> list[SignedRecord]:
+        """The records of one kind by a member that speak of a version."""
+        given = {"kind": kind, "member": member}
         # SQLite takes a negative limit for none.
         values = {**given, "subject": version, "after": b"", "limit": -1}
         with self._translated:

@@ -220,7 +220,7 @@ def _classes_below(core: Core, pattern: str, since: int) -> Iterator[str]:
 
 def releases(core: Core, wanted: Selection) -> Listed:
     """Agreements to copies for partners, and the copies that wait for one, by asset. A page has the newest first."""
-    chosen = Filter.of(core, wanted, ("approved", "waiting"))
+    chosen = Filter.of(core, wanted, ("approved", "waiting", "declined", "outdated"))
     rows: list[Any] = [
         row
         for row in copies_agreed(core)
@@ -233,7 +233,8 @@ def releases(core: Core, wanted: Selection) -> Listed:
 
     def place(row: Any) -> tuple[int, str]:
         # A copy that waits has no record.
-        return place_of(row["at"], row["record"] or sha256(f"{row['asset']} {row['to']}".encode()).hex())
+        name = f"{row['asset']} {row['to']}{row.get('version', '')}"
+        return place_of(row["at"], row["record"] or sha256(name.encode()).hex())
 
     return _all_or_page(rows, place, "to", chosen)
 

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
-from comity.attestation.machines.releasing import MEMBER, Lacking, agreements, lacking, subject_of
+from comity.attestation.machines.releasing import (
+    MEMBER,
+    Lacking,
+    agreements,
+    lacking,
+    recipients_waited_for,
+    subject_of,
+)
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
 from comity.node.core.heads import standing
 from comity.node.facts.entitlements import credential_of
-from comity.node.facts.results import Result, all_results
+from comity.node.facts.results import Result, all_results, approvals_of, result_of
 from comity.node.facts.unnamed_runs import usual_realm
-from comity.node.messages.copy_causes import copy_lacks
+from comity.node.messages.copy_causes import UNTIL_COPIED, copy_ended, copy_lacks
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
 from comity.node.views.node_state import intent_row
@@ -30,7 +37,7 @@ def releases(core: Core) -> list[ReleaseEntry]:
     """The agreements in force, and the partners that get an own asset as soon as somebody agrees."""
     domains = (domain for member in core.holdings.epoch.members.values() for domain in member.namespaces)
     newest = _newest_versions(core, domains)
-    rows = [*_approved(core, newest), *_waiting(core, newest)]
+    rows = [*_approved(core, newest), *_waiting(core, newest), *_results(core)]
     return sorted(rows, key=lambda row: (row["asset"], row["to"], row["state"], row["until"]))
 
 
@@ -71,7 +78,7 @@ def copies_waiting(core: Core) -> list[WaitingSummary]:
     needs: dict[str, list[TermForm]] = {}
     newest = _newest_versions(core, own.namespaces)
     for asset, member, lacks in _lacking(core, newest):
-        needs.setdefault(asset, []).extend(copy_lacks(asset, member, lacks))
+        needs.setdefault(asset, []).extend(copy_lacks(newest[asset].body, member, lacks))
     rows: dict[tuple[str, str], WaitingSummary] = {}
     for asset, lacked in needs.items():
         asked = core.holdings.get(newest[asset].body.intent, Intent)
@@ -80,19 +87,22 @@ def copies_waiting(core: Core) -> list[WaitingSummary]:
         said = intent_row(core, asked)
         row = rows.setdefault(
             (said["run"], said["step"]),
-            {
-                **said,
-                # An approval of the intent would not help, so nobody is to find it here.
-                "intent": "",
-                "at": newest[asset].header.at,
-                "standing": "deferred",
-                "assets": [],
-                "causes": [],
-                "needs": [],
-                "votes": {},
-                "asks": 0,
-                "goes_on_by_itself": False,
-            },
+            cast(
+                "WaitingSummary",
+                {
+                    **said,
+                    # An approval of the intent would not help, so nobody is to find it here.
+                    "intent": "",
+                    "at": newest[asset].header.at,
+                    "standing": "deferred",
+                    "assets": [],
+                    "causes": [],
+                    "needs": [],
+                    "votes": {},
+                    "asks": 0,
+                    "goes_on_by_itself": False,
+                },
+            ),
         )
         row["assets"] += [each for each in said["assets"] if each["asset"] == asset]
         for each in lacked:
@@ -104,8 +114,16 @@ def copies_lacking(core: Core, made: VerifiedRecord[Actuation]) -> list[BridgeRe
     """Why partners get no copy of a version yet, as the code location would say it. It says so only when it copies."""
     asset, asked = made.body.asset, core.holdings.get(made.body.intent, Intent)
     lacks = [
-        term for _, member, each in _lacking(core, {asset: made}) for term in copy_lacks(asset, member, each)
+        term
+        for _, member, each in _lacking(core, {asset: made})
+        for term in copy_lacks(made.body, member, each)
     ]
+    for each in (result_of(core, made, to) for to in recipients_waited_for(core.holdings, made)):
+        if each.reason:
+            lacks.append(copy_ended(made.body, each.to, each.state, each.reason))
+        elif each.state == "approved":
+            lacks.append(TermForm("copy_due", message=f"this version is approved; {UNTIL_COPIED}"))
+        lacks += () if each.reason else copy_lacks(made.body, each.to, each.lacks)
     if not lacks or asked is None:
         return []
     reasons = "; ".join(term.message for term in lacks)
@@ -140,6 +158,9 @@ def _approved(core: Core, newest: dict[str, VerifiedRecord[Actuation]]) -> Itera
     held = {each.id: each for subject in names for each in core.holdings.about(subject)}
     held |= {each.id: each for said in own if (each := core.holdings.get(said.id)) is not None}
     for each in agreements(core.holdings, held.values(), core.clock.now()):
+        if each.body.shown is not None:
+            # It is about one version.
+            continue
         asset = names.get(each.header.subject[0], "")
         yield {
             "asset": asset,
@@ -151,6 +172,34 @@ def _approved(core: Core, newest: dict[str, VerifiedRecord[Actuation]]) -> Itera
             "data_classes": _classes(newest[asset]) if asset else [],
             "record": each.id.hex(),
         }
+
+
+def _results(core: Core) -> Iterator[ReleaseEntry]:
+    """The versions that need an approval of their own and are not copied: each approval, and what is missing."""
+    for each in all_results(core):
+        if each.state == "copied":
+            continue
+        made, state = each.made, each.state
+        row: ReleaseEntry = {
+            "asset": made.body.asset,
+            "to": each.to,
+            "state": state,
+            "who": [] if each.reason else [*each.lacks.approvals, *each.lacks.owners],
+            "until": 0,
+            "at": made.header.at,
+            "data_classes": _classes(made),
+            "record": "",
+            "version": made.id.hex(),
+            "partition": made.body.partition,
+            "generation": made.body.generation,
+            "digest": made.body.content.digest.hex(),
+            "rows": made.body.content.rows,
+            "reason": each.reason,
+        }
+        yield from [row] if state != "approved" else ()
+        for said in approvals_of(core, each) if state == "approved" else ():
+            who = [getattr(credential_of(core, said), "subject", said.member)]
+            yield {**row, "who": who, "until": said.body.not_after, "record": said.id.hex()}
 
 
 def _classes(made: VerifiedRecord[Actuation]) -> list[str]:

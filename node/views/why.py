@@ -26,6 +26,7 @@ from comity.attestation.judgement.claims import (
     permitted_classes,
 )
 from comity.attestation.judgement.reviews import is_statement
+from comity.attestation.machines.releasing import recipients_waited_for
 from comity.node.client.code_forms import CodeStatement
 from comity.node.client.engine_types import enforced
 from comity.node.client.forms import RefusalForm
@@ -198,6 +199,9 @@ def _refused(core: Core, asked: Asked) -> list[BridgeRefusal]:
         times = [each.header.at - 1 for each in asked.intents[:1]]
         since = max([*times, newest.header.at if newest is not None else 0])
         told = _refusals_of(core, lambda form: asked.name in form.assets, since)
+        if newest is not None and recipients_waited_for(core.holdings, newest):
+            # An approval or a change of a list has outdated what the step said.
+            told = [each for each in told if not any(code.startswith(COPY) for code in each["codes"])]
         is_told = any(code.startswith(COPY) for each in told for code in each["codes"])
         return told if is_told or newest is None else [*told, *copies_lacking(core, newest)]
     runs = {asked.name} if asked.kind == "run" else {each.body.run.run for each in asked.intents}

@@ -65,6 +65,8 @@ class Course:
     code: CodeMeasurement | None = None
     reads: dict[tuple[str, str], str] = field(default_factory=dict[tuple[str, str], str])
     partner_reads: set[str] = field(default_factory=set[str])
+    copied_from: set[str] = field(default_factory=set[str])
+    """The outputs, by their whole ids, that go into a store from which only Comity gives copies to partners."""
     _begun: dict[tuple[str, str], BegunOutput] = field(default_factory=dict[tuple[str, str], BegunOutput])
     _begun_at: float | None = None
     """When the work began, by the monotonic clock."""
@@ -195,7 +197,13 @@ class Course:
                 text = f"step {self.name} does not begin: {exc}. Start the run again, with the new code"
                 raise StepRefused(text, [exc.cause], self.answer) from exc
         self.answer, self._begun = begin_work(
-            self.client, self.form, self.answer, outputs, reads=has_read, goes_on=goes_on
+            self.client,
+            self.form,
+            self.answer,
+            outputs,
+            reads=has_read,
+            goes_on=goes_on,
+            copied_from=self.copied_from,
         )
         self._begun_at = time.monotonic()
         self._loaded = LoadedFiles() if self.code is not None else None
@@ -236,6 +244,7 @@ class Course:
         for slot in slots if self.has_permit else ():
             permitted = self.permitted(slot.name, slot.partition)
             require_known(permitted.obligations)
+            self.copied_from.update([permitted.asset] * store.makes_copies)
             if folder == IN_PLACE:
                 store.copies(permitted.asset.partition("/")[0], slot)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -47,6 +47,7 @@ def begin_work(
     *,
     reads: bool,
     goes_on: bool = False,
+    copied_from: Collection[str] = (),
 ) -> tuple[StepAnswer, dict[tuple[str, str], BegunOutput]]:
     """Have the node record the start of outputs. Returns the newest answer, and the outputs by asset and partition.
 
@@ -56,6 +57,7 @@ def begin_work(
     Args:
         reads: verified inputs were read for `answer`.
         goes_on: as in `StartForm`.
+        copied_from: the assets whose `StartForm` has `copies`.
 
     Raises:
         StepError: the work may not begin, or the node gives no answer.
@@ -72,6 +74,7 @@ def begin_work(
         some = [each for each in ordered[at : at + STARTED_TOGETHER_MAX + 1] if each.asset == first.asset]
         also = [each.partition for each in some[1:]]
         start = StartForm(answer.intent, first.asset, first.partition, form.run, form.resumes, goes_on, also)
+        start = replace(start, copies=first.asset in copied_from)
         try:
             if values_for != answer.intent:
                 values, values_for = _values_of(client, form, answer, outputs), answer.intent

@@ -32,6 +32,8 @@ class Store(ABC):
 
     written_kind: ClassVar[type]
     """The type by which the work says that it has written its table itself."""
+    makes_copies: ClassVar[bool] = False
+    """Whether partners get tables of this store only as copies that Comity makes."""
     versions: int
 
     @property

@@ -169,7 +169,7 @@ FORM_TABLES = """
     Policy: language:=cedar-4 rules:text assets?:AssetRule[0-1024] purposes?:Purpose[0-256]
         observers?:member[0-13] weight_min?:ppm observation_weight?:ppm sentences?:map{0-256}
         releases?:Release[0-256]
-    Release: data_class:class recipients:recipient[1-13] approvals?:class[0-32]
+    Release: data_class:class recipients:recipient[1-13] approvals?:class[0-32] each_version?:boolean
     AssetRule: pattern:pattern data_class:class columns?:ColumnClass[0-10000] rows_by?:short
         unbound?:boolean bound?:boolean column_classes?:ColumnClass[0-10000]
     ColumnClass: name:column column_class:code

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from comity.node.cli.rules.release_versions import chosen, confirm, in_words, what_next
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.listing import page_of, show_listed
-from comity.node.cli.terminal.options import DaysOption, Lister, OutOption, Signer, argument, option
+from comity.node.cli.terminal.options import DaysOption, Lister, OutOption, Signer, argument, flag, option
 from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.words import minute, short
 from comity.node.clock import DAY_S
@@ -19,9 +21,14 @@ from comity.protocol.identifiers import pattern_matches
 from comity.protocol.spelling import whole_pattern
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from comity.attestation.authority.authoring import Author
     from comity.node.client.forms import TermForm
+    from comity.node.client.governance_answers import ReleaseEntry
+    from comity.node.client.governance_forms import ReleaseAnswer
     from comity.node.signing.hand import Hand
+    from comity.protocol.envelope import SignedRecord
 
 app = new_app("release", "Agree to share an asset: partners then get copies of it.")
 
@@ -34,6 +41,19 @@ KeyOption = Annotated[
 CredentialOption = Annotated[
     str, option("CREDENTIAL", "With --key: the credential to act under, as a file or an id.", "--credential")
 ]
+VersionOption = Annotated[
+    str,
+    option(
+        "ID",
+        "With each_version: the version, or the beginning of its id. Nothing is asked then.",
+        "--version",
+    ),
+]
+PartitionOption = Annotated[
+    str | None,
+    option("KEY", "With each_version: one partition. Without it, all partitions that wait.", "--partition"),
+]
+YesOption = Annotated[bool, flag("--yes", "With each_version: sign for the newest versions without asking.")]
 
 
 @command(
@@ -41,6 +61,7 @@ CredentialOption = Annotated[
     "approve",
     "comity release approve released --to institute.example --key dpo.pem --credential CREDENTIAL",
     "comity release approve institute.example/pooled --to '*' --days 30",
+    "comity release approve released --version 5e1f02ab --key dpo.pem --credential CREDENTIAL",
 )
 def approve(
     at: Signer,
@@ -50,34 +71,66 @@ def approve(
             "ASSET", "The asset. Name another member's asset with its member, as in institute.example/pooled."
         ),
     ],
-    to: Annotated[str, option("MEMBER", "The member that may get copies, or '*' for every member.")],
+    to: Annotated[
+        str,
+        option(
+            "MEMBER",
+            "The member that may get copies, or '*' for every member. A waiting version has its own.",
+        ),
+    ] = "",
     key: KeyOption = None,
     credential: CredentialOption = "",
     days: DaysOption = 90,
     out: OutOption = None,
+    version: VersionOption = "",
+    partition: PartitionOption = None,
+    yes: YesOption = False,
 ) -> None:
     """Agree that a member gets copies of an asset's existing and later versions, until the agreement ends.
 
     Somebody with a class of authority that the policy's releases ask for agrees with their own key. An organization
     that owns a part of the data agrees with its own key. Existing copies stay when the agreement ends.
 
+    If the release has each_version, a person of the writer's organization approves one version: by default the newest
+    that waits, of each partition. The command shows the versions before it signs. `comity release show` has the rows.
+
     If the agreement changes nothing for the newest version, the command says why, and ends with status 1.
     """
+    from comity.attestation.machines.releasing import version_agreement
+    from comity.node.signing.hand import now
+
+    hand = at.hand().holding(credential)
+    author = _author(at, hand, key, credential)
+    whole, is_named = _one_asset(hand, author, asset), bool(version) or partition is not None
+    # An organization agrees to all versions, as an owner.
+    if not is_named and (key is None or not _needs_version(hand, whole, to)):
+        _agree_to_all(at, hand, author, credential, whole, to, days, out)
+        return
+    rows = chosen(_versions(hand, whole), version, to, partition, ("waiting",))
+    confirm(at, rows, "Approve these copies?", yes=yes or bool(version))
+
+    def sign(row: ReleaseEntry) -> SignedRecord:
+        made, digest = bytes.fromhex(row.get("version", "")), bytes.fromhex(row.get("digest", ""))
+        return version_agreement(author, made, digest, row["to"], now() + days * DAY_S, now())
+
+    _deliver_each(at, hand, credential, rows, map(sign, rows), out, "Approved")
+
+
+def _agree_to_all(
+    at: Signer, hand: Hand, author: Author, credential: str, whole: str, to: str, days: int, out: Path | None
+) -> None:
     from comity.attestation.machines.releasing import agreement
     from comity.node.signing.hand import now
 
-    hand = at.hand()
-    author = _author(at, hand, key, credential)
-    whole = whole_pattern(asset, member=author.member, domains=hand.domains())
-    if "*" in whole:
-        raise ConfigError(f"{asset}: name one asset, because each asset is released by itself")
     members = sorted(hand.coalition().in_force)
     if to not in (*members, "*"):
-        raise ConfigError(f"--to {to}: the members are {', '.join(members)}; or write '*' for all of them")
+        raise ConfigError(
+            f"--to {to or 'is missing'}: the members are {', '.join(members)}; or write '*' for all of them"
+        )
     signed = agreement(author, whole, to, now() + days * DAY_S, now())
-    before = _lacking(hand, whole, to) if out is None else []
+    before = _answer(hand, whole, to).causes if out is None else []
     done = hand.deliver(signed, out, publish=out is None)
-    lacking = _lacking(hand, whole, to) if out is None else []
+    lacking = _answer(hand, whole, to).causes if out is None else []
     problem = _why_in_vain(hand, credential, whole, lacking) if lacking and lacking == before else ""
     done |= {"asset": whole, "to": to, "lacking": [each.message for each in lacking], "problem": problem}
     who = "every member" if to == "*" else to
@@ -96,6 +149,103 @@ def approve(
             console.print("  the next run that materializes or reads the asset writes the copy")
 
     show(done, at.as_json, say)
+    if problem:
+        raise typer.Exit(NEGATIVE)
+
+
+@command(
+    app,
+    "decline",
+    "comity release decline released --reason 'groups too small' --key dpo.pem --credential CREDENTIAL",
+)
+def decline(
+    at: Signer,
+    asset: Annotated[str, argument("ASSET", "The asset.")],
+    reason: Annotated[str, option("TEXT", "Why, in one line. The other members can read it.")],
+    key: KeyOption = None,
+    credential: CredentialOption = "",
+    version: VersionOption = "",
+    partition: PartitionOption = None,
+    yes: YesOption = False,
+) -> None:
+    """Decline the copy of a version that waits for its approval (each_version).
+
+    No approval of this version counts any more, and the store stops keeping it. Newer versions wait as before.
+    """
+    from comity.attestation.machines.releasing import version_decline
+    from comity.node.signing.asking import require_reason
+    from comity.node.signing.hand import now
+
+    require_reason(reason)
+    hand = at.hand().holding(credential)
+    author = _author(at, hand, key, credential)
+    rows = chosen(
+        _versions(hand, _one_asset(hand, author, asset)), version, "", partition, ("waiting", "approved")
+    )
+    confirm(at, rows, "Decline these copies?", yes=yes or bool(version))
+    signed = (
+        version_decline(author, bytes.fromhex(row.get("version", "")), row["to"], reason, now())
+        for row in rows
+    )
+    _deliver_each(at, hand, credential, rows, signed, None, "Declined")
+
+
+def _one_asset(hand: Hand, author: Author, asset: str) -> str:
+    whole = whole_pattern(asset, member=author.member, domains=hand.domains())
+    if "*" in whole:
+        raise ConfigError(f"{asset}: name one asset, because each asset is released by itself")
+    return whole
+
+
+def _versions(hand: Hand, asset: str) -> list[ReleaseEntry]:
+    return [row for row in hand.reader().releases() if row["asset"] == asset and "version" in row]
+
+
+def _needs_version(hand: Hand, asset: str, to: str) -> bool:
+    """Whether a person's approval has to name a version. Without a node that is not known."""
+    from comity.node.client import NodeError
+
+    with suppress(NodeError, ConfigError):
+        if any(to in ("", "*") or row["to"] in (to, "*") for row in _versions(hand, asset)):
+            return True
+    return _answer(hand, asset, to or "*").each_version
+
+
+def _deliver_each(
+    at: Signer,
+    hand: Hand,
+    credential: str,
+    rows: list[ReleaseEntry],
+    records: Iterator[SignedRecord],
+    out: Path | None,
+    did: str,
+) -> None:
+    """Publish the answers to some versions. If the first changes nothing, the others are not signed."""
+    from comity.node.client import ReleaseForm
+    from comity.node.messages.copy_causes import UNTIL_COPIED
+
+    if not credential:
+        raise ConfigError("a person answers for a version, not the organization: give --key and --credential")
+    if out is not None and len(rows) > 1:
+        raise ConfigError("--out holds one record: name the version with --version, and the member with --to")
+    first = ReleaseForm(rows[0].get("version", ""), rows[0]["to"])
+    before = hand.bridge().releasable(first).causes
+    done = [hand.deliver(next(records), out, publish=out is None)]
+    lacking = hand.bridge().releasable(first).causes
+    problem = (
+        _why_in_vain(hand, credential, rows[0]["asset"], lacking) if lacking == before and not out else ""
+    )
+    done += [hand.deliver(each, None) for each in (() if problem else records)]
+    ids, missing = [each["record"] for each in done], [each.message for each in lacking if did == "Approved"]
+    lines = [
+        f"{did} {in_words(rows[0])}. Record {ids[0]}" if len(ids) == 1 else f"{did} {len(ids):,} copies."
+    ]
+    lines += [f"  still missing: {each}" for each in missing] or [f"  {UNTIL_COPIED}"] * (did == "Approved")
+    value = done[0] | {"asset": rows[0]["asset"], "to": rows[0]["to"], "lacking": missing, "problem": problem}
+    value |= {"records": ids, "versions": [row.get("version") for row in rows[: len(ids)]]}
+    show_lines(
+        value, at.as_json, *([f"Signed {ids[0]}", f"It changes nothing: {problem}."] if problem else lines)
+    )
     if problem:
         raise typer.Exit(NEGATIVE)
 
@@ -123,14 +273,15 @@ def list_releases(at: Lister) -> None:
     """List the agreements to share, and the copies that wait for one.
 
     A copy waits if policy gives an asset of yours to a partner, but a class of authority or another owner of the data
-    has not agreed yet.
+    has not agreed yet. With each_version, each version has an entry until it is copied.
     """
+    page = page_of(at, "releases")
     show_listed(
-        page_of(at, "releases"),
+        page,
         at,
         ("ASSET", "TO", "STATE", "BY", "UNTIL", "RECORD"),
         lambda each: (
-            each["asset"] or "not held here",
+            in_words(each),
             each["to"],
             each["state"],
             ", ".join(each["who"]),
@@ -139,20 +290,24 @@ def list_releases(at: Lister) -> None:
         ),
         "No releases.",
     )
+    single = (row for row in reversed(page.rows) if "version" in row and row["state"] != "waiting")
+    notes = {(row["asset"], what_next(row)): row for row in single if not at.as_json}
+    for (_, said), row in notes.items():
+        Console().print(f"{in_words(row)} is {row['state']}: {said}.")
 
 
-def _lacking(hand: Hand, asset: str, to: str) -> list[TermForm]:
-    """The reasons why a copy of the newest version may not be made.
+def _answer(hand: Hand, asset: str, to: str) -> ReleaseAnswer:
+    """Whether a copy of the newest version may be made.
 
-    It is empty if the node cannot say: another member made the asset, or nobody yet.
+    It has no causes if the node cannot say: another member made the asset, or nobody yet.
     """
-    from comity.node.client import NodeError, ReleaseForm
+    from comity.node.client import NodeError, ReleaseAnswer, ReleaseForm
 
     try:
         version = hand.reader().said_of_version(asset)["actuation"]
-        return hand.bridge().releasable(ReleaseForm(version, to)).causes
+        return hand.bridge().releasable(ReleaseForm(version, to))
     except (NodeError, ConfigError):
-        return []
+        return ReleaseAnswer(allowed=False)
 
 
 def _why_in_vain(hand: Hand, credential: str, asset: str, lacking: list[TermForm]) -> str:
@@ -168,6 +323,8 @@ def _why_in_vain(hand: Hand, credential: str, asset: str, lacking: list[TermForm
     body = credential_body(hand.credential(credential))
     if "approve" not in body.actions:
         return f"the credential of {body.subject} does not allow approvals: issue one with --action approve"
+    if body.subject_kind != "person" and any("for each version" in each.message for each in lacking):
+        return f"only a person can approve a version, and {body.subject} is not one"
     if not any(pattern_matches(each, asset) for each in body.assets):
         return f"the credential of {body.subject} does not cover {asset}"
     return (

@@ -6,33 +6,48 @@ reads the notes (`node/maintenance/doctor_home.py`).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 
 import msgspec
 
+from comity.attestation.judgement.claims import permitted_items
 from comity.attestation.machines.releasing import (
     COPY_WAITS,
+    has_results,
     lacking,
     recipients_waited_for,
     release,
     released,
 )
+from comity.attestation.policy.releases import checks_versions
 from comity.node.client.forms import GovernanceForm, PublishedForm, TermForm
-from comity.node.client.governance_forms import EVERYBODY, ReleaseAnswer, ReleaseForm
+from comity.node.client.governance_forms import EVERYBODY, KeptResults, ReleaseAnswer, ReleaseForm
 from comity.node.client.problems import Refused, not_found
 from comity.node.core.core import Core
-from comity.node.facts.assets import governance_in
-from comity.node.facts.results import lacking_for, together
+from comity.node.facts.assets import ADOPTION, governance_in, named_here
+from comity.node.facts.results import (
+    Result,
+    approvals_of,
+    lacking_for,
+    own_slots,
+    result_of,
+    results_in,
+    together,
+)
 from comity.node.facts.unconfirmed import approvers_waiting, term_of
+from comity.node.facts.versions import held_version
 from comity.node.home.copy_notes import Note
 from comity.node.home.home import Home
 from comity.node.home.owner_files import write_file
 from comity.node.intents.drafting.lists import require_lists_of_version
 from comity.node.intents.work.reported_refusals import forget_copies
 from comity.node.intents.work.sidecars import sidecar_for
-from comity.node.messages.copy_causes import copy_lacks
+from comity.node.messages.copy_causes import copy_ended, copy_lacks
 from comity.node.messages.terms import governance_form
-from comity.protocol.execution import Actuation
+from comity.node.store.head_names import filed_as
+from comity.protocol.execution import Actuation, Intent, Permit
+from comity.protocol.extracts import source_of
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.identifiers import sha256
 from comity.protocol.verified import VerifiedRecord, is_a
@@ -69,21 +84,24 @@ def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAns
         )
         for member in (others if form.member == EVERYBODY else [form.member])
     }
-    allowed = not any(found.values())
-    for each, twin in records.items() if form.copying else ():
-        lacks = together(lacking_for(each, twin, form.member).values())
-        is_new = form.member not in recipients_waited_for(each.holdings, twin)
-        if is_new and lacks.each_version and not lacks.withheld:
-            each.publish([release(each.identity.author, twin, form.member, now, claim=COPY_WAITS)], ())
+    results = {each: result for each, twin in records.items() if (result := _result(each, twin, form))}
+    ended = [
+        copy_ended(made.body, each.to, each.state, each.reason) for each in results.values() if each.reason
+    ][:1]
+    allowed = not ended and not any(found.values())
     record = released(core.holdings, made, form.member)
     if record is None and allowed and form.copying:
-        said = release(core.identity.author, made, form.member, now)
-        core.publish([said], set(state.owners) & set(members))
+        approvals = (said.id for each in results.items() for said in approvals_of(*each))
+        said = release(core.identity.author, made, form.member, now, *approvals)
+        # A recipient reads the version that it got last, so it has to know of the copy.
+        core.publish(
+            [said], {*state.owners, *(found if results else ())} & set(members), durable=bool(results)
+        )
         record = said.id
         for each in core.coalitions:
             forget_copies(each, made.body.asset)
     wanted = {name for each in found.values() for name in each.approvals}
-    lacks = [term for member, each in found.items() for term in copy_lacks(made.body.asset, member, each)]
+    lacks = ended or [term for member, each in found.items() for term in copy_lacks(made.body, member, each)]
     return ReleaseAnswer(
         allowed,
         sorted({name for each in found.values() for name in each.needed}),
@@ -91,7 +109,79 @@ def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAns
         lacks + [term for each in records for term in approvers_waiting(each, wanted)][:1],
         record.hex() if record is not None else "",
         sidecar_for(core, made.id) if allowed and form.copying else "",
+        _kept(core, made.body.asset, made.body.partition, made.header.realm).digests
+        if any(has_results(each.holdings) for each in core.coalitions)
+        else None,
+        bool(results),
     )
+
+
+def _result(core: Core, made: VerifiedRecord[Actuation], form: ReleaseForm) -> Result | None:
+    """A version as a result of one coalition; None if it needs no approval of its own. Records that a copy waits."""
+    if not has_results(core.holdings):
+        return None
+    if form.member not in recipients_waited_for(core.holdings, made):
+        lacks = together(lacking_for(core, made, form.member).values())
+        if lacks.withheld or not lacks.each_version:
+            return None
+        if form.copying:
+            waits = release(core.identity.author, made, form.member, core.clock.now(), claim=COPY_WAITS)
+            core.publish([waits], (), durable=True)
+    return result_of(core, made, form.member, again=True)
+
+
+def all_kept(core: Core) -> Iterator[list[KeptResults] | None]:
+    """The versions to keep of each partition with results. Yields None between partitions, so that others get turns."""
+    found: list[KeptResults] = []
+    heads = ((each, head) for each in core.coalitions.present() for head in own_slots(each))
+    slots = {(head.asset, head.partition): (each, head.actuation) for each, head in heads}
+    for each, version in slots.values():
+        made = held_version(each, version)
+        found.append(
+            replace(
+                _kept(core, made.body.asset, made.body.partition, made.header.realm), version=version.hex()
+            )
+        )
+        yield None
+    yield found
+
+
+def _kept(core: Core, asset: str, partition: str, realm: str) -> KeptResults:
+    results = [
+        result
+        for each in core.coalitions.present()
+        for head in each.store.heads(filed_as(asset, realm), partition, coalition=each.coalition)
+        for result in results_in(each, head)
+        if not result.reason
+    ]
+    results.sort(key=lambda each: -each.made.body.generation)
+    digests = {each.made.id: each.made.body.content.digest.hex() for each in results}
+    approved = [(r.to, r.made.id.hex(), digests[r.made.id]) for r in results if r.state != "waiting"]
+    return KeptResults(asset, partition, "", sorted(set(digests.values())), approved)
+
+
+def require_store_with_copies(core: Core, intent: Intent, permit: Permit, asset: str, partition: str) -> None:
+    """Refuse an output that a release gives to a partner version by version, because its store is not Comity's.
+
+    An adoption writes nothing, and an agent's extract is no table of a store.
+
+    Raises:
+        Refused: `store_without_copies`.
+    """
+    if source_of(asset) or (intent.run.orchestrator, intent.run.step) == ADOPTION:
+        return
+    policies = [each.policy for each in core.policies]
+    named = {name for each in policies for entry in each.releases for name in entry.recipients}
+    for item in permitted_items(intent, permit, asset, partition):
+        state = item.claim.state
+        if any(checks_versions(policies, state, member) for member in named - {core.identity.member}):
+            raise Refused(
+                "store_without_copies",
+                f"data of class {' and '.join(state.data_classes)} leave only after the approval of each version"
+                f" (each_version), and Comity cannot hold back {named_here(core, asset)} in this store",
+                hint="write it with GovernedFilesIOManager or comity.Files; or, if it is an internal table, give it a"
+                " data class in the policy that no release with each_version covers",
+            )
 
 
 def _sharing(cores: Iterable[Core], member: str) -> list[Core]:

@@ -31,6 +31,7 @@ from comity.node.facts.permit_use import (
 from comity.node.intents.deciding import decisions
 from comity.node.intents.deciding.filing import begun_by_others, may_begin
 from comity.node.intents.drafting.drafts import RUN_CHARS
+from comity.node.intents.work.copies import require_store_with_copies
 from comity.node.store.head_names import filed_as
 from comity.protocol.editions import Edition
 from comity.protocol.envelope import SignedRecord
@@ -67,7 +68,7 @@ def start(core: Core, form: StartForm, since: int | None = None) -> StartAnswer:
 
     Raises:
         Refused: `not_permitted`, `permit_expired`, `permit_used`, `permit_of_another_run`, `slot_taken`,
-            `adverse_held`, `voted_twice`, `attempts_used`; nothing is begun then.
+            `adverse_held`, `voted_twice`, `attempts_used`, `store_without_copies`; nothing is begun then.
     """
     linked, asset = together(core, id_in_form(form.intent, "intent")), asset_id(core, form.asset)
     decisions.require_permitted(linked, (asset, form.partition))
@@ -76,6 +77,8 @@ def start(core: Core, form: StartForm, since: int | None = None) -> StartAnswer:
     checked = {
         each: _checked(each, replace(form, intent=own.hex(), run=run), since) for each, own in deciders
     }
+    for each, (beginning, _) in () if form.copies else checked.items():
+        require_store_with_copies(each, beginning.intent.body, beginning.permit.body, asset, form.partition)
     count = min(len(ready) for _, ready in checked.values())
     begun = [_written(each, beginning, ready[:count]) for each, (beginning, ready) in checked.items()]
     # The step goes on without the outputs that wait.

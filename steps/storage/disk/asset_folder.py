@@ -313,6 +313,18 @@ class AssetFolder:
                 return True
         return False
 
+    def keep_result(self, path: Path, digest: str) -> None:
+        """Keep the version of a file with a digest (hex) in `results_folder`, if the version is still there.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+        kept = results_folder(path) / digest
+        with _alone_at(path):
+            if not kept.exists() and (found := version_with(path, digest)) is not None:
+                self._link(found.path, kept)
+                flush_folder(kept.parent)
+
     def _finish(self, path: Path) -> bool:
         moved = False
         pairs = [

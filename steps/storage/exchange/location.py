@@ -113,16 +113,23 @@ def in_turn(own: Path, sidecar: bytes, data: bytes | None) -> Generator[bytes | 
     Raises:
         FileError: the disk refuses.
     """
+    with copying_alone(own):
+        there = generation_of(read_sidecar(own) or b"")
+        if there is not None and there.follows(generation_of(sidecar)):
+            yield None
+        else:
+            yield _large(own, sidecar) if data is None else data
+
+
+@contextlib.contextmanager
+def copying_alone(own: Path) -> Generator[None]:
+    """Wait until nobody else copies an own file. Raises: FileError: the disk refuses."""
     # Use a separate lock. A slow network must not block the organization's own versions.
     turn = own.parent / NEXT_FOLDER
     try:
         turn.mkdir(PRIVATE.folder, exist_ok=True)
         with alone_in(turn):
-            there = generation_of(read_sidecar(own) or b"")
-            if there is not None and there.follows(generation_of(sidecar)):
-                yield None
-            else:
-                yield _large(own, sidecar) if data is None else data
+            yield
     except OSError as exc:
         raise FileError(f"{own} cannot be copied: {exc.strerror}") from exc
 

@@ -4,6 +4,9 @@ A copy that was refused, or interrupted, is due: the next read of the asset trie
 says so. For object stores the note also holds the digest of the sidecar that was copied last, so that reading an own
 asset asks no network.
 
+If a release asks for the approval of each version, the node names the versions to keep, and `make_approved` copies one
+when it is approved. A note beside them names the version that each recipient got last.
+
 The node is told before a copy is made, and keeps a note of it. From this note, `comity node doctor` names the assets
 that only a wildcard in `publish` gives away.
 """
@@ -18,6 +21,7 @@ from dataclasses import dataclass, replace
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final
+from urllib.parse import quote
 
 from comity.node.client import (
     NodeClient,
@@ -25,15 +29,24 @@ from comity.node.client import (
     NotFoundError,
     PublishedForm,
     RefusalForm,
+    ReleaseAnswer,
     ReleaseForm,
     TermForm,
 )
+from comity.node.client.governance_forms import KeptResults
 from comity.protocol.errors import DecodeError
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.sidecar import decode_sidecar
-from comity.steps.storage.disk.asset_folder import NEXT_FOLDER, AssetFolder, read_file
-from comity.steps.storage.disk.large_files import Written
-from comity.steps.storage.exchange.location import EVERYBODY, Exchange, FolderExchange, in_turn
+from comity.steps.storage.disk.asset_folder import (
+    NEXT_FOLDER,
+    AssetFolder,
+    holds,
+    read_file,
+    results_folder,
+    version_with,
+)
+from comity.steps.storage.disk.large_files import LargeFile, Written, copy_of
+from comity.steps.storage.exchange.location import EVERYBODY, Exchange, FolderExchange, copying_alone, in_turn
 from comity.steps.storage.exchange.shared_locations import Shared
 from comity.steps.storage.input_asset import decoded_sidecar
 from comity.steps.storage.port import FileError
@@ -93,6 +106,7 @@ class PartnerCopies:
         name: the name of the copies in each location.
         listed: the name that stands for all partitions together.
         own: the own file.
+        group: whether the group of the own folder can read the tables.
     """
 
     asset: str
@@ -101,6 +115,7 @@ class PartnerCopies:
     listed: str
     own: Path
     shared: Shared
+    group: bool = False
 
     def make(self, client: NodeClient, actuation: str, data: bytes | None, sidecar: bytes) -> Copied:
         """Make the copies that are released. Each release is on record before its copy is made.
@@ -117,7 +132,7 @@ class PartnerCopies:
         given: GivenAway | None = None
         refused: list[TermForm] = []
         for member, exchange in self.shared.locations.items():
-            beside, lacking = _released(client, actuation, member)
+            beside, lacking = self._released(client, actuation, member)
             if lacking:
                 refused += lacking
                 continue
@@ -125,8 +140,70 @@ class PartnerCopies:
             with in_turn(self.own, sidecar, data) as content:
                 if content is not None:
                     self._write(exchange, content, beside or sidecar)
+                    self._note_result(member, actuation)
         self._note(b"" if refused else None if local else _digest(sidecar))
         return Copied(given, refused)
+
+    def make_approved(self, client: NodeClient, kept: KeptResults) -> tuple[bool, list[TermForm]]:
+        """Give each recipient the newest approved version. Returns whether a copy was made, and why others were not.
+
+        Raises:
+            FileError: the disk or a location refuses.
+        """
+        made, refused = False, list[TermForm]()
+        for member, exchange in self.shared.locations.items():
+            for actuation, digest in (each[1:] for each in kept.approved if each[0] == member):
+                if holds(self._result_note(member), actuation.encode()):
+                    break
+                # The node is asked under the lock. So a newer version is either known to it, or is written later.
+                with copying_alone(self.own):
+                    file = version_with(self.own, digest)
+                    gone = f"the approved version {actuation[:16]} is not kept here any more: make the asset again"
+                    lacking: Sequence[TermForm] = [TermForm("copy_outdated", message=gone)]
+                    if file is not None:
+                        sidecar, lacking = self._released(client, actuation, member)
+                        if not lacking:
+                            self._tell_published(client, actuation, exchange)
+                            content = copy_of(file.opened) if isinstance(file, LargeFile) else file.data
+                            self._write(exchange, content, sidecar)
+                            self._note_result(member, actuation)
+                            made = True
+                            break
+                refused += lacking
+        if self._results() != set(kept.digests):
+            # The list may be older than a version that a step has just kept, so the node is asked again.
+            self._released(client, kept.version, next(iter(self.shared.locations)), copying=False)
+        return made, refused
+
+    def _released(
+        self, client: NodeClient, actuation: str, member: str, *, copying: bool = True
+    ) -> tuple[bytes, Sequence[TermForm]]:
+        """The sidecar for a member's copy of a version, or why the member may not get one. Keeps the results."""
+        before = self._results()
+        said = _answer(client, ReleaseForm(actuation, member, copying))
+        if said.kept is not None:
+            for digest in set(said.kept) - before:
+                self._folder().keep_result(self.own, digest)
+            for digest in before.difference(said.kept):
+                with contextlib.suppress(OSError):
+                    (results_folder(self.own) / digest).unlink()
+        if said.allowed:
+            return decoded_sidecar(said.sidecar), ()
+        return b"", said.causes or [TermForm("copy_undecided", {"member": member})]
+
+    def _results(self) -> set[str]:
+        """The digests of the versions that are kept as results."""
+        return {each.name for each in results_folder(self.own).glob("[0-9a-f]" * 64)}
+
+    def _result_note(self, member: str) -> Path:
+        return results_folder(self.own) / f"{quote(member, safe='')}{_NOTE_ENDING}"
+
+    def _note_result(self, member: str, actuation: str) -> None:
+        if results_folder(self.own).is_dir():
+            self._folder().write(self._result_note(member), actuation.encode())
+
+    def _folder(self) -> AssetFolder:
+        return AssetFolder(self.own.parent, shared=False, group=self.group)
 
     def _write(self, exchange: Exchange, content: bytes | Written, sidecar: bytes) -> None:
         try:
@@ -188,21 +265,19 @@ def published_by(patterns: Sequence[str], name: str) -> str | None:
     return next((each for each in patterns if pattern_matches(f"*/{each}", f"*/{name}")), None)
 
 
-def _released(client: NodeClient, actuation: str, member: str) -> tuple[bytes, Sequence[TermForm]]:
-    """The sidecar for a member's copy of a version, or why the member may not get one. Without an answer it may not."""
+def _answer(client: NodeClient, form: ReleaseForm) -> ReleaseAnswer:
+    """Whether a member may get a copy of a version. Without an answer it may not."""
+    member = form.member
     try:
-        said = client.releasable(ReleaseForm(actuation, member, copying=True))
+        return client.releasable(form)
     except NodeError as exc:
         if isinstance(exc, NotFoundError) and exc.message == HTTPStatus.NOT_FOUND.phrase:
             # A node of an earlier release has no such path, and says it in these words. Its policy has no releases.
             # Any other 404 is no leave: a proxy's, or that of a node which does not hold the version.
-            return b"", ()
+            return ReleaseAnswer(True)
         who = "every member" if member == EVERYBODY else member
         message = f"whether {who} may have it is not decided ({exc}); the next run that reads it asks again"
-        return b"", [TermForm("copy_undecided", {"member": member}, message=message)]
-    if said.allowed:
-        return decoded_sidecar(said.sidecar), ()
-    return b"", said.causes or [TermForm("copy_undecided", {"member": member})]
+        return ReleaseAnswer(False, causes=[TermForm("copy_undecided", {"member": member}, message=message)])
 
 
 def _vouched(sidecar: bytes | None) -> bytes | None:

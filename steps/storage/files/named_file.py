@@ -81,6 +81,7 @@ class NamedFile(Files):
         narrows: as in `FilesStorage`.
     """
 
+    makes_copies: ClassVar[bool] = False
     name: str
     bytes_of: str = ""
     narrows: bool | None = None

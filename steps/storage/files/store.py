@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from comity.node.client import NodeClient
 from comity.protocol.errors import ConfigError
+from comity.protocol.spelling import assets_as_written
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.disk.file_names import PARTITION_PREFIX
 from comity.steps.storage.disk.large_files import LargeFile, opened_large
@@ -96,6 +100,7 @@ class Files(Store):
     """Gives the place of a shared folder. A project's tests have places of their own."""
 
     written_kind: ClassVar[type] = WrittenFile
+    makes_copies: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         if self.format not in FORMATS:
@@ -157,6 +162,7 @@ class Files(Store):
             listed=name.partition(f"/{PARTITION_PREFIX}")[0],
             own=self.in_place.path(slot),
             shared=shared,
+            group=self.group_readable,
         )
 
     def copy_if_due(
@@ -177,6 +183,36 @@ class Files(Store):
                 data = None if isinstance(file, LargeFile) else file.data
                 return copies.make(client(), found.actuation, data, found.sidecar)
         return NOT_PUBLISHED
+
+    def copy_approved(self, client: NodeClient, within_s: float = math.inf) -> tuple[list[str], list[str]]:
+        """Copy the versions that people have approved one by one, and delete kept versions that wait no longer.
+
+        In Dagster, the sensor `comity_copies` calls it.
+
+        Args:
+            client: a client of the node, such as `NodeClient.of_home(NODE_DIRECTORY)`.
+            within_s: the seconds after which no further partition is begun.
+
+        Returns:
+            The partitions that were copied, and the reasons why approved versions were not, in words.
+
+        Raises:
+            NodeError: the node does not answer.
+        """
+        copied, problems, results = list[str](), list[str](), client.kept_results()
+        deadline = time.monotonic() + within_s
+        for kept in takewhile(lambda _: time.monotonic() < deadline, results):
+            member, *path = assets_as_written(kept.asset).split("/")
+            slot = Slot(tuple(path), kept.partition)
+            copies = self.copies(member, slot)
+            try:
+                if copies is not None and copies.own.exists():
+                    made, refused = copies.make_approved(client, kept)
+                    copied += [slot.words()] * made
+                    problems += [f"{slot.words()}: {cause.message}" for cause in refused]
+            except FileError as exc:
+                problems.append(str(exc))
+        return copied, problems
 
     def _locations(self, value: Locations) -> Shared:
         return shared_locations(value, self.exchange_options, folder=self._shared_folder)

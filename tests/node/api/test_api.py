@@ -94,6 +94,7 @@ BRIDGE = [
     ("POST", "/v1/checks"),
     ("POST", "/v1/launches"),
     ("GET", "/v1/governed-assets"),
+    ("GET", "/v1/kept-results"),
     ("POST", "/v1/launches/standings"),
     ("POST", "/v1/launches/ended"),
     ("GET", "/v1/launches/held"),

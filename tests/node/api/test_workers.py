@@ -153,8 +153,8 @@ def outside(intent: str, start: str, actuation: str) -> dict[str, Callable[[Node
     }
 
 
-UNBOUNDED = {"/v1/governed-assets", "/v1/partner-assets"}
-"""Every worker may read what policy covers, and what partners publish."""
+UNBOUNDED = {"/v1/governed-assets", "/v1/partner-assets", "/v1/kept-results"}
+"""Every worker may read what policy covers, what partners publish, and the results of its own assets."""
 OF_RUNS = {"/v1/launches/standings", "/v1/launches/held", "/v1/launches/ended"}
 
 

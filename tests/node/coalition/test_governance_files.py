@@ -6,16 +6,21 @@ from pathlib import Path
 
 import pytest
 
+from comity.attestation.bundles.engine import ENGINES
+from comity.node.coalition.founding import require_readable
 from comity.node.coalition.governance_files import (
     POLICY_TEMPLATE,
     RULES_TEMPLATE,
     TAXONOMY_TEMPLATE,
+    NamedPolicy,
     read_policy,
     read_rules,
     read_taxonomy,
 )
 from comity.node.coalition.governance_names import name_warnings
-from comity.protocol.errors import ConfigError
+from comity.protocol.editions import Edition
+from comity.protocol.encoding import Form, decode, encode
+from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.governance import AssetRule, ColumnClass, Member, Release
 from comity.protocol.limits import STRING_BYTES_MAX
 
@@ -174,3 +179,26 @@ def test_names_that_nobody_published_are_warned_of(site: Path) -> None:
     problems = read_policy(site / "policy.toml").problems(taxonomy)
     assert {(p.severity, p.code) for p in problems} == {("warning", "name_unpublished")}
     assert {p.hint for p in problems} == {"data-protection-officer?", "released?"}
+
+
+def test_each_version_needs_approvals_and_no_older_node_reads_it(site: Path) -> None:
+    path, release = (
+        site / "policy.toml",
+        '[[releases]]\ndata_class = "health"\nrecipients = ["*"]\neach_version = true\n',
+    )
+    path.write_text(POLICY_TEMPLATE + release)
+    with pytest.raises(ConfigError, match="each_version needs approvals"):
+        read_policy(path)
+    path.write_text(POLICY_TEMPLATE + release + 'approvals = ["officer"]\n')
+    policy = read_policy(path).policy
+
+    class Older(Form, frozen=True):
+        data_class: str
+
+    with pytest.raises(DecodeError, match="the critical field 'each_version'"):
+        decode(encode(policy.releases[0]), Older, 1_024)
+    third = [engine for engine, edition in ENGINES.items() if edition == Edition.THIRD]
+    with pytest.raises(
+        ConfigError, match=r"needs an upgrade: a release has each_version.*comity coalition upgrade"
+    ):
+        require_readable([NamedPolicy("main", policy)], third)

@@ -274,6 +274,11 @@ class Deployment:
                     result.success, "\n".join(map(dg.serialize_value, instance.all_logs(result.run_id)))
                 )
 
+    def sensor_looks(self):
+        """The clinic's sensor copies the versions that are approved."""
+        for sensor in self.loaded["clinic", ""].sensors:
+            sensor(dg.build_sensor_context())
+
     def _load(self, project):
         if project != "dbt":
             return runpy.run_path(str(self.place / "code/project.py"))["definitions"](project)

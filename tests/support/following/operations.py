@@ -6,6 +6,7 @@ import json
 import shutil
 from collections import Counter
 from contextlib import nullcontext
+from dataclasses import replace
 
 from command_line import comity
 from following.deployment import OWN, STUDY, Deployment
@@ -96,7 +97,13 @@ class Operations:
         oracle.same_pseudonyms(new, place)
         is_file = way.path.startswith(("own/", "export/"))
         self._recorded(name, rows, new, self.place / way.path if is_file else None)
-        if name == "files" and STUDY in self.at.coalitions and self.is_calm and not kill_after:
+        if (
+            name == "files"
+            and STUDY in self.at.coalitions
+            and self.is_calm
+            and not kill_after
+            and not oracle.own.each_version
+        ):
             copy = rows_at(self.place / "copies/clinic.example/out/files.parquet")
             oracle.expect(copy == rows, "the copy differs", place, copy)
 
@@ -140,6 +147,44 @@ class Operations:
             self.done["partner reads"] += 1
             copy = rows_at(self.place / "copies/clinic.example/out/files.parquet")
             self.oracle.same_rows(stored(self.place, "pooled"), copy, Rules(), "the partner's table")
+
+    def approve_results(self):
+        """The clinic's own policy asks for the approval of each version. Somebody withdraws after the second one."""
+        oracle, copy, key = (
+            self.oracle,
+            self.place / "copies/clinic.example/out/files.parquet",
+            self.place / "p.pem",
+        )
+        self.change_rules(replace(oracle.own, listed=True, each_version=True))
+        comity("key", "new", key)
+        terms = (
+            "--subject",
+            "person/p",
+            "--kind",
+            "person",
+            "--class",
+            "data-steward",
+            "--action",
+            "approve",
+        )
+        held = self.at.json(
+            "credential", "issue", *terms, "--public", self.place / "p.pub.json", "--coalition", OWN
+        )
+        officer = ("--key", key, "--credential", held["credential"], "--coalition", OWN)
+        for withdraws in (False, True):
+            before = rows_at(copy)
+            self.make("files")
+            self.at.sensor_looks()
+            oracle.expect(rows_at(copy) == before, "a version leaves unapproved", "out/files")
+            self.at.comity("release", "approve", "out/files", "--yes", *officer)
+            if withdraws:
+                self.change_list(oracle.withdrawn ^ {min(PEOPLE)}, next(iter(SPELLINGS)))
+            self.at.sensor_looks()
+            wanted = before if withdraws else stored(self.place, "files")
+            oracle.expect(rows_at(copy) == wanted, "the copy differs", "an approved result", rows_at(copy))
+        run = self.at.materialize("out/arrow", given=self.given)
+        oracle.expect("store_without_copies" in run.said, "a store without copies is written", "out/arrow")
+        self.done["approve results"] += 1
 
     # Changing lists, rules and data
 

@@ -36,6 +36,7 @@ class Rules:
         listed: whether a rule leaves out the people who have withdrawn.
         agents: whether the same rules hold for the internal tables that agents read.
         wildcard: whether the sources get their classes by `column_classes`, without a list of all columns.
+        each_version: whether the partner gets only versions that a person has approved.
     """
 
     email: str = ""
@@ -43,6 +44,7 @@ class Rules:
     listed: bool = False
     agents: bool = False
     wildcard: bool = False
+    each_version: bool = False
 
     def meet(self, other):
         return Rules(

@@ -10,6 +10,12 @@ PERMITS = """
 CLASSED = 'columns = { pid = "identifier", email = "personal", note = "plain", code = "plain" }'
 NAMED = 'column_classes = { identifier = ["pid"], personal = ["*email"] }'
 LISTED = 'columns = { pid = "identifier", note = "plain", code = "plain", batch = "plain" }'
+RELEASE = """[[releases]]
+data_class = "outgoing"
+recipients = ["institute.example"]
+approvals = ["data-steward"]
+each_version = true
+"""
 AGENT = 'principal.kind == "agent"'
 
 
@@ -23,6 +29,7 @@ def write_policy(folder, rules, *, own, number):
         entries += [("*/pooled", "pooled", "")]
     assets = "".join(f'[[assets]]\npattern = "{p}"\ndata_class = "{c}"\n{rest}\n' for p, c, rest in entries)
     purposes = "".join(f'[[purposes]]\nname = "{name}"\n' for name in ("research", f"other_{number}"))
+    purposes += RELEASE * rules.each_version
     folder.mkdir()
     (folder / "taxonomy.toml").write_text(TAXONOMY)
     (folder / "policy.toml").write_text(f'name = "main"\nrules = "policy.cedar"\n{assets}{purposes}')

@@ -1,0 +1,54 @@
+"""The sensor that copies a version to partners when people have approved it. `govern` adds it, so nobody forgets it.
+
+The node never touches data, and no step runs at the time of an approval. So the code location makes the copy.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+import dagster as dg
+
+from comity.dagster_bridge.gate.gate import Gate
+from comity.node.client import NodeError
+from comity.protocol.errors import ConfigError
+
+NAME: Final = "comity_copies"
+"""The sensor of the IO manager under the key `io_manager`. That of another IO manager ends with its key."""
+COPYING_S: Final = 30.0
+"""The time for copies in one look. Dagster allows a minute, and the next look goes on with the other partitions."""
+PROBLEMS_SAID_MAX: Final = 5
+"""Reasons that one look names. `comity release list` has all that the node knows."""
+
+_made: Final = WeakValueDictionary[str, dg.SensorDefinition]()
+"""Definitions that share an IO manager get the same sensor, because Dagster merges no two with one name."""
+
+
+def with_copy_sensors(definitions: dg.Definitions, gate: Gate) -> dg.Definitions:
+    """The definitions with a running sensor for each IO manager that publishes; the same if there is none."""
+    sensors: list[dg.SensorDefinition] = []
+    for key, manager in (definitions.resources or {}).items():
+        if hasattr(manager, "copy_approved") and manager.publish:
+            same = (key, id(manager), gate.options.home, gate.options.socket, gate.options.token)
+            sensors.append(_made.setdefault(repr(same), _sensor(key, manager, gate)))
+    return dg.Definitions.merge(definitions, dg.Definitions(sensors=sensors)) if sensors else definitions
+
+
+def _sensor(key: str, manager: Any, gate: Gate) -> dg.SensorDefinition:
+    def look(context: dg.SensorEvaluationContext) -> dg.SkipReason:
+        try:
+            copied, problems = manager.process_config_and_initialize().copy_approved(gate.client(), COPYING_S)
+        except (NodeError, ConfigError) as exc:
+            return dg.SkipReason(f"nothing was copied: {exc}")
+        for problem in problems[:PROBLEMS_SAID_MAX]:
+            context.log.warning("Comity: %s", problem)
+        said = f"approved versions that were copied: {len(copied)}"
+        return dg.SkipReason("; ".join([said, *problems[:PROBLEMS_SAID_MAX]]))
+
+    return dg.SensorDefinition(
+        name=NAME if key == "io_manager" else f"{NAME}_{key}",
+        evaluation_fn=look,
+        default_status=dg.DefaultSensorStatus.RUNNING,
+        description="Copies versions to partners when they are approved (`each_version`). It starts no runs.",
+    )

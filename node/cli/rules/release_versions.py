@@ -1,0 +1,83 @@
+"""The part of `comity release` that approves or declines single versions, for releases with `each_version`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+from comity.node.cli.terminal.errors import require_yes
+from comity.node.cli.terminal.output import Console, table
+from comity.node.cli.terminal.words import minute, short
+from comity.protocol.errors import ConfigError
+
+if TYPE_CHECKING:
+    from comity.node.cli.terminal.options import Signer
+    from comity.node.client.governance_answers import ReleaseEntry
+
+SHOWN_MAX: Final = 20
+"""Versions that are listed before the question. More would push the first ones off the screen."""
+
+
+def chosen(
+    rows: Sequence[ReleaseEntry], version: str, to: str, partition: str | None, states: Sequence[str]
+) -> list[ReleaseEntry]:
+    """One version, or else the newest that is in one of some states, of each partition and for each recipient.
+
+    Args:
+        rows: the entries of single versions of one asset.
+
+    Raises:
+        ConfigError: there is none.
+    """
+    fits: list[ReleaseEntry] = [
+        {**row, "to": to or row["to"]}
+        for row in sorted(rows, key=lambda row: row.get("generation", 0))
+        if row.get("version", "").startswith(version)
+        and partition in (None, row.get("partition"))
+        and (to in ("", "*") or row["to"] in (to, "*"))
+    ]
+    found = {(row.get("partition"), row["to"]): row for row in fits if row["state"] in states}
+    if version and len({row.get("version") for row in fits}) > 1:
+        raise ConfigError(f"several ids begin with {version}: give more digits")
+    if not found:
+        why = [f"{in_words(row)} is {row['state']}: {what_next(row)}" for row in fits[-1:]]
+        raise ConfigError(
+            "nothing was signed, because "
+            + (
+                why[0]
+                if why
+                else "no such version waits at this node: see `comity release list` at its writer"
+            )
+        )
+    # The first shows whether a signature helps, so it is one that lacks the most.
+    return sorted(found.values(), key=lambda row: (-len(row["who"]), row.get("partition"), row["to"]))
+
+
+def confirm(at: Signer, rows: Sequence[ReleaseEntry], question: str, *, yes: bool) -> None:
+    """Show versions, and ask before they are signed.
+
+    Raises:
+        ConfigError: nobody can be asked.
+    """
+    if not at.as_json:
+        out = Console()
+        cells = [(in_words(row), minute(row["at"]), row.get("rows"), row["to"]) for row in rows[:SHOWN_MAX]]
+        table(out, ("VERSION", "MADE", "ROWS", "TO"), cells, "")
+        out.print(*[f"and {len(rows) - SHOWN_MAX:,} more"] * (len(rows) > SHOWN_MAX))
+    if not yes and not at.can_ask:
+        raise ConfigError("nothing was signed: name the version with --version, or add --yes")
+    if not yes:
+        require_yes(question)
+
+
+def in_words(row: ReleaseEntry) -> str:
+    """The asset of an entry, with its partition and version if it is about one version."""
+    slot = "@".join(filter(None, (row["asset"] or "not held here", row.get("partition"))))
+    return f"{slot} {short(row['version'])}" if "version" in row else slot
+
+
+def what_next(row: ReleaseEntry) -> str:
+    """Why a version is not copied although it waits for nobody, and what to do."""
+    from comity.node.messages.copy_causes import UNTIL_COPIED
+
+    return f"{row['reason']}. Make the asset again" if row.get("reason") else UNTIL_COPIED
