@@ -15,6 +15,7 @@ import trio
 from comity.attestation.judgement.following import labels_of, listing, packed
 from comity.node.api.context import in_turns
 from comity.node.coalition.personal_names import personal_columns
+from comity.node.coalition.proposing import proposals
 from comity.node.core.core import Core
 from comity.node.core.heads import standing
 from comity.node.core.peers import Seen
@@ -28,6 +29,7 @@ from comity.node.views import node_state
 from comity.node.views.credential_ends import NOTICE_S, credential_ends
 from comity.node.views.listings import LISTED_MAX, newest_stored
 from comity.node.views.outflow import Exit, Outflow
+from comity.node.views.wrong_versions import own_wrong
 from comity.protocol.column_classes import PLAIN
 from comity.protocol.execution import Actuation
 from comity.protocol.extracts import source_of
@@ -62,15 +64,13 @@ class Overview:
                 began = trio.current_time()
                 self._last = await in_turns(first, self.read(first.core))
                 self._good_until = began + self._last["assets_count"] // ASSETS_PER_SECOND
-        problems = [
-            each
-            for service, seen in coalitions
-            for each in await service.call(partial(_problems, service.core, service.connected(), seen))
+        states = [
+            await each.call(partial(_state, each.core, each.connected(), seen)) for each, seen in coalitions
         ]
-        return self._last | {"problems": list(dict.fromkeys(problems))}
+        return self._last | {"coalitions": list(filter(None, states))}
 
     def read(self, first: Core) -> Iterator[dict[str, Any] | None]:
-        """Yield None between two portions of the records, and then the answer without the problems."""
+        """Yield None between two portions of the records, and then the answer without `coalitions`."""
         now = first.clock.now()
         since, assets, left = now - DAYS * DAY_S, dict[str, Any](), dict[Exit, int]()
         refused, refusals = list[Any](), 0
@@ -136,10 +136,10 @@ def _refused(core: Core, since: int) -> Iterable[Any]:
             }
 
 
-def _problems(core: Core, connected: frozenset[str], seen: Mapping[str, Seen]) -> list[str]:
-    """The problems that the running node sees in a coalition, in sentences without a full stop."""
+def _state(core: Core, connected: frozenset[str], seen: Mapping[str, Seen]) -> Any:
+    """The problems that the node sees in a coalition, and the changes and wrong versions that wait in it."""
     if core not in core.coalitions.present():
-        return []
+        return None
     said = node_state.status(core, connected, (), seen)
     ends = min(filter(None, credential_ends(core, said["now"]).values()), default=0)
     found = [
@@ -157,7 +157,11 @@ def _problems(core: Core, connected: frozenset[str], seen: Mapping[str, Seen]) -
         )
     witnesses = said["log"]["witnesses"] if said["log"] else []
     found += [f"witness {each['witness']}: {each['problem']}" for each in witnesses if each["problem"]]
+    where = f"{core.name}: " if core.coalitions.are_several else ""
     out = [f"{each['name']}: {each['problem']}" for each in said["coalitions_out"]]
-    return [
-        f"{core.name}: {each}" if core.coalitions.are_several else f"{each}" for each in found if each
-    ] + out
+    return {
+        "name": core.name,
+        "problems": [f"{where}{each}" for each in found if each] + out,
+        "changes": sum(each["state"] in ("signing", "ballot") for each in proposals(core)),
+        "wrong": sum(each.newest for each in own_wrong(core)),
+    }

@@ -4,6 +4,7 @@ import { el, facts, folded, grouped, list, quoted, table, time } from "./dom.js"
 import { made, row, subject } from "./sentence.js";
 import { get } from "./server.js";
 import { usesOf } from "./uses.js";
+import { waitingFor } from "./waiting.js";
 import { badge, because } from "./words.js";
 
 const OPEN_MAX = 8; // rows of a table before the folded ones
@@ -12,7 +13,7 @@ const HOW = {
   copy: (to) => [to === "*" ? "Every partner" : to, "got a copy"],
   use: (to) => [to, "asked for a step that may have read it"],
   agent: (to) => [subject(to, "agent"), "had it opened for queries"],
-  crossing: (to) => [["The coalition ", quoted(to)], "governs it, and it is made from data from outside of that coalition"],
+  crossing: (to) => [["The coalition ", quoted(to)], "it is made from data that only another coalition has records of"],
   effect: () => ["Not recorded", "its step declares an effect outside, such as a sent message"],
 };
 
@@ -20,17 +21,17 @@ const counted = (count, one, many = `${one}s`) => `${count.toLocaleString()} ${c
 const section = (key, title, ...content) => el("section", { class: "card", id: key }, el("h2", {}, title), content);
 
 export async function overview(key) {
-  const [said, waits] = await Promise.all([get("/api/overview"), get("/api/waiting", key ? { key: key.public } : {})]);
+  const [said, waits] = await Promise.all([get("/api/overview"), waitingFor(key)]);
   const name = (asset) => el("bdi", { class: "asset" }, asset.startsWith(`${said.member}/`) ? asset.slice(said.member.length + 1) : asset);
   const link = (asset) => el("a", { href: usesOf(asset) }, name(asset));
   const refused = (each) => [el("a", { href: `#/why/${each.decision}` }, each.slots.length ? made(each.slots, each.member) : "a request that your node does not know"), ` of ${each.member}, `, time(each.t), because({ ...each, standing: "refused", needs: [] })];
   return {
     title: "Overview",
     count: waits.count,
-    data: { said, waits: { ...waits, now: 0 } },
+    data: { said, waits: { ...waits.said, now: 0 } },
     content: [
       el("h1", { id: "title", tabindex: "-1" }, `Overview of ${said.member}`),
-      el("section", { class: "card", id: "state" }, facts(["Your node", health(said)], ["Waiting", waiting(waits)])),
+      el("section", { class: "card", id: "state" }, facts(["Your node", health(said)], ["Waiting", waiting(waits, said.coalitions)])),
       section(
         "left",
         `Left the organization in the last ${said.days} days`,
@@ -46,7 +47,7 @@ export async function overview(key) {
       section(
         "assets",
         "Your data sets",
-        el("p", {}, said.assets_count ? [`Your node has records of ${counted(said.assets_count, "data set")}`, said.classes.length ? [": ", row(said.classes.map(([each, count]) => [`${count.toLocaleString()} of the class `, quoted(each)]), NAMED_MAX)] : null, "."] : "Your node has no record of a data set of yours yet."),
+        el("p", {}, said.assets_count ? [`Your node has records of ${counted(said.assets_count, "data set")}`, said.classes.length ? [". By class: ", row(said.classes.map(([each, count]) => [quoted(each), ` (${count.toLocaleString()})`]), NAMED_MAX)] : null, "."] : "Your node has no record of a data set of yours yet."),
         rows("assets", "Data sets", ["Data set", "Class", "Personal or classed columns"], said.assets.map((each) => [link(each.asset), each.classes.join(", ") || "none", columns(each)]), said.assets_count),
         said.assets_count ? el("p", { class: "quiet" }, "Each row describes the newest version, or the last part if a data set has parts. “Looks personal” is a guess from the name of a column that has no class, and misses some.") : null,
       ),
@@ -71,7 +72,8 @@ function columns({ classed, guessed, columns: count }) {
   return lines.map(([kind, names]) => el("div", {}, row(names.map(quoted), NAMED_MAX), " ", badge("marked", kind)));
 }
 
-function health({ problems, audit_mode: patterns }) {
+function health({ coalitions, audit_mode: patterns }) {
+  const problems = [...new Set(coalitions.flatMap((each) => each.problems))];
   return [
     problems.length ? [badge("marked", counted(problems.length, "problem")), list(problems.map((each) => `${each}.`))] : el("p", {}, badge("connected", "well"), " It votes, and sees no problem with itself or a partner."),
     patterns.length ? el("p", {}, badge("marked", "audit mode"), " Rules are not enforced for ", row(patterns.map(quoted), NAMED_MAX), ".") : null,
@@ -79,17 +81,16 @@ function health({ problems, audit_mode: patterns }) {
   ];
 }
 
-function waiting({ rows: listed, count, proposals, wrong, wrong_more: wrongMore }) {
+function waiting({ said: { rows: listed, count }, yours: { length: yours } }, coalitions) {
   const kind = ({ version, needs }) => (version || needs.some((each) => each.code.startsWith("copy_")) ? "result" : needs.some((each) => each.code === "code_review") ? "review" : "step");
   const kinds = grouped(listed, kind);
-  const yours = listed.filter((each) => each.may || each.signs).length;
   const parts = [
     [kinds.get("step")?.length, "step", "steps"],
     [kinds.get("review")?.length, "step for a review of its code", "steps for a review of their code"],
     [kinds.get("result")?.length, "result for approval", "results for approval"],
     [count - listed.length, "further request"],
-    [proposals.length, "change of a coalition", "changes of a coalition"],
-    [wrong.length + wrongMore, "problem with your data", "problems with your data"],
+    ...coalitions.map(({ name, changes }) => [changes, `change of the coalition ${name}`, `changes of the coalition ${name}`]),
+    ...coalitions.map(({ name, wrong }) => [wrong, `problem with your data in ${name}`, `problems with your data in ${name}`]),
   ].filter(([number]) => number > 0);
   if (!parts.length) return "Nothing waits.";
   return [el("p", {}, row(parts.map((each) => counted(...each))), "."), el("p", { class: "actions" }, el("a", { class: yours ? "button primary" : "button", href: "#/waiting", id: "to-waiting" }, yours ? `Answer ${counted(yours, "request")}` : "See what waits"))];

@@ -36,6 +36,9 @@ def test_a_request_of_another_coalition_is_not_missed(here: Studies, *, thorough
 
     def look(page: Page) -> None:
         page.goto(link)
+        # The first page has the data sets of one coalition, and the request of the other.
+        page.locator("#assets", has_text="secret_patients").wait_for()
+        assert "1 step." in page.inner_text("#state")
         go(page, "Waiting")
         page.locator("main", has_text="in the coalition study").wait_for()
         page.locator("#coalition option", has_text="study (1 waiting)").wait_for(state="attached")

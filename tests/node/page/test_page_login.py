@@ -23,6 +23,7 @@ from playwright.sync_api import Page
 from structlog.testing import capture_logs
 from trio.testing import MockClock, wait_all_tasks_blocked
 
+from accessibility import faults
 from api_calls import equip
 from browser import Browsers
 from comity.node.client.problems import Refused
@@ -372,6 +373,8 @@ async def test_an_officer_logs_in_approves_and_is_disabled(
 
                 def log_in(page: Page) -> None:
                     page.goto(ORIGIN)
+                    page.locator("#login").wait_for()
+                    assert faults(page) == []
                     page.locator("#login").click()
                     page.locator("#anna").click()
                     page.locator("h1", has_text="Overview").wait_for()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from base64 import b64decode
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
@@ -39,60 +41,74 @@ def press(page: Page, selector: str) -> None:
     raise AssertionError(f"the keyboard does not reach {selector}")
 
 
-async def test_all_views_work_on_a_phone_and_by_keyboard(place: Path, at: Browsers, thorough) -> None:
-    found: list[str] = []
+@dataclass
+class Visit:
+    """The parts of a visit, and the faults of the views that it has seen."""
 
-    def check(page: Page, shown: str) -> None:
+    screens: Sequence[tuple[int, str]]
+    found: list[str] = field(default_factory=list[str])
+
+    def check(self, page: Page, shown: str) -> None:
         page.locator(shown).first.wait_for()
-        found.extend(faults(page, ALL if thorough else PHONES))
+        self.found += faults(page, self.screens)
 
-    def follow(page: Page, link: str, title: str) -> None:
+    def follow(self, page: Page, link: str, title: str) -> None:
         page.locator(link).first.press("Enter")
-        check(page, f"#title:focus:has-text('{title}')")
+        self.check(page, f"#title:focus:has-text('{title}')")
 
-    def read(page: Page) -> None:
-        follow(page, "nav [href='#/overview']", "Overview")
+    def read(self, page: Page) -> None:
+        self.follow(page, "nav [href='#/overview']", "Overview")
         assert f"{SOUTH}\ngot a copy" in page.inner_text("#left")
         assert "1 step." in page.inner_text("#state")
         page.locator("#left a").focus()
 
-    def go_on(page: Page) -> None:
+    def go_on(self, page: Page) -> None:
         page.locator("#refused a").wait_for()
         assert page.locator("#left a:focus").count() == 1, "an update has taken the focus"
-        follow(page, "#left a", "Uses")
-        follow(page, "nav [href='#/decided']", "Decided")
-        follow(page, "main h2 a", "Why")
+        self.follow(page, "#left a", "Uses")
+        self.follow(page, "nav [href='#/decided']", "Decided")
+        self.follow(page, "main h2 a", "Why")
         page.evaluate("location.hash = '#/lineage/released'")
-        check(page, "#drawing")
+        self.check(page, "#drawing")
         page.locator("#drawing").evaluate("drawing => drawing.scrollTo(0, 0)")
         press(page, "#drawing")
         page.keyboard.press("ArrowRight")
         page.wait_for_function("() => document.getElementById('drawing').scrollLeft > 0")
-        follow(page, "nav [href='#/agents']", "Agents")
-        follow(page, "#agents a", "agent")
-        follow(page, "nav [href='#/connected']", "Connected")
-        follow(page, "nav [href='#/key']", "Your key")
+        self.follow(page, "nav [href='#/agents']", "Agents")
+        self.follow(page, "#agents a", "agent")
+        self.follow(page, "nav [href='#/connected']", "Connected")
+        self.follow(page, "nav [href='#/key']", "Your key")
 
-    def answer(page: Page) -> None:
+    def answer(self, page: Page) -> None:
         press(page, "nav [href='#/waiting']")
-        check(page, "#title:focus:has-text('Waiting')")
+        self.check(page, "#title:focus:has-text('Waiting')")
         press(page, "main .button.primary")
-        check(page, "#approve")
+        self.check(page, "#approve")
         press(page, "#decline")
-        check(page, "#reason:focus")
+        self.check(page, "#reason:focus")
         page.keyboard.type("Not yet.\n")
         press(page, "[id^=take-]")
         page.locator("#outcome:focus", has_text="decline was withdrawn").wait_for()
         press(page, "#approve")
-        check(page, "#sign:focus")
+        self.check(page, "#sign:focus")
         page.keyboard.press("Enter")
         page.locator("#outcome:focus", has_text="handed in").wait_for()
-        follow(page, "nav [href='#/key']", "Your key")
+        self.follow(page, "nav [href='#/key']", "Your key")
         press(page, "[id^=take-]")
         page.locator("#outcome:focus", has_text="approval was withdrawn").wait_for()
-        page.locator("#leave").press("Enter")
-        check(page, "#title:focus:has-text('No session')")
 
+    def leave(self, page: Page) -> None:
+        page.locator("nav [href='#/overview']").press("Enter")
+        self.check(page, f"#state li:has-text('{SOUTH}: ')")
+        assert "nothing can be decided now" in page.inner_text("#state")
+        page.locator("#leave").press("Enter")
+        self.check(page, "#title:focus:has-text('No session')")
+
+
+async def test_all_views_work_on_a_phone_and_by_keyboard(
+    place: Path, at: Browsers, *, thorough: bool
+) -> None:
+    visit = Visit(ALL if thorough else PHONES)
     with at.screen(viewport={"width": 360, "height": 740}) as screen:
         async with pair(place) as houses:
             north = houses[NORTH]
@@ -100,7 +116,7 @@ async def test_all_views_work_on_a_phone_and_by_keyboard(place: Path, at: Browse
             await north.ask(lambda client: client.releasable(ReleaseForm(version, SOUTH, copying=True)))
             await submit(north, pooled())
             await enter(screen, north)
-            await screen.do(read)
+            await screen.do(visit.read)
             await submit(north, step("forbidden/" + "long-name-" * 10 + "x", run="run-2", context=CONTEXT))
             create_key(place / "agent.pem")
             public = json.loads((place / "agent.pub.json").read_text())
@@ -113,7 +129,9 @@ async def test_all_views_work_on_a_phone_and_by_keyboard(place: Path, at: Browse
                 classes=("agent",),
                 actions=("materialize",),
             )
-            await screen.do(go_on)
+            await screen.do(visit.go_on)
             await issue(north, place, await make_key(screen))
-            await screen.do(answer)
-    assert not found, "\n".join(found)
+            await screen.do(visit.answer)
+            await houses[SOUTH].end()
+            await screen.do(visit.leave)
+    assert not visit.found, "\n".join(visit.found)
