@@ -13,7 +13,7 @@ class CodeForm:
     """The code of a checkout, or the code that an intent names."""
 
     sources: SourcesForm = field(default_factory=SourcesForm)
-    """A space and a number may follow the name of an asset, so that it can have several sources."""
+    """The name of an asset may be followed by the pattern that found it and a number, each after a space."""
     intent: str = ""
     credential: str = ""
     """The credential of somebody who is about to sign."""

@@ -118,7 +118,8 @@ def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: b
         return StepAnswer(outcome="defer", causes=causes, needs=needs, **common)
     outcome: Any = "held" if pursuit.standing == "held" else "defer"
     wanted = frozenset(str(need.parameters.get("class")) for need in pursuit.needs if need.code == "approval")
-    causes += (*declined_causes(declined(core, pursuit.intent, wanted)), *approvers_waiting(core, wanted))
+    causes += declined_causes(declined(core, pursuit.intent, wanted))
+    causes += approvers_waiting(core, wanted or [need.code for need in needs if need.code == "code_review"])
     causes += [term_of(set_back(core.renewing))] if core.is_set_back else []
     left_out = _left_out(core, pursuit, ()) if by_asset else []
     return StepAnswer(

@@ -28,7 +28,7 @@ from comity.node.client.forms import ParameterForm, TermForm
 from comity.node.client.problems import first_of
 from comity.node.core.code_notes import Lists, files_in, lists_kept, statements_about, statements_for
 from comity.node.core.core import Core
-from comity.node.facts.assets import governance_in, named_here
+from comity.node.facts.assets import named_here
 from comity.node.facts.entitlements import author_of, classes_held
 from comity.node.facts.revocations import state_of
 from comity.node.facts.standings import own_vote
@@ -62,7 +62,9 @@ _CHANGES: Final = ("changed", "added", "removed")
 
 def chain_now(core: Core, credential: bytes | None) -> Chain | str:
     """The chain of a credential, or the reason why nothing counts under it now."""
-    links, governance = chain_of(credential, core.holdings), governance_in(core)
+    links, governance = chain_of(credential, core.holdings), core.holdings.governance()
+    if governance is None:
+        return "the policy in force has not arrived here yet"
     if state := next(filter(None, (state_of(core, link) for link in links)), ""):
         return f"the credential is {state}"
     if core.holdings.sets_aside(credential or b""):

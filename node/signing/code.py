@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 from comity.attestation.authority.authoring import NO_SALT, Author
-from comity.node.client import NodeError, SourcesForm
+from comity.node.client import SourcesForm
 from comity.node.client.code_forms import CodeForm, CodeLook
+from comity.node.client.node_errors import NodeUnreachableError
 from comity.node.clock import DAY_S
 from comity.node.signing.asking import shown_intent, withdrawal
 from comity.node.signing.counterparts import credentials_for_run, hands_of, holder_under
@@ -34,6 +35,8 @@ from comity.protocol.spelling import asset_spelled, assets_as_written, whole_pat
 if TYPE_CHECKING:
     from comity.node.client.answers import IntentDetails
 
+PATTERNS_MAX: Final = 16
+"""Names that get statements of their own. More share the pattern `**`, because an ask relies on few records."""
 _ANYBODY: Final = "checkout.invalid"
 """Stands for the member if there is no node directory."""
 
@@ -138,19 +141,26 @@ def _in_checkout(hand: Hand, chosen: Chosen, member: str) -> list[Piece]:
     patterns = [
         whole_pattern("**" if each == "*" else each, member=member, domains=domains) for each in chosen.names
     ]
+    writer = patterns[0].partition("/")[0]
+    if writer == "*" or any(not each.startswith(f"{writer}/") for each in patterns):
+        raise ConfigError("name the assets of one member, because a checkout has the code of one member")
+    paths = sorted({assets_as_written(each.partition("/")[2]) for each in patterns})
+    exact = [each for each in paths if "*" not in each]
     pieces: list[Piece] = []
-    for pattern in dict.fromkeys(patterns):
-        writer, _, path = pattern.partition("/")
-        if writer == "*":
-            raise ConfigError(f"{pattern}: name the member, because a checkout has the code of one member")
-        for found in sources_in(chosen.checkout, [assets_as_written(path)], chosen.files):
-            digest = found.digest
-            for name in found.assets if "*" in path and found.assets else (path,):
-                asset = f"{writer}/{name if '*' in name else asset_spelled(name)}".removeprefix(
-                    f"{_ANYBODY}/"
-                )
-                look = {"asset": asset, "digest": digest.hex(), "files": list(found.files)}
-                pieces.append(Piece(pattern, digest, found.lists, cast("CodeLook", look)))
+    for wanted in filter(None, (exact, *([each] for each in paths if "*" in each))):
+        for found in sources_in(chosen.checkout, wanted, chosen.files):
+            # The code may give only the end of a name, or none.
+            start, digest = wanted[0].partition("*")[0] if wanted is not exact else "", found.digest
+            for name in found.assets or wanted:
+                asset = f"{writer}/{asset_spelled(start + name.removeprefix(start))}"
+                pattern = asset if wanted is exact else f"{writer}/{asset_spelled(wanted[0])}"
+                look = {
+                    "asset": asset.removeprefix(f"{_ANYBODY}/"),
+                    "digest": digest.hex(),
+                    "files": list(found.files),
+                }
+                held_for = pattern if len(paths) <= PATTERNS_MAX else f"{writer}/**"
+                pieces.append(Piece(held_for, digest, found.lists, cast("CodeLook", look)))
     return pieces
 
 
@@ -163,7 +173,9 @@ def _asked(hand: Hand, pieces: Sequence[Piece], form: CodeForm, *, keep: bool = 
         lists = {tuple(each.items()): each for piece in some for each in piece.lists}
         places = {key: place for place, key in enumerate(lists)}
         assets = {
-            f"{piece.look['asset']} {number}": [places[tuple(each.items())] for each in piece.lists]
+            f"{piece.look['asset']} {piece.pattern} {number}": [
+                places[tuple(each.items())] for each in piece.lists
+            ]
             for number, piece in enumerate(some)
         }
         looks = client.code(replace(form, sources=SourcesForm(list(lists.values()), assets)), keep=keep)
@@ -185,9 +197,7 @@ def _of_intent(hand: Hand, asked: IntentDetails, form: CodeForm) -> list[Piece]:
     looks = hand.reader().code(replace(form, intent=asked["intent"]))
     # An agent's table takes two requests, for its extracts and for itself. One review covers both.
     pattern = f"{asked['member']}/**"
-    return [
-        Piece(pattern, digest, [], look, asked if is_sql and not n else None) for n, look in enumerate(looks)
-    ]
+    return [Piece(pattern, digest, [], look, asked if is_sql else None) for look in looks]
 
 
 def _hands(hand: Hand) -> list[Hand]:
@@ -199,7 +209,7 @@ def pieces_shown(hand: Hand, chosen: Chosen) -> list[Piece]:
     if (named := _intent_named(hand, chosen.names)) is not None:
         return _of_intent(*named, CodeForm())
     pieces = _in_checkout(hand, chosen, hand.config().member if _has_home(hand) else _ANYBODY)
-    with suppress(NodeError):
+    with suppress(NodeUnreachableError):
         if _has_home(hand):
             known = [_asked(each, pieces, CodeForm()) for each in _hands(hand)]
             return [each for some in known for each in some if each.look["is_decided_here"]] or known[0]
@@ -239,7 +249,7 @@ def plan_of(hand: Hand, chosen: Chosen, signing: Signing) -> Plan:
         # A coalition must not learn the names of assets that it has no say on.
         found = [one for one in found if one.look["is_decided_here"] or not hand.home.has_several]
         lacks = "" if own else f"the holder has no credential in the coalition {each.coalition().name}"
-        problems = [lacks or _problem(one, holder, held[0], signing) for one in found]
+        problems = [lacks or _problem(one, held[0], signing) for one in found]
         refused += [f"{one.look['asset']}: {why}" for one, why in zip(found, problems, strict=True) if why]
         if own is not None and (usable := [one for one, why in zip(found, problems, strict=True) if not why]):
             plan.parts.append((each, holder_under(holder, own), usable))
@@ -247,7 +257,7 @@ def plan_of(hand: Hand, chosen: Chosen, signing: Signing) -> Plan:
     if not plan.parts or exact - {each.pattern for each in plan.pieces}:
         why = "; ".join(refused[:8]) or "no coalition of this node decides on these assets"
         raise ConfigError(f"nothing was signed, because it would not count. {why}")
-    plan.notes = [f"left out is {each}" for each in refused]
+    plan.notes = [f"not signed for {each}" for each in refused]
     return plan
 
 
@@ -269,18 +279,21 @@ def _require_kind(credential: SignedRecord, signing: Signing) -> None:
         )
 
 
-def _problem(piece: Piece, holder: Author, credential: SignedRecord, signing: Signing) -> str:
+def _problem(piece: Piece, credential: SignedRecord, signing: Signing) -> str:
     """The reason why a statement about a piece would not count; empty if it would."""
     if piece.digest.hex() != piece.look["digest"] or not piece.digest:
         return "the requester's node does not give the SQL that the request names"
-    if credential_body(credential).subject in _authors_named(holder, signing):
-        return "--author names the reviewer, and an author cannot review"
-    return piece.look["problem"]
+    is_author = credential_body(credential).subject in _authors(piece, signing)
+    return piece.look["problem"] or ("the reviewer is named as an author of this code" if is_author else "")
 
 
-def _authors_named(holder: Author, signing: Signing) -> set[str]:
-    members = (member_of(each) if each.startswith("spiffe://") else holder.member for each in signing.authors)
-    return set(map(whole_subject, members, signing.authors))
+def _authors(piece: Piece, signing: Signing) -> frozenset[str]:
+    """The authors that a review names: `--author`, and all who have signed, also if their statement has ended."""
+    rows = piece.look.get("statements", ())
+    signed = {row["by"] for row in rows if row["claim"] != REVIEWED and row["state"] != "withdrawn"}
+    members = (member_of(each if each.startswith("spiffe://") else piece.pattern) for each in signing.authors)
+    named = map(whole_subject, members, signing.authors)
+    return frozenset(signed.union(named) if signing.claim == REVIEWED else ())
 
 
 def sign(plan: Plan, signing: Signing) -> tuple[list[dict[str, Any]], list[str]]:
@@ -300,9 +313,7 @@ def sign(plan: Plan, signing: Signing) -> tuple[list[dict[str, Any]], list[str]]
         body = body_of(record, Observation, "a statement")
         said = {"assets": assets_of(body), "not_after": body.not_after}
         done.append(hand.deliver(record, out, publish=out is None) | said)
-    problems = [
-        each.look["note"] for each in plan.pieces if each.look.get("note") and signing.claim == REVIEWED
-    ]
+    problems: list[str] = []
     records = {each["record"] for each in done}
     for hand, _, pieces in plan.parts if out is None else ():
         for piece in _asked(hand, [each for each in pieces if each.lists], CodeForm(), keep=True):
@@ -316,14 +327,12 @@ def _records(holder: Author, pieces: Sequence[Piece], signing: Signing, at: int)
     """A record for each pattern and each set of authors, because a review names only the authors of its code."""
     groups: dict[tuple[str, frozenset[str]], set[bytes]] = {}
     for piece in pieces:
-        rows = piece.look.get("statements", ())
-        authors = {row["by"] for row in rows if row["claim"] != REVIEWED and row["state"] == "counts"}
-        authors = authors | _authors_named(holder, signing) if signing.claim == REVIEWED else set[str]()
+        authors = _authors(piece, signing)
         if len(authors) > AUTHORS_MAX:
             raise ConfigError(
                 f"{piece.look['asset']} has {len(authors)} authors, and a review names {AUTHORS_MAX}"
             )
-        groups.setdefault((piece.pattern, frozenset(authors)), set()).add(piece.digest)
+        groups.setdefault((piece.pattern, authors), set()).add(piece.digest)
     for (pattern, named), digests in groups.items():
         parameters = parameters_of(pattern, sorted(named)) | signing.forge
         body = Observation(NO_SALT, signing.claim, not_after=at + signing.days * DAY_S, parameters=parameters)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Final, TypeAlias
 
 from comity.attestation.authority.credentials import Chain
 from comity.node.client.code_forms import CodeForm, CodeLook, CodeStatement
@@ -13,28 +15,51 @@ from comity.node.core.core import Core
 from comity.node.facts.assets import asset_id, governance_in
 from comity.node.facts.code import Code, chain_now, changes_in, changes_said, reviews_lacking, statement_row
 from comity.node.facts.standings import is_open
+from comity.node.store.queries import assets_below
 from comity.protocol.editions import Edition
 from comity.protocol.execution import Intent
+from comity.protocol.identifiers import pattern_matches
 from comity.protocol.reviews import REVIEWED
 from comity.protocol.verified import VerifiedRecord
 
 REQUESTS_MAX: Final = 8
 """The newest requests for an asset that are compared with a checkout: production, and a few previews."""
+RECENT_MAX: Final = 64
+"""The newest requests that are searched for the whole name of an asset."""
 STATEMENTS_LISTED_MAX: Final = 1_000
 """Statements in a list, the newest. With 64 digests each, they are a third of the longest answer."""
 
-_Waiting = tuple[VerifiedRecord[Intent], bytes, TermForm]
+_Known: TypeAlias = Callable[[str], set[str]]
+_Waiting: TypeAlias = tuple[VerifiedRecord[Intent], bytes, TermForm]
 
 
-def _assets(core: Core, form: CodeForm) -> dict[str, str]:
-    """The whole id for each name in the form's sources."""
-    return {name: asset_id(core, name.partition(" ")[0]) for name in form.sources.assets}
+def _assets(core: Core, form: CodeForm, known: _Known) -> dict[str, str]:
+    """The whole id for each name in the form's sources. Under a pattern, a name may lack its prefix."""
+    found: dict[str, str] = {}
+    for name in form.sources.assets:
+        asset, pattern, *_ = (*name.split(" "), "")
+        asset = found[name] = asset_id(core, asset)
+        domain, end = asset.partition("/")[0], f"/{asset.rpartition('/')[2]}"
+        if "*" in pattern and asset not in known(domain):
+            fitting = (
+                each for each in known(domain) if each.endswith(end) and pattern_matches(pattern, each)
+            )
+            found[name] = min(fitting, default=asset)
+    return found
+
+
+def _known(core: Core, domain: str) -> set[str]:
+    """The assets of a domain that have a version or a recent request."""
+    newest = core.store.of_kind("intent", coalition=core.coalition, limit=RECENT_MAX)
+    asked = core.holdings.get_all((each.id for each in newest), Intent)
+    recent = {group.asset for each in asked for group in each.body.classes}
+    return recent.union(assets_below(core.store, domain, core.coalition))
 
 
 def keep_code(core: Core, form: CodeForm) -> list[CodeLook]:
     """Keep the lists of a checkout, and answer as `look_at_code` does."""
     found = look_at_code(core, form)
-    keep_sources(core, form.sources, _assets(core, form))
+    keep_sources(core, form.sources, _assets(core, form, cache(partial(_known, core))))
     return found
 
 
@@ -44,7 +69,8 @@ def look_at_code(core: Core, form: CodeForm) -> list[CodeLook]:
     Raises:
         Refused: `form_invalid`, `not_found`, `governance_missing`.
     """
-    assets = _assets(core, form)
+    known = cache(partial(_known, core))
+    assets = _assets(core, form, known)
     digests, lists = form.sources.digests(assets), lists_given(form.sources)
     codes = [Code(core, asset, digests.get(name), given=lists[name]) for name, asset in assets.items()]
     if form.intent:
@@ -59,13 +85,13 @@ def look_at_code(core: Core, form: CodeForm) -> list[CodeLook]:
             f"the coalition {core.name} judges by an edition without reviews: run `comity coalition upgrade`"
         )
     lacking: dict[bytes, dict[str, list[_Waiting]]] = {}
-    return [_look(each, chain, form.claim, lacking) for each in codes]
+    return [_look(each, chain, form.claim, lacking, known) for each in codes]
 
 
 def _look(
-    code: Code, chain: Chain | str, claim: str, lacking: dict[bytes, dict[str, list[_Waiting]]]
+    code: Code, chain: Chain | str, claim: str, lacking: dict[bytes, dict[str, list[_Waiting]]], known: _Known
 ) -> CodeLook:
-    """Args: lacking: the outputs that wait for a review, by intent and asset. It is filled here."""
+    """Look at one asset. `lacking` collects the outputs that wait for a review, by intent and asset."""
     core, asset = code.core, code.asset
     asked = core.store.asking(core.coalition, asset=asset, limit=REQUESTS_MAX)
     for intent in core.holdings.get_all((each for each in asked if each not in lacking), Intent):
@@ -89,6 +115,11 @@ def _look(
         note = (
             f"the request {intent.id.hex()[:16]} waits with another code digest, {source.hex()[:16]}. {how}"
         )
+    elif not asked and code.source is not None:
+        end = f"/{asset.rpartition('/')[2]}"
+        whole = [each for each in known(asset.partition("/")[0]) if each.endswith(end) and each != asset]
+        if whole := [each for each in whole if lists_kept(core, each, code.source)]:
+            note = f"this node knows this code as that of {min(whole)}. A review of {asset} does not cover that asset"
     governance = governance_in(core)
     is_covered = governance.governs(asset) and core.holdings.epoch.writer_of(asset) is not None
     return {

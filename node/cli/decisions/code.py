@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 app = new_app("code", "Review code, sign as its author, and show who did.")
 
-FILES_SHOWN_MAX = 20
+FILES_SHOWN_MAX: Final = 20
 """Files of one asset that are printed. `--json` has all."""
 
 NamesArgument = Annotated[
@@ -89,7 +89,7 @@ def review(
     CI signs under a credential of the kind automation, and says what its forge recorded. The record has the revision
     and the numbers of authors and reviewers, and none of their names.
 
-    If a request waits with other code than the checkout has, the command signs, says so, and ends with status 1.
+    If a request waits with other code than the checkout has, the command says so before it asks.
     """
     from comity.node.signing.code import Chosen, Signing, forge_word
 
@@ -150,10 +150,10 @@ def _sign(at: Here, hand: Hand, chosen: Chosen, signing: Signing, *, yes: bool) 
     value = {
         "statements": done,
         "code": [each.look for each in plan.pieces],
-        "notes": plan.notes,
+        "notes": [*plan.notes, *filter(None, (each.look.get("note") for each in plan.pieces))],
         "problem": problem,
     }
-    show_lines(value, at.as_json, *lines, *(f"It does not help: {each}." for each in problems))
+    show_lines(value, at.as_json, *lines, *(f"It changes nothing: {each}." for each in problems))
     if problem:
         raise typer.Exit(NEGATIVE)
 
@@ -173,10 +173,10 @@ def show_code(
 
 
 def _say(out: Console, pieces: list[Piece]) -> None:
+    if pieces and pieces[0].asked is not None:
+        say_intent(out, pieces[0].asked)
     for piece in pieces:
         look = piece.look
-        if piece.asked is not None:
-            say_intent(out, piece.asked)
         where = f", in the coalition {piece.coalition}" if piece.coalition else ""
         out.print(f"{look['asset']}: code {look['digest'] or 'unknown'}{where}")
         if (files := look["files"]) is not None:

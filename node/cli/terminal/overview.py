@@ -14,7 +14,6 @@ GROUPS: Final = {
         "cause": "Explain a cause code, and say how to fix it.",
         "waiting": "List the steps that wait, and what they need.",
         "approve": "Approve or decline a step that waits.",
-        "code": "Review code, so that it runs without further approvals.",
         "withheld": "Show the rows that policy left out of your tables.",
         "decision": "List past decisions, and show their votes.",
         "lineage": "Show where data came from, and export the proof.",
@@ -23,6 +22,7 @@ GROUPS: Final = {
     },
     "Run pipelines": {
         "adopt": "Bring existing data into lineage.",
+        "code": "Review code, or sign as its author.",
         "launch": "Launch a Dagster run under your own key.",
         "preview": "Try a pull request beside production.",
         "intent": "List and withdraw requests, or predict a decision.",

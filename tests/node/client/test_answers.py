@@ -36,7 +36,14 @@ async def test_answers_have_the_fields_of_their_types_and_no_others(place: Path)
         answers["withheld"] = await house.ask(lambda client: client.withheld(), "operator")
     assert {method: found for method, said in answers.items() if (found := differences(method, said))} == {}
     empty = {method for method, said in answers.items() if not said}
-    assert empty == {"revocations", "transitions", "owner_policies", "releases", "proposals"}
+    assert empty == {
+        "revocations",
+        "transitions",
+        "owner_policies",
+        "releases",
+        "proposals",
+        "code_statements",
+    }
 
 
 def test_a_field_too_many_or_too_few_is_found() -> None:

@@ -9,15 +9,19 @@ from typing import Any
 import pytest
 
 from agents import Holder, agent, officer
-from comity.node.client import NodeError, SourcesForm, StartForm, StepAnswer
+from comity.node.client import NodeError, OutputForm, SourcesForm, StartForm, StepAnswer
+from comity.node.client.launch_forms import LaunchedStep, LaunchForm, StandingsForm
 from comity.node.core import code_notes
 from comity.node.home.home import Home
+from comity.node.intents import submissions
+from comity.node.maintenance.pruning import open_store, plan
 from comity.node.signing import code
 from comity.node.signing.hand import now
 from comity.steps.evidence.checkout import sources_in
 from command_line import comity
 from older_stores import sql
-from studies import INSTITUTE, NORTH, Member, Studies, clinic_and_institute, eventually, on
+from organizations import DIGEST
+from studies import INSTITUTE, NORTH, Member, Studies, clinic_and_institute, eventually, on, policy
 
 NEEDS = '@mode("defer") @reason("code_not_reviewed") @needs("code_review{}")'
 AT_HOME = on(
@@ -39,15 +43,25 @@ class Checkout:
         (folder / "pyproject.toml").write_text('[project]\nname = "work"\n')
         made = f"import dagster as dg\nimport wording\n\n@dg.asset\ndef {asset}():\n    return wording.TEXT\n"
         (folder / "assets.py").write_text(made)
+        governed = (
+            "from comity.dagster_bridge import govern\n\ndefs = govern(dg.Definitions(assets=[assets.{}]))\n"
+        )
+        (folder / "definitions.py").write_text(
+            f"import assets\nimport dagster as dg\n{governed.format(asset)}"
+        )
         self.change("first")
 
     def change(self, text: str) -> None:
         (self.folder / "wording.py").write_text(f"TEXT = {text!r}\n")
 
+    @property
+    def lists(self) -> list[dict[str, str]]:
+        (found,) = sources_in(self.folder, [self.asset])
+        return found.lists
+
     def run(self, member: Member) -> StepAnswer:
         """The answer to a step with this code, once the members have voted."""
-        (found,) = sources_in(self.folder, [self.asset])
-        sources = SourcesForm(found.lists, {self.asset: list(range(len(found.lists)))})
+        sources = SourcesForm(self.lists, {self.asset: list(range(len(self.lists)))})
         intent = member.step(self.asset, sources=sources, wait_s=0.0).intent
         return eventually(lambda: (said := member.bridge.step(intent)).causes + said.outputs and said)
 
@@ -76,10 +90,10 @@ def wanted(said: StepAnswer) -> str:
 
 
 def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
-    here: Studies, monkeypatch: pytest.MonkeyPatch
+    here: Studies, monkeypatch: pytest.MonkeyPatch, *, thorough: bool
 ) -> None:
     north = here.member(NORTH)
-    here.found("home", [north], 'rules = "policy.cedar"\n' + _POLICY, AT_HOME)
+    here.found("home", [north], policy({"*/**": "internal"}), AT_HOME)
     work, coder = Checkout(here.place / "work", "letters"), agent(north, "--asset", "**")
     first = work.run(north)
     assert "(letters: this node knows no review); nobody has a credential" in wanted(first)
@@ -111,9 +125,9 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
         assert f"since the review by spiffe://{NORTH}/{ann.name} at " in said
         assert ": changed wording.py)" in said
     work.change("third")
-    other = work.sign(ann, "review", "letters", status=1)
-    assert f"{changed.intent[:16]} waits with another code digest" in other["problem"]
-    assert "changed wording.py" in other["problem"]
+    (note,) = work.sign(ann, "review", "letters")["notes"]
+    assert f"{changed.intent[:16]} waits with another code digest" in note
+    assert "changed wording.py" in note
     work.change("second")
     (review,) = work.sign(ann, "review", "*")["statements"]
     permitted(north, changed)
@@ -124,6 +138,17 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     with pytest.raises(NodeError, match="speaks against it"):
         north.bridge.start(StartForm(changed.intent, "letters"))
     assert "it was withdrawn" in eventually(lambda: (said := work.run(north)).needs and wanted(said))
+
+    work.change("held")
+    sources = SourcesForm(work.lists, {"shop/letters": list(range(len(work.lists)))})
+    steps = [LaunchedStep("letters", [OutputForm("shop/letters")])]
+    north.bridge.launch(
+        LaunchForm("dagster", "held", "job", DIGEST, steps, purpose="study", holds=True, sources=sources)
+    )
+    eventually(lambda: north.bridge.standings(StandingsForm(["held"]))[0].steps["letters"].needs)
+    work.sign(ann, "review", "shop/*")
+    eventually(lambda: north.bridge.standings(StandingsForm(["held"]))[0].standing == "decided")
+    work.change("second")
 
     north.stop()
     key = (north.home / "keys/organization.pem").replace(here.place / "organization.pem")
@@ -137,25 +162,30 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     monkeypatch.setattr(code, "DAY_S", 0)
     work.change("fourth")
     eventually(lambda: now() > restored)
-    work.sign(ann, "review", "letters", status=1)
+    (ended,) = work.sign(ann, "review", "letters", status=1)["statements"]
     assert "does not count: it ended" in wanted(work.run(north))
 
+    if not thorough:
+        return
     monkeypatch.setattr(code_notes, "SOURCES_KEPT_MAX", 4)
     for text in ("fifth", "sixth"):
         work.change(text)
         assert ": changed wording.py)" in wanted(work.run(north))
     north.stop()
     store = Home(north.home).store
+    with open_store(store) as opened:
+        gone = set(plan(opened, now() + 60).rows)
+        stay = {record.id.hex() for row, record in opened.records() if row not in gone}
+    assert (review["record"] in stay, ended["record"] in stay) == (True, False)
     (before,) = sql(store, "SELECT count(*) FROM file_lists")
     north.comity("node", "prune", "--older-than", 365, "--yes")
     assert sql(store, "SELECT count(*) FROM sources") == [(4,)]
     assert sql(store, "SELECT count(*) FROM file_lists") < [before]
 
 
-_POLICY = '[[assets]]\npattern = "*/**"\ndata_class = "internal"\n[[purposes]]\nname = "study"\n'
-
-
-def test_a_partner_reviews_at_its_own_node_and_ci_speaks_for_its_forge(here: Studies) -> None:
+def test_a_partner_reviews_at_its_own_node_and_ci_speaks_for_its_forge(
+    here: Studies, monkeypatch: pytest.MonkeyPatch
+) -> None:
     north, institute = clinic_and_institute(here, AT_HOME, BY_OWNER)
     theirs = Checkout(here.place / "theirs", "pooled")
     ann, local = officer(north, "--coalition", "study"), officer(institute)
@@ -176,6 +206,13 @@ def test_a_partner_reviews_at_its_own_node_and_ci_speaks_for_its_forge(here: Stu
     assert (shown["is_awaited"], shown["changes"]["changed"]) == (True, ["wording.py"])
     ours.sign(ann, "review", f"{INSTITUTE}/pooled")
     permitted(institute, waiting)
+
+    # The first offer is lost.
+    with monkeypatch.context() as lossy:
+        lossy.setattr(submissions, "audience", lambda *_: ())
+        ours.change("third")
+        ours.sign(ann, "review", f"{INSTITUTE}/pooled")
+    permitted(institute, ours.run(institute))
 
     work, ci = Checkout(here.place / "work", "released"), Holder.new(north, "automation")
     for coalition in ("study", "home"):
