@@ -368,7 +368,7 @@ class _Node:
             from comity.node.page.app import Shown
 
             self._shown[core.coalition.hex()] = Shown(
-                service, part.watch, part.upkeep.listens, part.attendance.seen
+                service, part.watch, part.upkeep.listens, part.attendance.seen, self.runners
             )
 
     async def _run_part(

@@ -76,17 +76,19 @@ class _Runner:
 
 
 class Runners:
-    """The runners by the id of a credential, the one that was used last at the end.
+    """The runners by the id of a credential, the one that was used last at the end. Looks at results share a runner.
 
     Attributes:
         calls: the calls that are under way.
+        has_data: whether the settings name a place with data.
     """
 
     def __init__(self, home: Home, config: Config) -> None:
         self._home, self._config = home.path.absolute(), config
         self._folder = home.extracts.absolute()
         self._runners: dict[str, _Runner] = {}
-        self.calls = Calls()
+        self.calls, self.home = Calls(), home
+        self.has_data = bool(config.agents_data or config.agents_results)
 
     async def run(self) -> None:
         """Delete the extracts of an earlier process, and end all runners when this is cancelled."""
@@ -134,7 +136,7 @@ class Runners:
 
     def _new(self, credential: str) -> _Runner:
         config = self._config
-        if not (config.agents_data or config.agents_results):
+        if not self.has_data:
             hint = "its operator sets `data` under [agents] in node.toml, and starts it again"
             raise Refused("agents_off", "this node runs no queries", 409, hint)
         if len(self._runners) >= RUNNERS_MAX:

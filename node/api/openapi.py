@@ -61,6 +61,7 @@ _TYPES: Final = tuple(
         "evidence_forms",
         "subject_forms",
         "code_forms",
+        "look_forms",
     )
 )
 """The modules with the types of requests and answers."""

@@ -11,11 +11,13 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from comity.node.agents.looks import look
 from comity.node.api.coalition_meant import cores_knowing
-from comity.node.api.context import At, In, RequestContext, id_of, routes_for
-from comity.node.api.openapi import answer_named
+from comity.node.api.context import At, In, RequestContext, id_of, json_answer, routes_for
+from comity.node.api.openapi import answer_named, list_named
 from comity.node.client.coalition_choice import COALITION
 from comity.node.client.forms import VerificationForm, WithdrawalForm
+from comity.node.client.look_forms import LookForm
 from comity.node.client.problems import Refused
 from comity.node.intents.deciding import filing as steps
 from comity.node.intents.submissions import submit_record
@@ -53,6 +55,14 @@ async def _for_record(at: RequestContext, data: bytes) -> RequestContext:
         return await at.named((record.header.coalition or record.id).hex())
     except (DecodeError, Refused):
         return at
+
+
+@routes.post("/looks", list_named("LookPart"))
+async def looks(at: In, form: LookForm) -> Response:
+    """Show the rows of a result to a person who may approve it, and record the look."""
+    answer = json_answer(await look(at.service, at.surroundings.runners, form))
+    answer.headers["cache-control"] = "no-store"
+    return answer
 
 
 @routes.get("/withheld", answer_named("WithheldPage"))

@@ -42,6 +42,7 @@ from comity.node.views.departures import departure
 from comity.node.views.member_problems import undecidable
 from comity.node.views.observations import report as observation_report
 from comity.node.views.request_facts import request_facts
+from comity.node.views.result_facts import result_details
 from comity.node.views.version_reports import said_of
 from comity.node.views.why import why
 from comity.protocol.identifiers import DIGEST_BYTES
@@ -260,6 +261,12 @@ async def uses(at: In, name: str, since: Time = 0, before: Time = INT_MAX) -> Re
     """The uses of an asset with their purposes, and the copies that partners got."""
     period = asset_uses.Period(since, before)
     return json_answer(await in_turns(at.service, asset_uses.uses(at.core, name, period)))
+
+
+@routes.get("/results/{name:path}", answer_named("ResultDetails"))
+async def result(at: In, name: str) -> Response:
+    """The facts of a version whose copies need an approval of their own."""
+    return await at.answer(result_details, at.core, name)
 
 
 @routes.get("/made-from/{name:path}", answer_named("AssetsMade"))

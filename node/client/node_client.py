@@ -115,6 +115,7 @@ if TYPE_CHECKING:
         RunStanding,
         StandingsForm,
     )
+    from comity.node.client.look_forms import LookPart, ResultDetails
     from comity.node.client.reason_answers import DecisionWorkings, Reasons
     from comity.node.client.selections import Listed, Selection
     from comity.node.client.version_answers import (
@@ -416,6 +417,18 @@ class NodeClient:
     def uses(self, asset: str, since: int = 0, before: int = INT_MAX) -> AssetUses:
         """The uses of an asset in a time, with their purposes, and the copies that partners got."""
         return self._json(f"/v1/uses/{_quoted(asset, safe='/')}?since={since}&before={before}")
+
+    def result(self, name: str) -> ResultDetails:
+        """The facts of a result that waits, by the id of its version, or of an asset's newest version."""
+        return self._json(f"/v1/results/{_quoted(name, safe='/')}")
+
+    def look(self, record: bytes) -> list[LookPart]:
+        """The rows of a result, for a request that a person has just signed. This needs the operator's token."""
+        from comity.node.client.look_forms import LookForm, LookPart
+
+        return self._post(
+            "/v1/looks", LookForm(base64.b64encode(record).decode()), list[LookPart], WAIT_S_MAX
+        )
 
     def made_from(self, asset: str, since: int = 0, before: int = INT_MAX) -> AssetsMade:
         """The assets that were made from an asset in a time, directly or through several steps."""

@@ -25,6 +25,7 @@ from comity.node.client.forms import (
     StepForm,
     TermForm,
 )
+from comity.node.client.look_forms import Look, LookPart
 from comity.protocol.errors import ComityError
 
 ANSWER_BYTES_MAX: Final = 64 * 1_048_576
@@ -115,7 +116,7 @@ class Describe(msgspec.Struct, frozen=True, tag=True):
     tables: list[Described]
 
 
-Job: TypeAlias = Parse | Run | Describe
+Job: TypeAlias = Parse | Run | Describe | Look
 
 
 class Done(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -144,6 +145,7 @@ class Done(msgspec.Struct, frozen=True, omit_defaults=True):
     cut: str = ""
     version: str = ""
     rows_made: int = 0
+    parts: list[LookPart] = []
 
 
 class ProgramEndedError(ComityError):

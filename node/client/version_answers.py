@@ -413,6 +413,19 @@ class PartnerCopy(TypedDict):
     """The id of the version's materialization record."""
 
 
+class ResultLook(TypedDict):
+    """A look at the rows of a result that waited for an approval."""
+
+    who: str
+    """The SPIFFE id of the person."""
+    at: int
+    """When the person asked for the rows."""
+    partition: str
+    """The partition."""
+    generation: int
+    """The generation of the version."""
+
+
 class AssetUses(TypedDict):
     """The uses of an asset, with their purposes."""
 
@@ -428,6 +441,10 @@ class AssetUses(TypedDict):
     """The copies that partners got, the last first."""
     copies_more: int
     """The number of further copies that are left out."""
+    looks: list[ResultLook]
+    """The looks of this organization's people at the rows of results, the last first."""
+    looks_more: int
+    """The number of further looks that are left out."""
     unknown: list[str]
     """Sentences about uses that this node cannot know."""
 

@@ -391,6 +391,7 @@ class Config:
         "A folder has files of `GovernedFilesIOManager`, `comity.step` or `comity exec`, or copies from partners.",
         "A DuckDB file has tables of `GovernedDuckDBIOManager`, or unpartitioned tables named like their asset.",
         "A Python file has Dagster definitions.",
+        "Officers see the rows of a result that waits only if a folder here has its file.",
         _Example(("/srv/data", "/srv/project/definitions.py")),
     ] = ()
     agents_results: Annotated[

@@ -106,6 +106,15 @@ def search(
         return "changed"
 
 
+def column_of(home: Home, digest: bytes) -> str:
+    """The column whose subjects an index has; empty if the index cannot be read."""
+    try:
+        with home.subject_index(digest).open("rb") as file:
+            return getattr(heading_of(file.read(HEADING_BYTES_MAX)), "column", "")
+    except OSError:
+        return ""
+
+
 def listed(home: Home, digest: bytes, *, in_any_spelling: bool) -> ListedValues:
     """The subjects of an index, for work that leaves out rows by them.
 

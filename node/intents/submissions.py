@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from comity.node.client.look_forms import LOOKED
 from comity.node.client.problems import Refused
 from comity.node.core.core import Core
 from comity.node.facts.held_runs import held_runs
@@ -18,6 +19,7 @@ from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.execution import LaunchTicket
 from comity.protocol.governance import Credential
 from comity.protocol.kinds import kinds_with
+from comity.protocol.records import decode_body
 
 if TYPE_CHECKING:
     from comity.node.client.governance_answers import TakenRecord
@@ -36,6 +38,7 @@ def submit_record(core: Core, data: bytes) -> TakenRecord:
     try:
         record = decode_record(data)
         require_confirmed_author(core, record)
+        is_look = record.header.outcome == "observed" and getattr(decode_body(record), "claim", "") == LOOKED
     except DecodeError as exc:
         raise Refused("record_unreadable", f"this is not a record: {exc}", 422) from exc
     kind = record.header.kind
@@ -43,6 +46,10 @@ def submit_record(core: Core, data: bytes) -> TakenRecord:
         taken = ", ".join(sorted(kinds_with("submitted")))
         raise Refused(
             "kind_not_taken", f"records of kind {kind} cannot be submitted here; possible are {taken}", 422
+        )
+    if is_look:
+        raise Refused(
+            "look_refused", "a look is recorded only when rows are shown: use `comity release show`", 409
         )
     if kind == "epoch":
         return _adopt(core, record)

@@ -7,6 +7,7 @@ These records stay:
 - every actuation, because a slot is filled only once;
 - statements about code that have not ended;
 - every record of a copy that a partner got, and the newest versions of a slot whose copies wait for approvals;
+- every look at the rows of a result;
 - every change of control, and the id of each record in the log;
 - launch tickets, and intents under a ticket that can still be used.
 
@@ -24,6 +25,7 @@ from typing import Final
 
 from comity.attestation.machines.aftermath import VERSIONS_BACK_MAX
 from comity.attestation.machines.releasing import COPY_DECLINED, COPY_WAITS, RELEASED_TO
+from comity.node.client.look_forms import LOOKED
 from comity.node.clock import SystemClock
 from comity.node.store.pruning import PrunedStore
 from comity.node.store.rows import log_of
@@ -185,7 +187,7 @@ def _still_counts(observation: SignedRecord, now: int) -> bool:
     """Whether an observation is about copies, or is a statement about code that has not ended."""
     said = decoded(observation, Observation)
     return said is not None and (
-        said.body.claim in (RELEASED_TO, COPY_DECLINED)
+        said.body.claim in (RELEASED_TO, COPY_DECLINED, LOOKED)
         or (said.body.claim in OUTCOMES and now < said.body.not_after)
     )
 

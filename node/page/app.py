@@ -22,6 +22,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from comity.node.agents.runners import Runners
 from comity.node.api.app import application
 from comity.node.api.coalition_meant import cores_knowing
 from comity.node.api.context import PageRole, brought, id_of, in_turns, json_answer
@@ -43,6 +44,7 @@ from comity.node.page.decision_days import DecisionDays
 from comity.node.page.events import EventStream
 from comity.node.page.logins import Logins
 from comity.node.page.overview import Overview
+from comity.node.page.results import result_routes
 from comity.node.page.sessions import Session, Sessions
 from comity.node.store.rows import DAY_S
 from comity.node.views import agents as agent_views
@@ -105,6 +107,7 @@ class Shown:
     watch: Watch
     listens: Callable[[], tuple[str, ...]]
     seen: Callable[[], Mapping[str, Seen]]
+    runners: Runners
     days: DecisionDays = field(default_factory=DecisionDays)
 
 
@@ -189,7 +192,15 @@ class Page:
             shown = self.coalitions[named]
             people = _people(shown, self.coalitions, self.sessions)
             files = _files(has_provider=self._logins is not None)
-            groups = (_entrance(self.sessions, self._logins), self._first(), _shown(shown), people, files)
+            results = result_routes(shown.service, shown.runners, partial(_require_here, shown.service))
+            groups = (
+                _entrance(self.sessions, self._logins),
+                self._first(),
+                _shown(shown),
+                people,
+                results,
+                files,
+            )
             self._applications[named] = application([each for group in groups for each in group.listed])
         await self._applications[named](scope, receive, send)
 

@@ -14,10 +14,12 @@ from typing import TYPE_CHECKING, Final
 
 from comity.attestation.machines.releasing import MEMBER, RELEASED_TO
 from comity.node.client.governance_forms import EVERYBODY
+from comity.node.client.look_forms import LOOKED
 from comity.node.client.problems import first_of, not_found
 from comity.node.core.core import Core
 from comity.node.core.crossed import key_of
 from comity.node.facts.assets import asset_id, named_here
+from comity.node.facts.entitlements import credential_of
 from comity.node.facts.observations import seen_in
 from comity.node.facts.targets import target_of
 from comity.node.store.rows import Filed
@@ -28,7 +30,14 @@ from comity.protocol.limits import INT_MAX
 from comity.protocol.toml_values import date_of
 
 if TYPE_CHECKING:
-    from comity.node.client.version_answers import AssetsMade, AssetUse, AssetUses, MadeFrom, PartnerCopy
+    from comity.node.client.version_answers import (
+        AssetsMade,
+        AssetUse,
+        AssetUses,
+        MadeFrom,
+        PartnerCopy,
+        ResultLook,
+    )
 
 LISTED_MAX: Final = 1_000
 """Uses in one answer, and copies: more than people look through, and a few hundred kilobytes."""
@@ -114,6 +123,16 @@ def _copies(core: Core, version: bytes) -> Iterator[tuple[int, str]]:
             yield row.at, str(body.parameters.get(MEMBER, ""))
 
 
+def _looks(core: Core, version: bytes) -> Iterator[tuple[int, str]]:
+    """The looks of own people at the rows of a version, each with its time and the person."""
+    for row in chain.from_iterable(in_portions(partial(core.store.filed, version))):
+        body = (
+            row.read(Observation) if (row.kind, row.member) == ("observation", core.identity.member) else None
+        )
+        if body is not None and body.claim == LOOKED and (said := core.holdings.get(row.id)) is not None:
+            yield row.at, getattr(credential_of(core, said), "subject", row.member)
+
+
 # Uses
 
 
@@ -149,6 +168,8 @@ def uses(core: Core, name: str, period: Period) -> Iterator[AssetUses | None]:
         "uses_more": max(0, len(rows) - LISTED_MAX),
         "copies": copies[:LISTED_MAX],
         "copies_more": max(0, len(copies) - LISTED_MAX),
+        "looks": sorted(found.looks, key=lambda row: row["at"], reverse=True)[:LISTED_MAX],
+        "looks_more": max(0, len(found.looks) - LISTED_MAX),
         "unknown": [*_unrecorded(core, named.asset, period), *found.unknown(copies)],
     }
 
@@ -165,6 +186,7 @@ class _Found:
         self._people: dict[bytes, tuple[str, str]] = {}
         """By credential: its subject, and whether that is a person, an agent or an automation."""
         self.copies: list[PartnerCopy] = []
+        self.looks: list[ResultLook] = []
         self._versions: set[bytes] = set()
         self._unbound = 0
         """The number of versions whose records name no content."""
@@ -176,7 +198,7 @@ class _Found:
         """By intent: the time of an own result without a request before it."""
 
     def add_version(self, row: Filed) -> None:
-        """Read a version of the asset, and the records of its copies."""
+        """Read a version of the asset, and the records of its copies and of looks at it."""
         made = row.read(Actuation)
         if made is None:
             return
@@ -192,6 +214,11 @@ class _Found:
                         "generation": made.generation,
                         "actuation": row.id.hex(),
                     }
+                )
+        for at, who in _looks(self._core, row.id) if self._named.has([row.id]) else ():
+            if at in self._period:
+                self.looks.append(
+                    {"who": who, "at": at, "partition": made.partition, "generation": made.generation}
                 )
 
     def add_reader(self, row: Filed) -> None:

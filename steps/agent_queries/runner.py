@@ -1,4 +1,4 @@
-"""The runner of one agent's queries. Its node starts it, and gives it jobs on the standard input.
+"""The runner of one agent's queries, or of looks at results. Its node gives it jobs on the standard input.
 
     python -m comity.steps.agent_queries.runner SETTINGS
 
@@ -31,6 +31,7 @@ from comity.node.client import (
     ReadAnswer,
     ReadForm,
 )
+from comity.node.client.look_forms import Look
 from comity.node.client.runner_forms import (
     Describe,
     Done,
@@ -46,6 +47,7 @@ from comity.protocol.errors import ComityError
 from comity.steps.agent_queries import extracts
 from comity.steps.agent_queries.described import types_of
 from comity.steps.agent_queries.extracts import Extract, UnreadError
+from comity.steps.agent_queries.looks import looked
 from comity.steps.agent_queries.projects import Project
 from comity.steps.agent_queries.sources import Source, Wanted, sources_at
 from comity.steps.course.errors import StepError
@@ -119,6 +121,8 @@ class Runner:
 
     def do(self, job: Job) -> Done:
         """Do a job. An error is an answer."""
+        if isinstance(job, Look):
+            return looked(job, self._settings)
         if any(each.has_changed() for each in self._projects):
             return Done(worn=True)
         was_loaded = any(each.is_loaded for each in self._projects)
@@ -177,7 +181,7 @@ class Runner:
         if done.worn:
             self.sandbox.close()
         # Only the runner says that a version was made.
-        return msgspec.structs.replace(done, private="", version="", rows_made=0, worn=False)
+        return msgspec.structs.replace(done, private="", version="", rows_made=0, worn=False, parts=[])
 
     def _tidy(self) -> None:
         """Delete what the sandbox has written."""

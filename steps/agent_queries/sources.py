@@ -14,7 +14,8 @@ from typing import Any, Final, Protocol, TypeAlias, cast
 
 from comity.node.client import ReadAnswer
 from comity.node.client.engine_types import is_in_engine
-from comity.node.client.runner_forms import Opened
+from comity.node.client.look_forms import Look, Stored
+from comity.node.client.runner_forms import Opened, RunnerSettings
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import assets_as_written
 from comity.steps.engines import table as engine_table
@@ -27,8 +28,10 @@ from comity.steps.storage.disk.asset_folder import (
     SIDECAR_ENDING,
     AssetFolder,
     actuation_beside,
+    kept_versions,
     read_file,
     read_own,
+    results_folder,
 )
 from comity.steps.storage.disk.large_files import LargeFile, ReadFile
 from comity.steps.storage.duckdb.connection import opened
@@ -43,6 +46,7 @@ from comity.steps.tables.data_frames import of_pandas
 from comity.steps.tables.digest import TableDigest
 from comity.steps.tables.duckdb_types import marked_as, quoted
 from comity.steps.tables.formats import FORMATS, UnhashableError
+from comity.steps.tables.open_file import OpenFile
 from comity.steps.tables.pandas_types import ARROW_ERRORS
 from comity.steps.tables.parquet_batches import ParquetTable
 
@@ -94,6 +98,20 @@ def sources_at(paths: Sequence[str]) -> list[Source]:
     return [_Database(path) if path.is_file() else _Folder(path) for path in map(Path, paths)]
 
 
+def file_of(settings: RunnerSettings, job: Look, version: Stored) -> OpenFile | None:
+    """The open file of an own version, which is in place or kept. It has the recorded digest."""
+    path = assets_as_written(job.asset).split("/")[1:]
+    for folder in (
+        _Folder(Path(each)) for each in (*settings.data, settings.results) if Path(each).is_absolute()
+    ):
+        for place in folder.places(job.asset, path, job.partition):
+            for each in (results_folder(place) / version.digest, place, *kept_versions(place)):
+                with contextlib.suppress(OSError):
+                    if (file := OpenFile(each)).size == version.size and file.digest() == version.digest:
+                        return file
+    return None
+
+
 class _Folder:
     """Files with their records beside them: of Comity's IO manager, of `comity exec`, and copies of partners."""
 
@@ -102,7 +120,7 @@ class _Folder:
         self._files: dict[tuple[str, str], list[Path]] = {}
 
     def read(self, wanted: Wanted) -> object | None:
-        for path in self._places(wanted):
+        for path in self.places(wanted.table.asset, wanted.path, wanted.partition, wanted.way):
             file = read_own(path) if wanted.table.is_own and path.suffix != ".csv" else read_file(path)
             if file is not None and (answer := wanted.check(file.digest, file.size)).admitted:
                 return table_in(
@@ -110,20 +128,20 @@ class _Folder:
                 )
         return None
 
-    def _places(self, wanted: Wanted) -> Iterator[Path]:
+    def places(self, asset: str, path: Sequence[str], partition: str, way: str = "") -> Iterator[Path]:
         """The usual places of a version, and then the files whose records name it."""
-        own, writer = AssetFolder(self._root, shared=False), wanted.table.asset.partition("/")[0]
+        own, writer = AssetFolder(self._root, shared=False), asset.partition("/")[0]
         for form in FORMATS.values():
             with contextlib.suppress(ConfigError):
-                if is_kept_apart(wanted.way):
-                    yield own.apart(wanted.way).path(wanted.path, wanted.partition, form)
-                yield own.path(wanted.path, wanted.partition, form)
-                yield self._root / name_of([writer, *wanted.path], wanted.partition, form)
-        slot = wanted.table.asset, wanted.partition
+                if is_kept_apart(way):
+                    yield own.apart(way).path(path, partition, form)
+                yield own.path(path, partition, form)
+                yield self._root / name_of([writer, *path], partition, form)
+        slot = asset, partition
         known = self._files.get(slot, [])
         yield from known
         self._search()
-        yield from (path for path in self._files.get(slot, []) if path not in known)
+        yield from (each for each in self._files.get(slot, []) if each not in known)
 
     def _search(self) -> None:
         self._files = {}

@@ -22,7 +22,7 @@ import io
 import json
 import re
 import sys
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from decimal import Decimal, InvalidOperation
 from itertools import takewhile
 from typing import Any, Final
@@ -114,6 +114,17 @@ def cells(
     read = [position for position, name in enumerate(names) if name in wanted] or [0]
     table = _read(data, len(names), read, null_values=[""], strings_can_be_null=empty_is_none)
     return table.rename_columns([names[position] for position in read])
+
+
+def in_batches(file: Any, schema: Any) -> Iterator[Any]:
+    """The cells of an open file as texts, in batches. An empty cell without quotes is missing."""
+    reading = arrow_csv.ReadOptions(block_size=4 * BLOCK_BYTES, column_names=schema.names)
+    converting = arrow_csv.ConvertOptions(
+        column_types=schema, null_values=[""], strings_can_be_null=True, quoted_strings_can_be_null=False
+    )
+    for number, batch in enumerate(arrow_csv.open_csv(file, reading, _PARSING, converting)):
+        # The first row is the header.
+        yield pa.Table.from_batches([batch]).slice(0 if number else 1)
 
 
 def _read(data: bytes, width: int, positions: Iterable[int], **missing: Any) -> Any:

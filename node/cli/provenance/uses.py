@@ -46,7 +46,7 @@ def uses(
         flag("--made", "List the assets that were made from it instead, directly or through several steps."),
     ] = False,
 ) -> None:
-    """Show the uses of an asset, and the copies that partners got.
+    """Show the uses of an asset, the copies that partners got, and the looks of officers at results.
 
     Each line is one person, agent or automation that wrote one asset for one purpose. A step counts if it could read
     the data: an own step that has started, or a partner's step that was permitted.
@@ -91,6 +91,14 @@ def _say_uses(out: Console, said: AssetUses, own: str) -> None:
             "Without a result: an own step has written nothing, or a partner's result has not reached this node."
         )
     _say_copies(out, said)
+    for look in said.get("looks", ()):
+        who, seen = (
+            own_name(look["who"].removeprefix("spiffe://"), own),
+            slot_of(said["asset"], look["partition"]),
+        )
+        out.print(f"{who} looked at the rows at {when(look['at'])}: {seen}, generation {look['generation']}.")
+    if said.get("looks_more"):
+        out.print(f"{said['looks_more']} older looks are left out.")
     _say_unknown(out, said["unknown"])
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from comity.node.cli.rules.release_show import show_result
 from comity.node.cli.rules.release_versions import chosen, confirm, in_words, what_next
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
@@ -248,6 +249,9 @@ def _deliver_each(
     )
     if problem:
         raise typer.Exit(NEGATIVE)
+
+
+command(app, "show", "comity release show released --key dpo.pem --credential CREDENTIAL")(show_result)
 
 
 @command(app, "withdraw", "comity release withdraw RECORD")

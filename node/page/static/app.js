@@ -9,6 +9,7 @@ import { heldKey } from "./keys.js";
 import { lineage } from "./lineage.js";
 import { comeBack, hasProvider, isBack, logIn, mayRenew, putAside, stopRenewing, takeUp } from "./login.js";
 import { overview } from "./overview.js";
+import { result } from "./result.js";
 import { choose, enter, get, hasSession, leave } from "./server.js";
 import { followTogether } from "./tabs.js";
 import { uses } from "./uses.js";
@@ -81,6 +82,7 @@ async function load({ view, rest }) {
   if (view === "lineage") return lineage(rest);
   if (view === "uses") return uses(rest);
   if (view === "intent") return intent(rest, key, state, again);
+  if (view === "result") return result(rest, key, state, again);
   if (view === "key") return keyView(key, state, again);
   location.hash = "#/waiting";
   return null;

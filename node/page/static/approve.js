@@ -25,7 +25,7 @@ const keep = (intent, fields) => drafts.set(intent, { ...draft(intent), ...field
 const keeping = (intent) => ({ input: ({ target }) => keep(intent, { [target.name]: target.value }) });
 
 /** The node's time, for what is signed. What a view says of it is as old as the last change, hours perhaps. */
-const signingTime = async () => (await get("/api/people", {}, AbortSignal.timeout(SIGNING_MS))).now;
+export const signingTime = async () => (await get("/api/people", {}, AbortSignal.timeout(SIGNING_MS))).now;
 
 /** The page of one intent. `state` is kept between two looks: what was chosen, and what was said last. */
 export async function intent(intentId, key, state, again) {
@@ -291,7 +291,7 @@ function until(said) {
   return [el("label", { for: "until" }, "Your approval holds until"), el("input", { id: "until", name: "until", type: "datetime-local", required: true, min: localInput(said.now + 60), max: latest, value, on: keeping(said.intent) })];
 }
 
-function why(said) {
+export function why(said) {
   const input = ({ target }) => {
     // People sign exactly the text that they see.
     const seen = target.value.replace(UNSHOWN, " ");

@@ -41,10 +41,10 @@ export async function keyId(publicKey) {
 }
 
 /**
- * An intent from the bytes of its record. Its id and the digest of its body are computed here, and have to be those
+ * An intent, or a record of another kind, from the bytes of its record. Its id and the digest of its body are computed here, and have to be those
  * that were asked for and that the header commits to: the node cannot show one thing and have another signed.
  */
-export async function openIntent(bytes, wantedId) {
+export async function openIntent(bytes, wantedId, kind = "intent") {
   const record = decode(bytes);
   if (!Array.isArray(record) || record.length !== 4 || record[0] !== PAYLOAD_TYPE) throw new Error("not a record");
   const [, headerBytes, , bodyBytes] = record;
@@ -52,7 +52,7 @@ export async function openIntent(bytes, wantedId) {
   if (id !== wantedId) throw new Error("the node answered with another record than was asked for");
   const header = decode(headerBytes);
   const digest = await sha256(bodyBytes);
-  if (header.kind !== "intent" || header.body.form !== "clear" || hex(header.body.digest) !== hex(digest))
+  if (header.kind !== kind || header.body.form !== "clear" || hex(header.body.digest) !== hex(digest))
     throw new Error("the body is not the one that was signed");
   return { id, header, body: decode(bodyBytes), digest };
 }
@@ -75,6 +75,12 @@ export async function declining(person, shown, at, reason) {
     realm: shown.header.realm,
     subject: [unhex(shown.id)],
   });
+}
+
+/** A person's word on the content of one version: a look, a decline, or with an end an approval. */
+export async function aboutVersion(person, shown, at, claim, parameters, notAfter) {
+  const body = { claim, not_after: notAfter, parameters, shown: shown.body.content.digest };
+  return signed(person, "observation", body, at, { outcome: notAfter ? "approved" : "observed", realm: shown.header.realm, subject: [unhex(shown.id)] });
 }
 
 /** The launch ticket of one run: a person wants it, and answers for it. */

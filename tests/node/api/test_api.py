@@ -138,6 +138,7 @@ READER = [
         "/v1/verifications/x",
         "/v1/uses/x",
         "/v1/made-from/x",
+        "/v1/results/x",
         "/v1/agents",
         "/v1/members/x/votes",
         "/v1/agents/x",
@@ -158,6 +159,7 @@ OPERATOR = [
     ("POST", f"/v1/{name}")
     for name in (
         "records",
+        "looks",
         "verifications",
         "verifications/withdrawals",
         "intents/withdrawals",
@@ -184,6 +186,7 @@ FORMS = {
     "/v1/launches/ended": EndedRunForm("run-1"),
     "/v1/actuations": ActuationForm(CODE, CODE, "patients", CODE, 1, "text/csv"),
     "/v1/records": {"record": ""},
+    "/v1/looks": {"record": ""},
     "/v1/checks": CheckForm("patients", CODE, "rows_there", passed=True),
     "/v1/verifications": VerificationForm("patients", "failed"),
     "/v1/verifications/withdrawals": WithdrawalForm(CODE),

@@ -1,0 +1,143 @@
+"""A look at a result: the node checks the person's request, a runner reads the rows, and the request is recorded.
+
+The rows only pass through the node's memory. Spec: docs/spec/policy.md section 8.3.
+"""
+
+from __future__ import annotations
+
+import base64
+from itertools import chain
+from typing import Final
+
+from comity.attestation.authority.verification import verify
+from comity.attestation.machines.aftermath import versions_before
+from comity.attestation.machines.releasing import released
+from comity.node.agents.runners import Runners
+from comity.node.client.look_forms import LOOKED, Look, LookForm, LookPart, Stored
+from comity.node.client.problems import Refused
+from comity.node.core.core import Core
+from comity.node.core.service import Service
+from comity.node.facts.assets import governance_in
+from comity.node.facts.looks import classes_to_look, results_of, why_ended
+from comity.node.facts.results import Made
+from comity.node.facts.versions import held_version
+from comity.node.home import subject_indexes
+from comity.node.home.home import Home
+from comity.node.views.request_data import data_of
+from comity.protocol.envelope import SignedRecord, decode_record
+from comity.protocol.errors import DecodeError, VerificationError
+from comity.protocol.execution import Observation
+from comity.protocol.governance import Credential
+from comity.protocol.spelling import column_as_written
+from comity.protocol.verified import is_a
+
+FRESH_S: Final = 60
+"""Seconds between the time of a request and the node's clock. The page signs with the node's time."""
+STATEMENTS_MAX: Final = 200
+"""Own observations on one version after which looks end. Many more could push an approval out of a query's answer."""
+SETUP: Final = (
+    'the operator adds `[agents]` with `data = ["FOLDER OF THE TABLES"]` to node.toml, and restarts the node'
+)
+
+
+async def look(service: Service, runners: Runners, form: LookForm) -> list[LookPart]:
+    """Show the rows of a result to the person who has signed a request. The request is on disk before they leave.
+
+    Raises:
+        Refused: `look_refused`, `not_found`, `agents_off`, `busy`, `data_unreadable`, `runner_failed`.
+    """
+    core, now = service.core, service.core.clock.now()
+    try:
+        record = decode_record(base64.b64decode(form.record, validate=True))
+    except (ValueError, DecodeError) as exc:
+        raise Refused("record_unreadable", f"this is not a record: {exc}", 422) from exc
+    job = await service.call(lambda: _job(core, runners.home, _admitted(core, record, now)))
+    if not runners.has_data:
+        raise Refused("agents_off", "this node does not know where your tables are", 409, SETUP)
+    done = await runners.do(LOOKED, job)
+    if done.code:
+        raise Refused(done.code, done.message, 409, SETUP if done.code == "data_unreadable" else done.private)
+
+    def keep() -> None:
+        # A credential or a consent may have been withdrawn while the runner was reading.
+        _admitted(core, record, now)
+        if not core.publish([record], (), durable=True).admitted:
+            raise Refused("look_refused", "the request cannot be recorded", 409)
+
+    await service.call(keep)
+    return done.parts
+
+
+def _admitted(core: Core, record: SignedRecord, now: int) -> Made:
+    """The version whose rows a request may have."""
+    header = record.header
+    try:
+        said = verify(record, core.holdings.directory)
+    except (VerificationError, DecodeError) as exc:
+        raise Refused("look_refused", f"the request does not verify: {exc}", 409) from exc
+    credential = core.holdings.get(header.authority, Credential)
+    if not is_a(said, Observation) or (said.body.claim, header.outcome, len(header.subject)) != (
+        LOOKED,
+        "observed",
+        1,
+    ):
+        raise Refused("look_refused", "the record is not a request to look at one version", 409)
+    made = held_version(core, header.subject[0])
+    may = credential is not None and classes_to_look(core, made, credential)
+    ended, is_fresh = why_ended(core, made), abs(now - header.at) <= FRESH_S
+    count = len(core.store.about(made.id, "observation", member=made.member, limit=STATEMENTS_MAX))
+    problems = {
+        f"the rows are only shown to a person of {made.member} who may approve this result": not may,
+        "the request names other content than the version has": said.body.shown != made.body.content.digest,
+        f"the time of the request differs by over {FRESH_S} s from the node's clock": not is_fresh,
+        "the request was used already: sign a new one": bool(core.store.holds([record.id])),
+        f"the rows are not shown any more: {ended}": bool(ended),
+        f"the version has {count} looks and answers: materialize it again": count >= STATEMENTS_MAX,
+    }
+    for problem in (words for words, holds in problems.items() if holds):
+        raise Refused("look_refused", problem, 409)
+    return made
+
+
+def _job(core: Core, home: Home, made: Made) -> Look:
+    governance, body, state = governance_in(core), made.body, made.header.governance
+    results, version = results_of(core, made), _stored(made)
+    earlier = chain(
+        (each.last_approved for each in results if each.last_approved is not None),
+        (
+            old
+            for old in versions_before(core.holdings, made)
+            for r in results
+            if released(core.holdings, old, r.to)
+        ),
+    )
+    before = next((_stored(each) for each in earlier if each.body.generation < body.generation), None)
+    classes: dict[str, list[str]] = {}
+    for column, name in data_of(governance, body.asset, state, body.content.columns).columns if state else ():
+        classes.setdefault(column_as_written(column), []).extend(filter(None, [name]))
+    terms = [
+        each.parameters for each in (state.restrictions if state else ()) if each.code == "min_group_rows"
+    ]
+    rules = (rule for bundle in governance.bundles if (rule := bundle.rule_for(body.asset)))
+    grouped_by = _among(version, *(rule.rows_by for rule in rules), *(each.get("column") for each in terms))[
+        :1
+    ]
+    indexed = subject_indexes.column_of(home, body.subjects) if body.subjects else ""
+    persons = _among(version, *(each.get("distinct") for each in terms), indexed)
+    grouped_by = grouped_by or [
+        name for name in version.columns if "quasi_identifier" in classes.get(name, ())
+    ]
+    return Look(body.asset, body.partition, version, before, classes, grouped_by, next(iter(persons), ""))
+
+
+def _among(version: Stored, *names: object) -> list[str]:
+    """Those of some columns that a version has, as it spells them."""
+    return [
+        own for name in names if name for own in version.columns if own.casefold() == str(name).casefold()
+    ]
+
+
+def _stored(made: Made) -> Stored:
+    held = made.body.content
+    columns = list(map(column_as_written, held.columns))
+    return Stored(made.body.generation, held.digest.hex(), held.size, held.media_type, held.rows, columns)

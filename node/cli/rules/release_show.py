@@ -1,0 +1,84 @@
+"""`comity release show`: the officer's look at a result that waits."""
+
+from __future__ import annotations
+
+import re
+import secrets
+import sys
+from pathlib import Path
+from typing import Annotated, Final
+
+from comity.node.cli.terminal.options import Signer, argument, option
+from comity.node.cli.terminal.output import Console, table
+from comity.node.cli.terminal.words import say_facts
+from comity.node.messages.escaping import is_visible, json_line, names_as_written
+from comity.protocol.errors import ConfigError
+
+_DOUBTFUL: Final = re.compile(r'^NULL$|^["\s]|\s$|\s\s|\\|_u-')
+
+
+def show_result(
+    at: Signer,
+    name: Annotated[
+        str, argument("ASSET", "An asset, for its newest version; ASSET@PARTITION; or a version's id.")
+    ],
+    key: Annotated[
+        Path | None, option("FILE", "Your own private key. Without it, no rows are shown.", "--key")
+    ] = None,
+    credential: Annotated[
+        str, option("CREDENTIAL", "With --key: your credential, as a file or an id.", "--credential")
+    ] = "",
+) -> None:
+    """Show a result that waits: its columns, first rows, smallest groups, and changes since the last approved version.
+
+    Only a person of the writer's organization who may approve the result gets its rows. The node records each look.
+    It reads the file from a folder that `data` in the section `agents` of node.toml names.
+    """
+    import msgspec
+
+    from comity.attestation.authority.authoring import NO_SALT
+    from comity.node.client.look_forms import LOOKED
+    from comity.node.signing.hand import now
+    from comity.protocol.execution import Observation
+
+    if (key is None) != (not credential):
+        raise ConfigError("--key and --credential go together: give both to see the rows")
+    hand, out = at.hand().holding(credential), Console()
+    said = hand.reader().result(name)
+    if not at.as_json:
+        say_facts(out, said["facts"])
+        out.print("", f"Version {said['version']}", f"Digest of the content: {said['digest']}")
+    parts = []
+    if key is not None:
+        author = hand.holder(key, hand.credential(credential))
+        body = Observation(
+            NO_SALT, LOOKED, shown=bytes.fromhex(said["digest"]), parameters={"nonce": secrets.token_hex(16)}
+        )
+        asked = author.write(
+            "observation", body, now(), subject=(bytes.fromhex(said["version"]),), outcome="observed"
+        )
+        parts = hand.operator().look(asked.encoded())
+    if at.as_json:
+        sys.stdout.write(json_line(names_as_written(said) | {"parts": msgspec.to_builtins(parts)}) + "\n")
+        return
+    for part in parts:
+        out.print("", part.title, *part.notes)
+        if part.rows:
+            table(out, list(map(_cell, part.columns)), (list(map(_cell, row)) for row in part.rows), "")
+    if not parts:
+        out.print(
+            f"The rows are not shown any more: {said['ended']}."
+            if said["ended"]
+            else "To see the rows, add --key and --credential."
+        )
+
+
+def _cell(text: str | None) -> str:
+    """A cell that cannot be taken for a missing value, for two cells, or for the name of an asset."""
+    if text is None:
+        return "NULL"
+    return (
+        json_line(text).replace("_u-", "_u\\u002d")
+        if _DOUBTFUL.search(text) or not is_visible(text)
+        else text
+    )

@@ -1,0 +1,74 @@
+"""The look of an officer at a result that waits: the request, the answers, and the job of the runner."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, TypedDict
+
+import msgspec
+
+from comity.node.client.answers import RequestFact
+
+LOOKED: Final = "looked"
+"""The claim by which a person asks for the rows of a version (`observed`). The node keeps it only if it shows them."""
+
+
+@dataclass(frozen=True, slots=True)
+class LookForm:
+    """The request for a look."""
+
+    record: str
+    """An observation with the claim `looked`, which the person has just signed, in base64. It is good for one look."""
+
+
+class ResultDetails(TypedDict):
+    """A version whose copies need an approval of their own, by the records."""
+
+    version: str
+    """The id of its materialization record."""
+    digest: str
+    """The digest of its content."""
+    facts: list[RequestFact]
+    """The facts that the web page shows."""
+    ended: str
+    """Why its rows are not shown any more; empty if they are."""
+
+
+class LookPart(msgspec.Struct):
+    """One part of a look: sentences, and a table of texts."""
+
+    name: str
+    """`columns`, `rows`, `groups` or `changes`; or `file` if the result is not a table."""
+    title: str
+    """The heading."""
+    notes: list[str] = []
+    """Sentences for people. They say what is left out."""
+    columns: list[str] = []
+    """The headings of the table."""
+    rows: list[list[str | None]] = []
+    """The rows of the table. A missing value is null."""
+    counts: dict[str, int] = {}
+    """The numbers that were counted: `rows`, `groups`, `added` and `removed`."""
+
+
+class Stored(msgspec.Struct, frozen=True):
+    """The content of a version, as its record has it."""
+
+    generation: int
+    digest: str
+    size: int
+    media_type: str
+    rows: int
+    columns: list[str]
+
+
+class Look(msgspec.Struct, frozen=True, tag=True):
+    """Show an own version. `before` is the last approved one, and `person` the column that names persons."""
+
+    asset: str
+    partition: str
+    version: Stored
+    before: Stored | None
+    classes: dict[str, list[str]]
+    grouped_by: list[str]
+    person: str

@@ -1,0 +1,38 @@
+"""The routes of the page for a result that waits: its facts, and a look at its rows."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from comity.node.agents.looks import SETUP, look
+from comity.node.agents.runners import Runners
+from comity.node.api.context import id_of, json_answer
+from comity.node.api.operations import Operations
+from comity.node.client.look_forms import LookForm
+from comity.node.client.problems import Refused
+from comity.node.core.service import Service
+from comity.node.views.result_facts import result_for_key
+
+
+def result_routes(
+    service: Service, runners: Runners, require_here: Callable[[str], Awaitable[None]]
+) -> Operations:
+    router = Operations(prefix="/api")
+
+    @router.get("/results/{version}")
+    async def result(version: str, request: Request, key: str = "") -> Response:
+        await require_here(id_of(version).hex())
+        said = await service.call(result_for_key, service.core, version, key)
+        role = request.scope["state"]["session"].role
+        return json_answer(said | {"role": role, "setup": "" if runners.has_data else SETUP})
+
+    @router.post("/looks")
+    async def looks(form: LookForm, request: Request) -> Response:
+        if request.scope["state"]["session"].role != "operator":
+            raise Refused("role_forbidden", "this session is read-only, and a look leaves a record", 403)
+        return json_answer(await look(service, runners, form))
+
+    return router

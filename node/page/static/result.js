@@ -1,0 +1,111 @@
+// A result that waits: its facts, a look at its rows, and the person's answer. Each signature names the digest in the
+// signed record of the version. The rows stay in the memory of this view.
+
+import { drafts, signingTime, why } from "./approve.js";
+import { el, list, quoted, table, time, visible } from "./dom.js";
+import { labelled } from "./labelled.js";
+import { aboutVersion, fromBase64, hex, openIntent, toBase64, withdrawal } from "./records.js";
+import { made, row, subject } from "./sentence.js";
+import { get, post } from "./server.js";
+
+const HOLDS_DAYS = 7; // as an approval of a request at most
+const recipient = (to) => (to === "*" ? "every other member" : to);
+
+export async function result(version, key, state, again) {
+  const said = await get(`/api/results/${version}`, key ? { key: key.public } : {});
+  const shown = await openIntent(fromBase64(said.record), version, "actuation");
+  const { header, body } = shown;
+  const may = said.role === "operator" ? said.credentials : [];
+  if (said.ended || !may.length) state.parts = null;
+
+  /** Sign under a credential and hand it in. `keep` takes the node's answer, and says where the keyboard goes. */
+  const send = async (path, { member, credential }, sign, keep) => {
+    if (state.busy) return;
+    Object.assign(state, { busy: path, answer: "", said: "", failed: false });
+    again("outcome");
+    let focus = "outcome";
+    try {
+      const record = await sign({ ...key, member, credential, coalition: hex(header.coalition) }, await signingTime());
+      focus = keep(await post(path, { record: toBase64(record.bytes) })) || focus;
+    } catch (error) {
+      Object.assign(state, { said: `Not done: ${error.message}${error.hint ? ` (${error.hint})` : ""}`, failed: true });
+    }
+    state.busy = "";
+    again(focus);
+  };
+  const submit = (as, sign, words) => send("/api/records", as, sign, () => { state.said = words; drafts.delete(version); });
+  const look = () => send("/api/looks", may[0], (person, at) => aboutVersion(person, shown, at, "looked"), (parts) => { state.parts = parts; return "part-0"; });
+  const view = { said, shown, may, key, state, again, submit };
+  const outcome = state.busy === "/api/looks" ? "Your node reads the file. A large table takes a minute." : state.busy ? "Your answer is handed in." : state.said;
+  return {
+    title: "Result",
+    data: { ...said, state },
+    content: [
+      el("h1", { id: "title", tabindex: "-1", class: "sentence" }, "Result: ", made([{ asset: body.asset, items: 1, partitions: [body.partition] }], header.member)),
+      labelled(said.facts),
+      el("section", { class: "card", "aria-label": "The rows" }, state.parts ? state.parts.map(part) : invitation(view, look)),
+      outcome && el("p", { class: state.failed ? "failed" : "done", role: "status", id: "outcome", tabindex: "-1" }, outcome),
+      said.copies.map((copy, number) => answers(view, copy, number)),
+      el("p", { class: "quiet" }, "Digest of the content, from the signed record: ", el("code", { class: "whole", id: "digest" }, hex(body.content.digest))),
+    ],
+  };
+}
+
+/** The button for a look, or the reason why there is none. */
+function invitation({ said, shown, may }, look) {
+  const why = (...words) => el("p", { id: "no-look" }, words);
+  if (said.ended) return why(`The rows are not shown any more: ${said.ended}.`);
+  if (said.role !== "operator") return why("Your link only lets you read the facts. To see the rows and to answer, ask for a link that ", el("code", {}, "comity page"), " prints without ", el("code", {}, "--look-only"), ".");
+  if (!may.length) return why(`Only a person of ${shown.header.member} who may approve this result sees its rows. The `, el("a", { href: "#/key" }, "key of this browser"), " has no such credential.");
+  if (said.setup) return why(`Your node cannot show rows yet. For that, ${said.setup}.`);
+  return [
+    el("p", {}, "You can see the columns, the first rows, the smallest groups, and the changes since the last approved version. Your node records that you looked."),
+    el("p", { class: "actions" }, el("button", { id: "look", class: "primary", on: { click: look } }, "Show the rows")),
+  ];
+}
+
+// Each character by itself: a cell is never the name of an asset.
+const cell = (text) => (text === null ? el("em", { class: "quiet" }, "NULL") : el("bdi", { class: "cell" }, new Text([...text].map(visible).join(""))));
+
+function part({ name, title, notes, columns, rows }, number) {
+  return [
+    el("h2", { id: `part-${number}`, tabindex: "-1" }, title),
+    notes.map((each) => el("p", {}, each)),
+    rows.length ? table(`table-${name}`, title, columns.map(cell), rows.map((each) => each.map(cell))) : null,
+  ];
+}
+
+/** The answers so far about the copy for one recipient, and the person's own buttons. */
+function answers(view, copy, number) {
+  const { said, may, key, state, again, submit } = view;
+  const given = copy.answers.map((each) => {
+    const click = () => submit(each, (person, at) => withdrawal(person, [each.record], at), "Your answer was withdrawn.");
+    const isMine = each.key === key?.id && said.role === "operator" && copy.state !== "copied";
+    return [subject(each.by), each.declines ? " declined, " : " approved, ", time(each.at), " ", isMine && el("button", { id: `take-${number}-${each.record.slice(0, 16)}`, on: { click } }, "Withdraw it")];
+  });
+  const as = copy.state === "waiting" && may.find((each) => each.classes.some((role) => copy.lacks.includes(role)));
+  if (!as && !given.length) return null;
+  const button = (answer, words, focus) => el("button", { id: `${answer}-${number}`, class: "answer", on: { click: () => { Object.assign(state, { answer, to: copy.to, said: "" }); again(focus); } } }, words);
+  const buttons = () => [el("p", {}, "You answer as ", subject(as.subject), ", in the role ", row(as.classes.map(quoted)), "."), el("p", { class: "actions" }, button("approve", "Approve", "sign"), button("decline", "Decline", "reason"))];
+  const title = `The copy for ${recipient(copy.to)}`;
+  return el("section", { class: "card yours", "aria-label": title }, el("h2", {}, title), list(given), as && (state.answer && state.to === copy.to ? question(view, copy.to, as) : buttons()));
+}
+
+function question({ shown, state, again, submit }, member, as) {
+  const approves = state.answer === "approve";
+  const sign = (event) => {
+    event.preventDefault();
+    const reason = event.target.elements.reason?.value.trim();
+    if (approves) submit(as, (person, at) => aboutVersion(person, shown, at, "released_to", { member }, at + HOLDS_DAYS * 86_400), "Your approval was handed in.");
+    else if (reason) submit(as, (person, at) => aboutVersion(person, shown, at, "copy_declined", { member, reason }), "Your decline was handed in.");
+  };
+  // A second click right after the first was meant for the button that stood here before.
+  const once = (event) => { if (event.detail > 1) event.preventDefault(); };
+  return el(
+    "form",
+    { class: "sure", "aria-labelledby": "sure", on: { submit: sign } },
+    el("p", { id: "sure" }, `You sign that ${recipient(member)} ${approves ? "may get a" : "gets no"} copy of exactly this version.`, approves && ` The copy can be made within ${HOLDS_DAYS} days, and nobody can take it back.`, approves && !state.parts && " You have not seen its rows here."),
+    approves ? null : el("p", {}, why({ intent: shown.id })),
+    el("p", { class: "actions" }, el("button", { id: "sign", class: "primary", on: { click: once } }, approves ? "Sign the approval" : "Sign that you decline"), el("button", { id: "back", type: "button", on: { click: () => { state.answer = ""; again("title"); } } }, "Not now")),
+  );
+}

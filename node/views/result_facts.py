@@ -1,0 +1,107 @@
+"""A result as labelled facts, with the people who may see and answer it. Functions of the core."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterator
+from typing import Any
+
+from comity.attestation.judgement.claims import read_version
+from comity.attestation.machines.releasing import COPY_DECLINED, answers
+from comity.attestation.policy.releases import EVERYBODY
+from comity.node.client.look_forms import ResultDetails
+from comity.node.core.core import Core
+from comity.node.facts.assets import governance_in
+from comity.node.facts.entitlements import author_of, credentials_for
+from comity.node.facts.looks import classes_to_look, results_of, why_ended
+from comity.node.facts.results import Made, Result
+from comity.node.facts.targets import target_of
+from comity.node.facts.versions import held_version
+from comity.node.messages.terms import obligation_form
+from comity.node.views import request_words as words
+from comity.node.views.request_changes import code_lines
+from comity.node.views.request_data import data_of, data_read, described
+from comity.protocol.execution import Intent
+
+
+def result_details(core: Core, name: str) -> ResultDetails:
+    """The result with an id, or the newest version of an asset.
+
+    Raises:
+        Refused: as `target_of` and `results_of`.
+    """
+    made = held_version(core, target_of(core, name))
+    results, governance, body = results_of(core, made), governance_in(core), made.body
+    state, intent = made.header.governance, core.holdings.get(body.intent, Intent)
+    part = f", part {words.name(body.partition)}" * bool(body.partition)
+    rows = f"{body.content.rows:,} rows, " * bool(body.content.columns)
+    own = [data_of(governance, body.asset, state, body.content.columns)] if state else []
+    unknown = "No record names the columns."
+    facts = {
+        "Result": [
+            f"Version {body.generation} of {words.assets([body.asset])}{part}: {rows}{body.content.size:,} bytes."
+        ],
+        "Who gets it": list(map(_recipient, results)),
+        "Purpose": [words.name(state.purpose)] if state else [],
+        "Data in it": [*described(own, unknown)],
+        "Withheld or replaced": [*_limits(core, made)]
+        or ["No rule asked for anything to be withheld or replaced."],
+        "Data read": [*described(data_read(core, governance, intent), unknown)] if intent else [],
+        "Code": code_lines(core, intent) if intent else [],
+    }
+    return {
+        "version": made.id.hex(),
+        "digest": body.content.digest.hex(),
+        "facts": [{"label": label, "lines": words.parts(lines)} for label, lines in facts.items()],
+        "ended": why_ended(core, made),
+    }
+
+
+def _recipient(result: Result) -> str:
+    who, lacks = "Every other member" if result.to == EVERYBODY else result.to, result.lacks
+    missing = [*(f"an approval in the role {words.name(each)}" for each in lacks.approvals)]
+    missing += (f"the agreement of {each}" for each in lacks.owners)
+    return {
+        "waiting": f"{who} gets a copy after {words.row(missing)}.",
+        "approved": f"{who} gets a copy: it is approved.",
+        "copied": f"The copy was released to: {who}. Nobody can take it back.",
+    }.get(result.state, f"{who} gets no copy: {result.reason}.")
+
+
+def _limits(core: Core, made: Made) -> Iterator[str]:
+    permitted = read_version(made.body, core.holdings.get)
+    own = permitted.claim.obligations if permitted else ()
+    if permitted and (withheld := permitted.columns_withheld(core.holdings.get)):
+        yield f"The step had to leave out {words.columns(withheld)}."
+    for each in made.header.governance.restrictions if made.header.governance else own:
+        yield f"{'The' if each in own else 'An earlier'} step had to {obligation_form(each).message or each.code}."
+
+
+def result_for_key(core: Core, name: str, public: str) -> dict[str, Any]:
+    """A result for the page: also its signed record, the answers for each recipient, and a key's credentials for it."""
+    said = result_details(core, name)
+    made, governance = held_version(core, bytes.fromhex(said["version"])), governance_in(core)
+    copies = [
+        {
+            "to": each.to,
+            "state": each.state,
+            "lacks": each.lacks.approvals,
+            "answers": [
+                {
+                    "record": record.id.hex(),
+                    "declines": record.body.claim == COPY_DECLINED,
+                    **author_of(core, record),
+                }
+                for record, classes in answers(core.holdings, governance, made, each.to, core.clock.now())
+                if classes
+            ],
+        }
+        for each in results_of(core, made)
+    ]
+    credentials = [
+        {"credential": each.id.hex(), "member": each.member, "subject": each.body.subject, "classes": classes}
+        for each in (credentials_for(core, public) if public else ())
+        if (classes := classes_to_look(core, made, each))
+    ]
+    record = base64.b64encode(made.record.encoded()).decode()
+    return {**said, "record": record, "copies": copies, "credentials": credentials}

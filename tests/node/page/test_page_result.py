@@ -1,0 +1,265 @@
+"""An officer sees a result that waits, in a real browser and in the terminal, and nobody else does."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import pandas as pd
+import pytest
+import trio
+from playwright.sync_api import Page
+
+import comity
+from accessibility import faults
+from api_calls import approver, equip, submit_record
+from browser import Browsers
+from comity.attestation.authority.authoring import NO_SALT, Author
+from comity.node.agents.looks import FRESH_S
+from comity.node.client import NodeError, ReleaseForm
+from comity.node.client.look_forms import LOOKED
+from comity.node.home.keystore import create_key
+from comity.node.signing.credentials import Wish, issued
+from comity.protocol.envelope import SignedRecord
+from comity.protocol.execution import Observation
+from comity.protocol.governance import AssetRule, ColumnClass, Release, Revocation
+from command_line import Said
+from command_line import comity as typed
+from houses import RunningHouse, found, hand_of, inhabited
+from page_visits import OFFICER, enter, go, import_key, with_page
+from world import NORTH, SOUTH, policy_body
+
+RULES = """
+@id("base") permit(principal, action == Action::"materialize", resource is Asset);
+@id("columns") permit(principal, action == Action::"include", resource is Column);
+@id("withdrawn") @mode("restrict") @reason("withdrawn") @obliges("without_listed(column=patient, list=withdrawals)")
+forbid(principal, action == Action::"materialize", resource in DataClass::"health");
+"""
+COLUMNS = (
+    ColumnClass("note", "plain"),
+    ColumnClass("patient", "plain"),
+    ColumnClass("ward", "quasi_identifier"),
+)
+POLICY = policy_body(
+    RULES,
+    assets=(AssetRule("*/visits", "health", columns=COLUMNS), AssetRule("*/withdrawals", "plain")),
+    releases=(Release("health", (SOUTH,), (OFFICER,), each_version=True),),
+)
+HOSTILE = "<img src=x>\x1b[2J _u-YSBi_"
+FIRST = [(1, "north", "left since"), (2, "north", None), (3, "south", "NULL")]
+SECOND = [*FIRST[1:], (3, "south", HOSTILE), (2**62 + 1, "north", "canary-7f3a")]
+
+
+@dataclass
+class Clinic:
+    place: Path
+    north: RunningHouse
+    south: RunningHouse
+    credential: str
+
+    async def make(self, name: str, rows: list[Any]) -> None:
+        exchange = {SOUTH: str(self.place / "shared")}
+        store = comity.Files(self.place / "own", exchange=exchange, publish=["visits"])
+        table = pd.DataFrame(rows, columns=["patient", "ward", "note"] if name == "visits" else ["patient"])
+
+        def made() -> None:
+            output, home = comity.Asset(name, subject="patient"), self.north.home.path
+            with comity.step(outputs=[output], purpose="care", store=store, home=home) as step:
+                step.write(name, table)
+
+        await trio.to_thread.run_sync(made)
+
+    async def type(self, *words: object, status: int = 0) -> Said:
+        return await trio.to_thread.run_sync(
+            lambda: typed(*words, "--home", self.north.home.path, status=status)
+        )
+
+    async def show(self, *words: object, status: int = 0) -> Said:
+        own = ("--key", self.place / "dpo.pem", "--credential", self.credential)
+        return await self.type("release", "show", *words, *own, status=status)
+
+    async def holder(self, name: str, house: RunningHouse, **changes: Any) -> Author:
+        create_key(key := self.place / f"{name}.pem")
+        wish = Wish(
+            name, "person", (OFFICER,), key.with_suffix(".pub.json"), actions=("approve",), assets=("**",)
+        )
+        record, _ = issued(hand_of(house.home), replace(wish, **changes))
+        for each in (house, self.north):
+            await submit_record(each, record)
+        return hand_of(house.home).holder(key, record)
+
+    async def refusal(self, record: SignedRecord | bytes) -> str:
+        data = record if isinstance(record, bytes) else record.encoded()
+        with pytest.raises(NodeError) as refused:
+            await self.north.ask(lambda client: client.look(data), "operator")
+        return refused.value.message
+
+
+@asynccontextmanager
+async def clinic(place: Path, *data: str) -> AsyncGenerator[Clinic]:
+    homes = found(place, (NORTH, SOUTH), policy=POLICY)
+    with_page(homes[NORTH], agents_data=data)
+    async with inhabited(homes) as houses:
+        await equip(houses[NORTH])
+        made = Clinic(
+            place, houses[NORTH], houses[SOUTH], await approver(houses[NORTH], place / "dpo.pem", OFFICER)
+        )
+        await made.make("withdrawals", [9])
+        await made.make("visits", FIRST)
+        yield made
+
+
+def request(author: Author, result: Any, late_s: int = 0, **changes: Any) -> SignedRecord:
+    body = {
+        "claim": LOOKED,
+        "shown": bytes.fromhex(result["digest"]),
+        "parameters": {"n": secrets.token_hex()},
+    }
+    version, at = bytes.fromhex(result["version"]), int(time.time()) - late_s
+    return author.write(
+        "observation", Observation(NO_SALT, **body | changes), at, subject=(version,), outcome="observed"
+    )
+
+
+def open_result(page: Page, version: str) -> str:
+    page.evaluate("hash => { location.hash = hash }", f"#/result/{version}")
+    page.locator("#digest").wait_for()
+    return page.locator("main").inner_text()
+
+
+def with_key(page: Page, place: Path, version: str) -> str:
+    go(page, "Your key")
+    import_key(page, place / "dpo.pem")
+    page.locator("#companion").wait_for(state="attached")
+    return open_result(page, version)
+
+
+def answer(page: Page, button: str, then: str, reason: str = "") -> None:
+    page.locator("button", has_text=button).click()
+    if reason:
+        page.locator("#reason").fill(reason)
+    if button != "Withdraw it":
+        page.locator("#sign").click()
+    page.locator(".labelled", has_text=then).wait_for()
+
+
+def cells(page: Page, part: str) -> list[list[str]]:
+    rows = page.locator(f"#table-{part} tbody tr")
+    return list(rows.evaluate_all("all => all.map((row) => [...row.cells].map((cell) => cell.textContent))"))
+
+
+async def test_an_officer_looks_and_answers_until_a_consent_is_withdrawn(
+    place: Path, at: Browsers, *, thorough: bool
+) -> None:
+    with at.screen() as screen:
+        async with clinic(place, str(place / "own")) as here:
+            first = (await here.type("release", "show", "visits", "--json")).json
+            assert first["parts"] == []
+            await enter(screen, here.north)
+            assert "has no such credential" in await screen.do(
+                lambda page: open_result(page, first["version"])
+            )
+
+            def answers(page: Page) -> None:
+                assert f"{SOUTH} gets a copy after an approval" in with_key(page, place, first["version"])
+                answer(page, "Decline", "has declined it", "too early")
+                answer(page, "Withdraw it", "gets a copy after")
+                answer(page, "Approve", "it is approved")
+
+            await screen.do(answers)
+            copy = ReleaseForm(first["version"], SOUTH, copying=True)
+            assert (await here.north.ask(lambda client: client.releasable(copy))).allowed
+            await here.make("visits", SECOND)
+            second = (await here.show("visits", "--json")).json
+            parts = {each["name"]: each for each in second["parts"]}
+            assert parts["changes"]["counts"] == {"added": 2, "removed": 1}
+            assert parts["changes"]["rows"][0] == ["3", "south", HOSTILE]
+
+            def looks(page: Page) -> str:
+                open_result(page, second["version"])
+                page.locator("h1 + .labelled", has_text="Version 2").wait_for()
+                page.locator("#look").click()
+                page.locator("#part-0").wait_for()
+                assert cells(page, "columns")[1][::2] == ["ward", "quasi_identifier"]
+                assert cells(page, "groups") == [["1", "2", "south"], ["2", "2", "north"]]
+                assert cells(page, "rows")[2:] == [
+                    ["3", "south", HOSTILE.replace("\x1b", "\\u{1b}")],
+                    [str(2**62 + 1), "north", "canary-7f3a"],
+                ]
+                assert (page.locator("#table-rows em").count(), page.locator("main img").count()) == (1, 0)
+                assert not thorough or faults(page) == []
+                return page.locator("main").inner_text()
+
+            shown = await screen.do(looks)
+            printed = (await here.show(second["version"][:12])).output
+            assert "left since" not in shown + printed + str(second)
+            assert all(
+                each in printed
+                for each in ('"NULL"', r'"<img src=x>\u001b[2J _u\u002dYSBi_"', "Added rows: 2")
+            )
+            assert (await here.type("uses", "visits")).output.count("person/dpo looked at the rows") == 3
+            await only_the_officer_gets_rows(here, second)
+            stored = b"".join(each.read_bytes() for each in here.north.home.path.rglob("*") if each.is_file())
+            assert b"canary-7f3a" not in stored
+
+            await here.make("withdrawals", [9, 3])
+            assert "the list withdrawals has changed" in (await here.show("visits", status=1)).errors
+            await screen.do(lambda page: page.evaluate("dispatchEvent(new Event('hashchange'))"))
+            await screen.do(lambda page: page.locator("#no-look", has_text="has changed").wait_for())
+            assert await screen.do(lambda page: page.locator("main table, main button").count()) == 0
+            assert screen.errors == []
+
+
+async def only_the_officer_gets_rows(here: Clinic, result: Any) -> None:
+    north, before = here.north, (await here.type("uses", "visits", "--json")).json["looks"]
+    others = [
+        await here.holder("partner", here.south),
+        await here.holder("agent", north, kind="agent"),
+        await here.holder("steward", north, classes=("data-steward",)),
+        await here.holder("elsewhere", north, assets=("*/withdrawals",)),
+        await here.holder("reader", north, actions=("materialize",)),
+    ]
+    organization = hand_of(north.home).organization(None, others[0].coalition)
+    for author in (*others, organization):
+        assert "only shown to a person of" in await here.refusal(request(author, result))
+    officer = await here.holder("deputy", north)
+    good = request(officer, result)
+    assert "does not verify" in await here.refusal(
+        good.encoded().replace(good.signatures[0].value, bytes(64))
+    )
+    assert "not a request to look" in await here.refusal(request(officer, result, claim="approval"))
+    assert "other content" in await here.refusal(request(officer, result, shown=bytes(32)))
+    assert "node's clock" in await here.refusal(request(officer, result, FRESH_S + 1))
+    with pytest.raises(NodeError, match="only when rows are shown"):
+        await submit_record(north, good)
+    assert (await here.type("uses", "visits", "--json")).json["looks"] == before
+    assert await north.ask(lambda client: client.look(good.encoded()), "operator")
+    assert "used already" in await here.refusal(good)
+    revoked = Revocation(NO_SALT, reason="withdrawn")
+    await submit_record(
+        north,
+        organization.write("revocation", revoked, int(time.time()), subject=(officer.authority or b"",)),
+    )
+    assert "only shown to a person of" in await here.refusal(request(officer, result))
+
+
+async def test_without_a_runner_the_records_are_shown_with_what_to_do(
+    place: Path, at: Browsers, *, thorough: bool
+) -> None:
+    async with clinic(place) as here:
+        said = await here.show("visits", status=1)
+        assert 'data = ["FOLDER OF THE TABLES"]' in said.errors
+        assert all(each in said.output for each in ("3 rows", "quasi_identifier", "withdrawals"))
+        version = (await here.type("release", "show", "visits", "--json")).json["version"]
+        if thorough:
+            with at.screen() as screen:
+                await enter(screen, here.north)
+                assert "cannot show rows yet" in await screen.do(lambda page: with_key(page, place, version))
+        await here.type("verification", "publish", version, "--failed", "--check", "wrong")
+        assert "found wrong" in (await here.show(version, status=1)).errors
+        assert (await here.type("uses", "visits", "--json")).json["looks"] == []

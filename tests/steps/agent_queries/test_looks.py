@@ -1,0 +1,152 @@
+"""The look at a result: exact values, groups of persons, differences, and bounds."""
+
+from __future__ import annotations
+
+import hashlib
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from comity.node.client.look_forms import Look, LookPart, Stored
+from comity.node.client.runner_forms import Done, RunnerSettings
+from comity.steps.agent_queries.looks import CELL_CHARS, COLUMNS_SHOWN, ROWS_SHOWN, looked
+from comity.steps.tables.arrow import pa, pq
+from comity.steps.tables.formats import MEDIA_TYPES
+
+KEPT = ".versions/visits.parquet.0000000000000001"
+
+
+def stored(place: Path, content: Any, name: str = "visits.parquet", media_type: str = "") -> Stored:
+    """Write a version: bytes, or the columns of a table."""
+    file = place / name
+    file.parent.mkdir(exist_ok=True)
+    if isinstance(content, bytes):
+        file.write_bytes(content)
+        rows, names = content.count(b"\n") - 1, list[str]()
+    else:
+        pq.write_table(table := pa.table(content), file)
+        rows, names = len(table), table.column_names
+    data = file.read_bytes()
+    return Stored(
+        1, hashlib.sha256(data).hexdigest(), len(data), media_type or MEDIA_TYPES["parquet"], rows, names
+    )
+
+
+def answer(place: Path, version: Stored, seconds: int = 600, memory_mb: int = 64, **changes: Any) -> Done:
+    job = Look("clinic.example/visits", "", version, None, {"ward": ["quasi_identifier"]}, [], "")
+    settings = RunnerSettings("", "", [str(place)], "", seconds, memory_mb)
+    return looked(msgspec.structs.replace(job, **changes), settings)
+
+
+def look(place: Path, version: Stored, **changes: Any) -> dict[str, LookPart]:
+    done = answer(place, version, **changes)
+    assert not done.code, done
+    return {each.name: each for each in done.parts}
+
+
+VALUES: list[tuple[Any, Any, str]] = [
+    (pa.uint64(), 2**64 - 1, "18446744073709551615"),
+    (pa.float64(), 0.1 + 0.2, "0.30000000000000004"),
+    (pa.decimal256(50, 2), Decimal("1" * 45 + ".10"), "1" * 45 + ".10"),
+    (pa.timestamp("ns"), 1, "1970-01-01 00:00:00.000000001"),
+    (pa.binary(), b"\0\xff", "0x00ff"),
+    (pa.string(), "NULL", "NULL"),
+    (pa.dictionary(pa.int32(), pa.string()), "a", "a"),
+    (pa.list_(pa.int64()), [2**63 - 1, None], "[9223372036854775807, NULL]"),
+    (
+        pa.struct({"a": pa.list_(pa.string()), "b": pa.binary()}),
+        {"a": ["x, y"], "b": b"a"},
+        "{a: ['x, y'], b: 0x61}",
+    ),
+    (pa.map_(pa.string(), pa.bool_()), [("k", True)], "[{key: 'k', value: true}]"),
+]
+
+
+def test_values_of_every_type_are_shown_and_compared_exactly(tmp_path: Path) -> None:
+    new = {str(n): pa.array([value, None], kind) for n, (kind, value, _) in enumerate(VALUES)}
+    before = stored(tmp_path, {name: each.take([1, 1]) for name, each in new.items()}, KEPT)
+    parts = look(tmp_path, stored(tmp_path, new), before=before)
+    assert parts["rows"].rows == [[text for _, _, text in VALUES], [None] * len(VALUES)]
+    assert (parts["changes"].counts, parts["changes"].rows) == (
+        {"added": 1, "removed": 1},
+        parts["rows"].rows[:1],
+    )
+
+
+def test_a_cell_of_csv_is_its_text(tmp_path: Path) -> None:
+    version = stored(tmp_path, b'ward,"a\nb"\n007,""\nNA,\n', "visits.csv", "text/csv")
+    parts = look(tmp_path, version)
+    assert parts["rows"].rows == [["007", ""], ["NA", None]]
+    assert parts["columns"].rows == [["ward", "string", "quasi_identifier"], ["a\nb", "string", ""]]
+
+
+def test_everything_that_is_cut_says_so(tmp_path: Path) -> None:
+    wide = {str(n): ["x" * (CELL_CHARS + 7)] * 25 for n in range(COLUMNS_SHOWN + 1)}
+    parts = look(tmp_path, stored(tmp_path, wide))
+    first = parts["rows"]
+    assert (len(first.rows), len(first.rows[0]), len(parts["columns"].rows)) == (ROWS_SHOWN, 100, 101)
+    assert first.notes == ["Rows shown: 20 of 25.", "Columns shown: the first 100 of 101."]
+    assert first.rows[0][0] == "x" * CELL_CHARS + "... (7 more characters are not shown)"
+
+
+def test_five_visits_of_one_patient_are_the_smallest_group(tmp_path: Path) -> None:
+    visits = {"ward": ["a"] * 2 + ["b"] * 5 + [None], "patient": ["1", "2", "3", " 3", "3", "", None, None]}
+    version = stored(tmp_path, visits)
+    persons = look(tmp_path, version, grouped_by=["ward"], person="patient")["groups"]
+    assert persons.columns == ["persons", "rows", "ward"]
+    assert persons.rows == [["0", "1", None], ["1", "5", "b"], ["2", "2", "a"]]
+    assert look(tmp_path, version, grouped_by=["ward"])["groups"].rows == [
+        ["1", None],
+        ["2", "a"],
+        ["5", "b"],
+    ]
+    assert "There is no grouping" in look(tmp_path, version)["groups"].notes[0]
+
+
+def test_the_difference_counts_removed_rows_and_never_shows_them(tmp_path: Path) -> None:
+    before = stored(
+        tmp_path, {"name": ["withdrawn", "a", "b"], "n": pa.array([1, 2, 3], pa.int32()), "x": [0] * 3}, KEPT
+    )
+    version = stored(tmp_path, {"name": ["b", "a", "a", "c"], "n": [3, 2, 2, 4], "y": [0] * 4})
+    parts = look(tmp_path, version, before=before)
+    changes = parts["changes"]
+    assert (changes.counts, changes.rows) == ({"added": 2, "removed": 1}, [["a", "2", "0"], ["c", "4", "0"]])
+    assert changes.notes[1:4] == ["New columns: y.", "Removed columns: x.", "Columns with another type: n."]
+    assert "withdrawn" not in str(parts)
+    (tmp_path / KEPT).unlink()
+    gone = look(tmp_path, version, before=before)["changes"]
+    assert (gone.counts, gone.rows) == ({}, [])
+    assert gone.notes[1:] == [
+        *changes.notes[1:3],
+        "The rows cannot be compared: the file of that version is gone.",
+    ]
+
+
+@pytest.mark.parametrize("bound", ["seconds", "memory_mb"])
+def test_a_table_beyond_the_settings_shows_its_first_rows_and_names_the_setting(
+    tmp_path: Path, bound: str
+) -> None:
+    version = stored(tmp_path, {"ward": [1]})
+    parts = look(tmp_path, version, grouped_by=["ward"], before=version, **{bound: -1})
+    assert parts["rows"].rows == [["1"]]
+    for name in ("groups", "changes"):
+        assert not parts[name].counts
+        assert f"needs more `{bound}`" in parts[name].notes[-1]
+
+
+def test_other_bytes_than_the_recorded_ones_show_nothing(tmp_path: Path) -> None:
+    version = stored(tmp_path, b"ward\nnorth\n", "visits.csv", "text/csv")
+    (tmp_path / "visits.csv").write_bytes(b"ward\nsouth\n")
+    done = answer(tmp_path, version)
+    assert (done.code, done.parts) == ("data_unreadable", [])
+
+
+def test_an_error_repeats_no_value_and_a_file_says_that_it_is_no_table(tmp_path: Path) -> None:
+    done = answer(tmp_path, stored(tmp_path, b"a,b\nsecret\n", "visits.csv", "text/csv"))
+    assert done.code == "data_unreadable"
+    assert "secret" not in str(done)
+    (note,) = look(tmp_path, stored(tmp_path, b"%PDF\n", "visits.csv", "application/pdf"))["file"].notes
+    assert note.startswith("The file is not a table")
