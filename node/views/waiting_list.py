@@ -117,7 +117,12 @@ def _results(core: Core) -> Iterator[WaitingSummary]:
                 term = TermForm(
                     "copy_not_approved", {"asset": asset, "member": to, "class": name}, message=said
                 )
-                needs.append({**plain_term(term), "deed": f"comity release show {version}"})
+                needs.append(
+                    {
+                        **plain_term(term),
+                        "deed": f"comity release show {version} --key KEY --credential CREDENTIAL",
+                    }
+                )
             yield {
                 **intent_row(core, asked),
                 "intent": "",

@@ -122,7 +122,7 @@ class Member:
         assert answer.outcome in ("execute", "restrict"), answer
         made = {}
         for each in answer.outputs:
-            started = self.bridge.start(StartForm(answer.intent, each.asset, each.partition))
+            started = self.bridge.start(StartForm(answer.intent, each.asset, each.partition, copies=True))
             digest, size = sha256(content).hex(), len(content)
             form = ActuationForm(
                 answer.intent, started.start, each.asset, digest, size, "text/csv", each.partition

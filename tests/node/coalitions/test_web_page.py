@@ -56,6 +56,7 @@ def test_a_request_of_another_coalition_is_not_missed(here: Studies, *, thorough
         """The one request for this person opens. Tabs of both coalitions hear of each, and sign in their own."""
         rights = ("--class", "officer", "--action", "approve", "--asset", "*/**", "--coalition", "study")
         north.comity("credential", "issue", *person, *rights)
+        page.locator("#count", has_text="1 for you").wait_for()
         tabs = [page.context.new_page() for _ in range(12 if thorough else 2)]
         for tab in tabs[::2]:
             tab.goto(f"http://{address}/")

@@ -16,9 +16,10 @@ from playwright.sync_api import Page
 from api_calls import equip, make, released, step, submit
 from browser import Browsers, Screen
 from comity.node.client import InputForm, OutputForm
+from comity.node.client.forms import ColumnNoteForm
 from comity.node.client.governance_forms import ReleaseForm
 from comity.protocol.sidecar import decode_sidecar
-from page_visits import approve, ask_for_pooled, enter, four, go, look_at, officer
+from page_visits import approve, enter, four, go, look_at, officer, pooled
 from world import NORTH, SOUTH
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
@@ -75,8 +76,14 @@ async def take(screen: Screen, album: Album, name: str, **size: Any) -> None:
 async def test_the_pictures(place: Path, at: Browsers, album: Album) -> None:
     with at.screen(color_scheme="light", **WIDE) as screen:
         async with four(place) as houses:
-            output = OutputForm("pooled", columns=["time", "status", "sex"], reversible=True)
-            asked = await ask_for_pooled(houses[NORTH], outputs=[output])
+            columns, notes = ["name", "time", "status", "sex"], [ColumnNoteForm("name", ["personal"])]
+            patients = OutputForm("patients", columns=columns, column_notes=notes)
+            await make(
+                houses[NORTH],
+                await submit(houses[NORTH], step("patients", outputs=[patients], purpose="care")),
+                b"p",
+            )
+            asked = await submit(houses[NORTH], pooled(outputs=[OutputForm("pooled", columns=columns)]))
             await submit(houses[NORTH], step("forbidden/list", run="run-2"))
             await enter(screen, houses[SOUTH])
             await screen.do(lambda page: go(page, "Your key"))
