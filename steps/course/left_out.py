@@ -20,8 +20,8 @@ def left_out(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, s
         permitted = version.permitted
         changes |= {term.message: None for term in permitted.obligations if term.code in REPLACEMENTS}
         groups = (term for term in permitted.obligations if term.code == MIN_GROUP_ROWS)
-        if any(groups) and not counts_persons(permitted) and version.measured and version.measured.subjects:
-            subject = version.measured.subjects.column
+        if any(groups) and not counts_persons(permitted) and version.measured and version.measured.index:
+            subject = column_in_term(version.declared.subject) or "COLUMN"
         if version.restricted is not None:
             rows += version.restricted.rows_withheld
             (unnamed if permitted.all_columns else withheld).update(version.restricted.columns_withheld)
@@ -29,8 +29,8 @@ def left_out(name: str, versions: Iterable[NewVersion]) -> Iterator[tuple[int, s
         yield logging.INFO, f"the permit of {name} asks to {change}. `comity why {name}` names the rule."
     if subject:
         sentence = (
-            f"{name} has the subject column {subject}, and min_group_rows counts rows, so a group can be one person."
-            f" Add `distinct={column_in_term(subject)}` to the rule."
+            f"{name} has a subject column, and min_group_rows counts rows, so a group can be one person."
+            f" Add `distinct={subject}` to the rule."
         )
         yield logging.WARNING, sentence
     if unnamed:

@@ -305,7 +305,7 @@ def _keep_large_groups(
             here = kept & (codes >= 0)
             if each.distinct:
                 here &= persons[each.distinct] >= 0
-                pairs = np.unique(codes[here] * len(kept) + persons[each.distinct][here])
+                pairs = pc.unique(pa.array(codes[here] * len(kept) + persons[each.distinct][here])).to_numpy()
                 counts = np.bincount(pairs // (len(kept) or 1), minlength=len(values) or 1)
             else:
                 counts = np.bincount(codes[here], weights=rows[here], minlength=len(values) or 1)

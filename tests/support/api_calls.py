@@ -79,10 +79,19 @@ async def submit(house: RunningHouse, form: StepForm) -> StepAnswer:
     return await house.ask(lambda client: client.submit_step(form))
 
 
-async def make(house: RunningHouse, answer: StepAnswer, content: bytes, media_type: str = "text/csv") -> str:
+async def make(
+    house: RunningHouse,
+    answer: StepAnswer,
+    content: bytes,
+    media_type: str = "text/csv",
+    *,
+    copies: bool = False,
+) -> str:
     """Do the work that was permitted; answers with the sidecar."""
     (output,) = answer.outputs
-    started = await house.ask(lambda client: client.start(StartForm(answer.intent, output.asset)))
+    started = await house.ask(
+        lambda client: client.start(StartForm(answer.intent, output.asset, copies=copies))
+    )
     form = ActuationForm(
         intent=answer.intent,
         start=started.start,

@@ -28,6 +28,7 @@ OBLIGED = {
     "flagged": "without_flagged(column=out)",
     "years": "coarser(columns=born, to=year)",
     "hidden": "pseudonym(columns=email); without_listed(column=email, list=own/withdrawals)",
+    "persons": "pseudonym(columns=email); min_group_rows(column=ward, rows=2, distinct=email)",
     "several": (
         "pseudonym(columns=email); coarser(columns=days, step=10); fixed(columns=born); without_flagged(column=out);"
         " min_group_rows(column=ward, rows=2)"

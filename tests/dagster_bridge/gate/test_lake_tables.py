@@ -18,11 +18,12 @@ from dagster_iceberg.io_manager.pandas import PandasIcebergIOManager
 from dagster_iceberg.io_manager.polars import PolarsIcebergIOManager
 from dagster_polars import PolarsDeltaIOManager
 
+import comity
 from comity.dagster_bridge import adoption, govern
 from comity.dagster_bridge.dagster_facts import lake_managers
 from dagster_runs import failure, materialized
 from lake_clinic import Stored, asset_in, running_lake_clinic, visits
-from warehouse_clinic import CODE, materialize
+from warehouse_clinic import CODE, materialize, step
 
 pytestmark = [
     pytest.mark.slow,
@@ -186,6 +187,24 @@ def test_an_upsert_needs_its_key_and_leaves_no_small_group(project):
     assert here.stored.column("id") == [1]
     assert (here.write(visits(1, 2)), upsert(here, visits(2, 3, ward="B"), "id")) == ("", "")
     assert here.stored.column("ward") == ["A", "B", "B"]
+
+
+def test_a_step_warns_if_rows_of_subjects_are_counted(node, tmp_path, caplog):
+    with step(
+        node, outputs=[comity.Asset(name := asset_in("own/several"), store=tmp_path, subject="id")]
+    ) as block:
+        block.write(name, visits(1, 1))
+    assert "so a group can be one person. Add `distinct=id` to the rule." in caplog.text
+
+
+@by("iceberg")
+def test_each_append_has_enough_persons_and_a_merge_has_to_see_them(project):
+    here = project("own/persons")
+    assert here.write(pa.concat_tables([visits(1, 1, 1), visits(2, 3, ward="B")])) == ""
+    assert here.write(pa.concat_tables([visits(4, 4), visits(5, 6, ward="C")]), "append") == ""
+    assert here.stored.column("ward") == ["B", "B", "C", "C"]
+    said = here.write(visits(2, 3), "upsert", upsert_options={"join_cols": ["id"]})
+    assert ("the permit replaces the column 'email'" in said, here.has_run) == (True, False)
 
 
 @by("delta", "iceberg", "polars")

@@ -61,7 +61,10 @@ async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: 
         versions = []
         for content in (b"declined", b"approved"):
             await make(
-                north, await submit(north, step("plain/a", run=content.decode(), sources=SOURCES)), content
+                north,
+                await submit(north, step("plain/a", run=content.decode(), sources=SOURCES)),
+                content,
+                copies=True,
             )
             versions.append((await run(north, "lineage", "show", "plain/a", "--json")).json["target"])
             await north.ask(lambda client: client.releasable(ReleaseForm(versions[-1], SOUTH, copying=True)))
@@ -92,6 +95,7 @@ async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: 
     assert rows["result_declined", versions[0]]["declined_by"] == [person]
     assert rows["looked", versions[1]]["looked_by"] == [person]
     assert rows["result_approved", versions[1]]["approved_by"] == [person]
+    assert rows["copied", versions[1]]["approved_by"] == [person]
     assert {("result_waits", each) for each in versions} <= rows.keys()
     assert f"Code reviewed by {person}." in (named / "report.html").read_text()
     for name in (b"person/anna", b"person/ben", b"cleo", b"too small"):

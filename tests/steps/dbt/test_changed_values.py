@@ -7,6 +7,7 @@ import random
 import re
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import nullcontext
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
@@ -30,6 +31,7 @@ from comity.steps.dbt.held_models import BuiltRelation, HeldModels
 from comity.steps.dbt.narrowing import narrow
 from comity.steps.dbt.plan import Plan, read_plan, write_plan
 from comity.steps.permits.checking import require_within
+from comity.steps.permits.obligations import counts_persons
 from comity.steps.permits.restriction import _restricted_whole, restricted
 from comity.steps.storage.content_digest import content_digest
 from comity.steps.storage.files.storage import written_cells
@@ -90,7 +92,9 @@ class Database(Adapted):
         self.run(f"drop table if exists built; create table built as {model.sql}")
         self.logged.append(model.sql)
         model.engine.drop_temporaries()
-        require_within(BuiltRelation(model), plan)
+        # A check of persons needs functions and temporary tables. They end with the transaction that it has in dbt.
+        with model.engine.transaction(writes=False) if counts_persons(plan) else nullcontext():
+            require_within(BuiltRelation(model), plan)
         return self.run("select * from built").fetchall(), found.rows
 
 
@@ -133,6 +137,8 @@ def example(seed: int) -> tuple[pa.Table, PermittedOutput]:
         terms.append(
             TermForm("min_group_rows", {"column": chance.choice(names), "rows": chance.randint(2, 5)})
         )
+        if names[0] in ('The "text"', "original", "uuid", "day"):
+            terms[-1].parameters.update(distinct=names[0], rows=2)
     if "amount" in names and chance.random() < 0.4:
         terms.append(TermForm("min_count", {"column": "amount", "least": 99}))
     columns = names[: chance.randint(1, len(names))] if chance.random() < 0.4 else names
