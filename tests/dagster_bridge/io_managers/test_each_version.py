@@ -184,5 +184,10 @@ async def test_a_version_waits_and_leaves_only_as_it_was_approved(place: Path) -
         await north.make()
         await approve("--yes")
         assert (await north.copied(), north.kept(), await south.reads(6)) == (6, [6], 6)
+        await north.make()
+        await approve("--yes")
+        await north.run("owner-policy", "publish", "--consent", "*=live")
+        assert (await north.copied(), north.kept()) == (6, [6])
+        assert f"the rules of the owner {NORTH} have changed" in await north.run("why", "pooled")
         merged = dg.Definitions.merge(north.defs, north.governed([]))
         assert [each.name for each in merged.get_repository_def().sensor_defs] == ["comity_copies"]
