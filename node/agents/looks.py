@@ -56,7 +56,8 @@ async def look(service: Service, runners: Runners, form: LookForm) -> list[LookP
         raise Refused("agents_off", "this node does not know where your tables are", 409, SETUP)
     done = await runners.do(LOOKED, job)
     if done.code:
-        raise Refused(done.code, done.message, 409, SETUP if done.code == "data_unreadable" else done.private)
+        hint = "`data` under [agents] in node.toml has to name the store's folder, which the node may read"
+        raise Refused(done.code, done.message, 409, hint if done.code == "data_unreadable" else done.private)
 
     def keep() -> None:
         # A credential or a consent may have been withdrawn while the runner was reading.

@@ -64,7 +64,7 @@ def _recipient(result: Result) -> str:
     return {
         "waiting": f"{who} gets a copy after {words.row(missing)}.",
         "approved": f"{who} gets a copy: it is approved.",
-        "copied": f"The copy was released to: {who}. Nobody can take it back.",
+        "copied": f"{who} gets the copy: it was released, and nobody can take it back.",
     }.get(result.state, f"{who} gets no copy: {result.reason}.")
 
 

@@ -19,7 +19,7 @@ from comity.steps.agent_queries.sources import file_of
 from comity.steps.permits.obligations import MIN_GROUP_ROWS, Obliged
 from comity.steps.permits.replacing import with_persons
 from comity.steps.tables import csv_cells
-from comity.steps.tables.formats import MEDIA_TYPES
+from comity.steps.tables.formats import MEDIA_TYPES, UnwritableError
 from comity.steps.tables.open_file import PART_BYTES, OpenFile
 from comity.steps.tables.pandas_types import decoded, pa, pd
 from comity.steps.tables.parquet_batches import ParquetTable
@@ -50,14 +50,14 @@ class _Table:
         else:
             self.schema = ParquetTable(file).schema
 
-    def batches(self) -> Iterator[Any]:
+    def batches(self, names: Sequence[str]) -> Iterator[Any]:
         if self._is_csv:
             return csv_cells.in_batches(self._file.view(), self.schema)
-        return ParquetTable(self._file).tables()
+        return ParquetTable(self._file).rows_of(names)
 
     def cells(self, places: Sequence[int], names: Sequence[str]) -> list[list[str | None]]:
         """Some columns of the rows at some places, as texts."""
-        found, first, batches = dict[int, list[str | None]](), 0, self.batches()
+        found, first, batches = dict[int, list[str | None]](), 0, self.batches(names[:COLUMNS_SHOWN])
         while len(found) < len(places) and (batch := next(batches, None)) is not None:
             for place in (each for each in places if first <= each < first + len(batch)):
                 found[place] = [_cut(_text(batch[name][place - first])) for name in names[:COLUMNS_SHOWN]]
@@ -70,13 +70,17 @@ def looked(job: Look, settings: RunnerSettings) -> Done:
     try:
         file = file_of(settings, job, job.version)
         if file is None:
-            return Done("data_unreadable", "no folder of `data` has a file with the digest of this version")
-        if job.version.media_type not in MEDIA_TYPES.values():
+            return Done("data_unreadable", "the node finds no readable file with the digest of this version")
+        if not _is_table(job.version):
             note = f"The file is not a table, so it cannot be shown. Its {file.size:,} bytes have the recorded digest."
             return Done(parts=[LookPart("file", "The file", [note])])
         return Done(parts=_Look(job, settings, _Table(file, job.version)).parts())
     except Exception as exc:  # noqa: BLE001  # a traceback would go to the node's log
         return Done("data_unreadable", f"the file of this version cannot be read ({type(exc).__name__})")
+
+
+def _is_table(version: Stored) -> bool:
+    return version.media_type in MEDIA_TYPES.values() and bool(version.columns)
 
 
 class _Look:
@@ -105,6 +109,10 @@ class _Look:
             except _BoundError as exc:
                 part.notes.append(
                     f"The rows were not counted: that needs more {exc} under [agents] in node.toml."
+                )
+            except (UnwritableError, pa.ArrowException) as exc:
+                part.notes.append(
+                    f"The rows were not counted: a column cannot be read for it ({type(exc).__name__})."
                 )
         return [columns, first, groups, changes]
 
@@ -142,9 +150,7 @@ class _Look:
             part.notes.append("No earlier version was approved and copied.")
             return
         part.notes.append(f"Rows: {before.rows:,} in version {before.generation}, and {new.rows:,} now.")
-        file = (
-            file_of(self._settings, self._job, before) if before.media_type in MEDIA_TYPES.values() else None
-        )
+        file = file_of(self._settings, self._job, before) if _is_table(before) else None
         old = _Table(file, before) if file is not None else None
         names = before.columns if old is None else old.schema.names
         shared = [name for name in self._names if name in names]
@@ -178,7 +184,7 @@ class _Look:
     def _hashes(self, table: _Table, names: Sequence[str], *, of_persons: bool = False) -> Any:
         """A hash of the values in some columns, for each row. A missing value adds nothing to it."""
         found, rows = [np.zeros(0, np.uint64)], 0
-        for batch in table.batches():
+        for batch in table.batches(names):
             if (rows := rows + len(batch)) * ROW_BYTES > self._settings.memory_mb * 1_048_576:
                 raise _BoundError("`memory_mb`")
             if time.monotonic() > self._ends:
@@ -202,10 +208,10 @@ def _hashed(chunks: Any, key: str) -> Any:
             )
             * has_value
         )
-    try:
-        texts = column.cast(pa.large_binary() if "binary" in str(kind) else pa.large_string())
-    except pa.ArrowException:
+    if pa.types.is_nested(kind) or isinstance(kind, pa.BaseExtensionType):
         texts = pa.array(map(_text, column), pa.large_string())
+    else:
+        texts = column.cast(pa.large_binary() if "binary" in str(kind) else pa.large_string())
     coded = texts.fill_null("").dictionary_encode()
     hashes = pd.util.hash_array(
         coded.dictionary.to_numpy(zero_copy_only=False), hash_key=key, categorize=False

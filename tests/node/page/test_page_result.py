@@ -260,6 +260,9 @@ async def test_without_a_runner_the_records_are_shown_with_what_to_do(
             with at.screen() as screen:
                 await enter(screen, here.north)
                 assert "cannot show rows yet" in await screen.do(lambda page: with_key(page, place, version))
+            with at.screen() as screen:
+                await enter(screen, here.north, "reader")
+                assert "only lets you read" in await screen.do(lambda page: with_key(page, place, version))
         await here.type("verification", "publish", version, "--failed", "--check", "wrong")
         assert "found wrong" in (await here.show(version, status=1)).errors
         assert (await here.type("uses", "visits", "--json")).json["looks"] == []

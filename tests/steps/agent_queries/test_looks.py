@@ -25,7 +25,7 @@ def stored(place: Path, content: Any, name: str = "visits.parquet", media_type: 
     file.parent.mkdir(exist_ok=True)
     if isinstance(content, bytes):
         file.write_bytes(content)
-        rows, names = content.count(b"\n") - 1, list[str]()
+        rows, names = content.count(b"\n") - 1, ["ward"]
     else:
         pq.write_table(table := pa.table(content), file)
         rows, names = len(table), table.column_names
@@ -52,6 +52,8 @@ VALUES: list[tuple[Any, Any, str]] = [
     (pa.float64(), 0.1 + 0.2, "0.30000000000000004"),
     (pa.decimal256(50, 2), Decimal("1" * 45 + ".10"), "1" * 45 + ".10"),
     (pa.timestamp("ns"), 1, "1970-01-01 00:00:00.000000001"),
+    (pa.timestamp("us", "UTC"), 1, "1970-01-01 00:00:00.000001Z"),
+    (pa.bool_(), False, "false"),
     (pa.binary(), b"\0\xff", "0x00ff"),
     (pa.string(), "NULL", "NULL"),
     (pa.dictionary(pa.int32(), pa.string()), "a", "a"),
@@ -74,6 +76,15 @@ def test_values_of_every_type_are_shown_and_compared_exactly(tmp_path: Path) -> 
         {"added": 1, "removed": 1},
         parts["rows"].rows[:1],
     )
+
+
+def test_a_table_without_rows_has_no_groups(tmp_path: Path) -> None:
+    version = stored(tmp_path, {"ward": pa.array([], pa.string()), "patient": pa.array([], pa.null())})
+    parts = look(tmp_path, version, grouped_by=["ward"], person="patient", before=version)
+    assert [parts[name].counts for name in ("groups", "changes")] == [
+        {"groups": 0},
+        {"added": 0, "removed": 0},
+    ]
 
 
 def test_a_cell_of_csv_is_its_text(tmp_path: Path) -> None:
