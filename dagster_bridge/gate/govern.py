@@ -98,9 +98,7 @@ def govern(  # noqa: PLR0913  # every option has a default; nobody gives them by
     check_dagster()
     _check_definitions(definitions)
     _check_options(socket, token, credential, requester, ticket)
-    caller = sys._getframe(1)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    code = _measured(code_root, caller.f_globals)
-    entry = calling_files(caller)[-1]
+    code, entry = _measured(code_root)
     place = _node(home, socket, code)
     definitions = _kept_apart(definitions, place)
     credential, requester = who_asks(credential, requester, ticket, place)
@@ -225,9 +223,10 @@ def _node(home: Path | str | None, socket: Path | str | None, code: CodeMeasurem
     return chosen_place(home, code.root, notebook=bool(code.cells))
 
 
-def _measured(code_root: Path | str | None, names: Mapping[str, object]) -> CodeMeasurement:
-    """Measure the code of a caller with these names, a file or the cells of a notebook, and the installed packages."""
-    code = measure_caller(names, code_root)
+def _measured(code_root: Path | str | None) -> tuple[CodeMeasurement, Path | None]:
+    """Measure the code that has called `govern`, and the installed packages. Also returns the entry of its sources."""
+    caller = sys._getframe(2)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    code = measure_caller(caller.f_globals, code_root)
     if code is None:
         raise ConfigError("govern() is called from no file: name the code with code_root=...")
     # Not at the first step: packages may be installed or removed before it, after they were imported.
@@ -236,4 +235,4 @@ def _measured(code_root: Path | str | None, names: Mapping[str, object]) -> Code
     elif own_device() is None:
         take_over_distributions()
     measure_context(code)
-    return code
+    return code, calling_files(caller)[-1]

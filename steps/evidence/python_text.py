@@ -141,6 +141,9 @@ def _read_statements(text: Text) -> None:
         if (bound := _BINDS.match(statement)) is None:
             text.acts = True
             continue
+        if bound[1] and not decorators and "sset" not in statement:
+            text.others[bound[1]] = ""
+            continue
         name, callee = bound[1] or bound[2], bound[3] or ""
         value = "" if bound[1] else statement[bound.start(3) :]
         text.acts |= bool(value and (_PATCHES.search(value) or ";" in value))
@@ -148,13 +151,19 @@ def _read_statements(text: Text) -> None:
         text.may_make |= bool(unknown) or (
             "(" in value and not (_OTHER.match(callee) or _VALUE.match(callee))
         )
-        if "sset" in (rest := "".join([*unknown, statement])) and _FACTORY.search(rest):
+        if is_factory := "sset" in (rest := "".join([*unknown, statement])) and _FACTORY.search(rest):
             text.factories.add(name)
         if any(map(_ASSET.match, decorators)):
             text.assets[name] = "".join(decorators)
         is_list = value.startswith("[") and {""} < {"", *re.findall(r"\w+", value)} <= {"", *text.definitions}
         is_graph = any("graph_" in each for each in unknown)
-        if len(unknown) < len(decorators) or is_graph or is_list or _OTHER.match(callee):
+        if (
+            len(unknown) < len(decorators)
+            or is_graph
+            or is_list
+            or _OTHER.match(callee)
+            or (is_factory and value)
+        ):
             text.definitions.add(name)
         else:
             text.others |= dict.fromkeys(re.findall(r"\w+", name), value)

@@ -209,7 +209,8 @@ class Code:
         """The files that a process may load with a file, also by Dagster's search of packages."""
         text, folder = self.text(path), os.path.dirname(path)
         found = self._with_packages({path}).union(edge[0] for edge in self.edges(path))
-        found.update(each for each in self._named(path) if each.endswith(".py"))
+        if "*.py" in text.paths or "sys.path" in text.code:
+            found.update(each for each in self._named(path) if each.endswith(".py"))
         if any(word in text.code for word in _DISCOVERS):
             modules = [f"{each}.{name}" for each, name, _ in text.imports] + text.strings + ["defs", ".defs"]
             places = {self._module(folder, re.sub(r"^(\.+)\.(?=\w)|\.$", r"\1", each)) for each in modules}

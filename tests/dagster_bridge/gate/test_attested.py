@@ -16,6 +16,7 @@ import pandas as pd
 import pytest
 
 import made_evidence
+from comity.attestation.bundles.engine import engine_id
 from comity.attestation.judgement import evidence as appraisal
 from comity.dagster_bridge import govern
 from comity.node.api import step_requests
@@ -23,6 +24,7 @@ from comity.node.client import ActuationForm, NodeError, OutputForm, SourcesForm
 from comity.node.client.evidence_forms import Challenged, ChallengesForm
 from comity.node.client.launch_forms import LaunchedStep, LaunchForm, StandingsForm
 from comity.node.facts import evidence
+from comity.protocol.editions import Edition
 from comity.protocol.records import decode_body
 from comity.steps.course import asking
 from comity.steps.node_access import attesting_client
@@ -295,6 +297,7 @@ def test_a_run_is_not_held_for_evidence_that_only_its_step_can_give(here: Studie
 
 def test_a_step_of_two_coalitions_attests_in_both(here: Studies, monkeypatch: Any) -> None:
     north, _ = study(here)
+    monkeypatch.setattr("comity.node.coalition.founding.engine_id", lambda: engine_id(Edition.THIRD))
     here.found("home", [north], policy({"*/**": "internal"}))
     tpm = MadeTpm()
     monkeypatch.setattr(attesting_client, "own_device", lambda: tpm)
@@ -302,15 +305,15 @@ def test_a_step_of_two_coalitions_attests_in_both(here: Studies, monkeypatch: An
     sources = SourcesForm([{"a.py": DIGEST}, {"b.py": DIGEST}], {"joint": [0], "other": [1]})
     answer = client.submit_step(north.form("joint", sources=sources))
     assert answer.outcome == "execute"
-    source = sources.digests(["joint"])["joint"]
-    for coalition in ("home", "study"):
+    # Records of the third edition cannot name a source.
+    for coalition, source in (("home", None), ("study", sources.digests(["joint"])["joint"])):
         (intent,) = map(decode_body, north.records(coalition, "intent"))
         assert [each.source for each in intent.classes] == [source]
         bound = {
             (each.type, each.context.sources)
             for each in map(decode_body, north.records(coalition, "attestation"))
         }
-        assert ("tpm2", (source,)) in bound
+        assert ("tpm2", (source,) if source else ()) in bound
         (asked,) = north.reader(coalition).intents()
         shown = north.reader(coalition).intent(asked["intent"])
         assert (shown["evidence"][0]["type"], shown["asks"]) == ("tpm2", 1), "no ask came before the quote"
