@@ -331,19 +331,9 @@ def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Par
     read: tuple[Source, ...] = (*inputs, *as_stated(case, group))
     findings.add(realm_problem(intent.header.realm, read))
     transitions = transitions_for(group.asset, intent.body.purpose, bearing.relied, governance.epoch, t)
-    slopes, trusted = (
-        slope_findings(bearing.appraisal.tier, group.asset, read, transitions),
-        case.granted.trust,
-    )
-    findings.extend(
-        f for f in slopes if not any(need.parameters.get("member") in trusted for need in f.needs)
-    )
+    findings.extend(_slope_findings(bearing, group, read, transitions))
     owners = owners_after(intent.member, sources, transitions)
-    if len(owners) > OWNERS_MAX:
-        findings.add(refuse("owners_many", owners_max=OWNERS_MAX))
-        owners = owners[:OWNERS_MAX]
-    if _terms_overflow(sources):
-        findings.add(refuse("classes_many", classes_max=TERMS_MAX))
+    findings.extend(_overflow_findings(owners, sources))
     weight, supports = _weight(bearing, inputs)
     code, about_code = _code(bearing, group, sources)
     request = BundleRequest(
@@ -386,6 +376,18 @@ def _judge_class(bearing: _Bearing, index: int, group: ItemClass, made: list[Par
         freshness=bearing.appraisal.freshness,
         statements=about_code,
     )
+
+
+def _slope_findings(
+    bearing: _Bearing,
+    group: ItemClass,
+    read: tuple[Source, ...],
+    transitions: tuple[VerifiedRecord[Transition], ...],
+) -> Iterator[Finding]:
+    """Step 6: data flow to a lower tier only if their owners allow it, or a dry run supposes so."""
+    for found in slope_findings(bearing.appraisal.tier, group.asset, read, transitions):
+        if not any(need.parameters.get("member") in bearing.case.granted.trust for need in found.needs):
+            yield found
 
 
 def _extract_findings(edition: Edition, read: tuple[str, ...]) -> list[Finding]:
@@ -431,11 +433,14 @@ def _parent_findings(group: ItemClass, index: int, parents: list[Parent]) -> Ite
             yield defer("parent_deferred", *outcome.needs, asset=parent.asset)
 
 
-def _terms_overflow(inputs: Iterable[Source]) -> bool:
-    """Whether the output would inherit more classes or restrictions than a governance state can carry."""
+def _overflow_findings(owners: tuple[str, ...], inputs: Iterable[Source]) -> Iterator[Finding]:
+    """Refuse an output that would inherit more owners, classes or restrictions than a governance state can carry."""
+    if len(owners) > OWNERS_MAX:
+        yield refuse("owners_many", owners_max=OWNERS_MAX)
     states = [found.state for found in inputs]
     classes = {name for state in states for name in state.data_classes}
-    return len(classes) > TERMS_MAX or len(union(*(state.restrictions for state in states))) > TERMS_MAX
+    if len(classes) > TERMS_MAX or len(union(*(state.restrictions for state in states))) > TERMS_MAX:
+        yield refuse("classes_many", classes_max=TERMS_MAX)
 
 
 def _bounded(working: ClassWorking) -> ClassWorking:
@@ -606,7 +611,7 @@ def _state(
     return GovernanceState(
         tier=bearing.appraisal.tier,
         realm=intent.header.realm,
-        owners=owners,
+        owners=owners[:OWNERS_MAX],
         purpose=intent.body.purpose,
         weight=weight,
         data_classes=request.data_classes()[:TERMS_MAX],

@@ -26,7 +26,7 @@ from comity.attestation.machines.ballots import Ballots
 from comity.attestation.machines.launches import Launches
 from comity.attestation.machines.pursuit import News
 from comity.attestation.machines.recent_records import RecentRecords
-from comity.attestation.policy.rules import compile_rules
+from comity.attestation.policy.rules import compile_rules, rule_beyond
 from comity.protocol.accountability import Misbehaviour
 from comity.protocol.contradictions import RULES, Slot, round_of, slot_of
 from comity.protocol.editions import Edition, engine_for, excess
@@ -393,12 +393,15 @@ class Holdings:
         """Reject a record that members with an older edition refuse. Otherwise it would bind these members, too.
 
         Raises:
-            DecodeError: the record is larger than the epoch's engines can read.
+            DecodeError: the record is larger than the epoch's engines can read, or has a rule that they do not know.
         """
         size = len(record.record.body_bytes or b"")
         found = excess(record.body, self.edition, size) if self._examines else None
         if found is not None:
             raise DecodeError(f"{found.count} {found.what} where the epoch's engines read {found.most}")
+        rules = record.body.rules if self._examines and isinstance(record.body, OwnerPolicy) else ""
+        if rule := rule_beyond(rules, self.edition):
+            raise DecodeError(f"{rule}, which the epoch's engines do not know")
 
     def _problem(self, record: SignedRecord) -> VerificationError | None:
         if record.header.kind == "epoch":

@@ -29,6 +29,7 @@ from comity.attestation.policy.guard import (
     on_deep_stack,
     read_statements,
 )
+from comity.protocol.editions import Edition
 from comity.protocol.errors import DecodeError
 
 _cedarpy: Any = cedarpy
@@ -135,6 +136,22 @@ class Examined:
     written: tuple[Written, ...]
     problems: tuple[LintProblem, ...]
     positions: Positions = field(repr=False)
+
+
+def rule_beyond(text: str, edition: Edition) -> str:
+    """Name the first rule that nodes of an edition cannot compile, with the reason; empty if there is none.
+
+    Raises:
+        DecodeError: as `compile_rules`.
+    """
+    for rule in compile_rules(text).rules if text and edition < Edition.FOURTH else ():
+        if new := rule.facts & {"code_by_agent", "code_reviewer_members", "code_reviews"}:
+            return f"the rule {rule.id} reads context.{min(new)}"
+        if any(
+            each.code == "min_group_rows" and "distinct" in each.parameters for each in rule.effects.obliges
+        ):
+            return f"the rule {rule.id} uses `distinct`"
+    return ""
 
 
 def compile_rules(text: str) -> CompiledRules:

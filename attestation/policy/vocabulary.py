@@ -77,8 +77,6 @@ SETS: Final[Mapping[str, Kind]] = {
 }
 REVIEW_FACTS: Final = frozenset({"code_reviewer_members", "code_reviewers", "code_reviews"})
 """The attributes of the context that a review changes."""
-FACTS_OF_FOURTH: Final = frozenset({"code_by_agent", "code_reviewer_members", "code_reviews"})
-"""The attributes that nodes of earlier editions do not know. Such nodes reject rules that read them."""
 ENTITIES: Final[Mapping[str, Kind]] = {
     "Asset": "asset",
     "AuthorityClass": "authority class",

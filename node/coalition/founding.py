@@ -23,8 +23,7 @@ from comity.attestation.authority.epochs import (
 )
 from comity.attestation.authority.signing import ED25519, add_signature, key_id
 from comity.attestation.bundles.engine import ENGINES, engine_id, vectors_digest
-from comity.attestation.policy.rules import compile_rules
-from comity.attestation.policy.vocabulary import FACTS_OF_FOURTH
+from comity.attestation.policy.rules import rule_beyond
 from comity.node.clock import DAY_S
 from comity.node.coalition.cards import Card
 from comity.node.coalition.coalition_file import CoalitionFile, MemberEntry
@@ -133,14 +132,11 @@ def require_known_rules(rules: str, edition: Edition, place: str) -> None:
     Raises:
         ConfigError: naming the first rule that needs a newer edition, and what to do.
     """
-    for rule in compile_rules(rules).rules if edition < Edition.FOURTH else ():
-        new = [f"reads context.{name}" for name in sorted(rule.facts & FACTS_OF_FOURTH)]
-        terms = (each.parameters for each in rule.effects.obliges if each.code == "min_group_rows")
-        for what in (*new, *("uses `distinct`" for each in terms if "distinct" in each)):
-            raise ConfigError(
-                f"{place}: the rule {rule.id} {what}, which the coalition's rules of judging do not"
-                " have yet. When all nodes run this release, run `comity coalition upgrade`"
-            )
+    if found := rule_beyond(rules, edition):
+        raise ConfigError(
+            f"{place}: {found}, which the coalition's rules of judging do not have yet. When all nodes run this"
+            " release, run `comity coalition upgrade`"
+        )
 
 
 def write_epoch(author: Author, body: Epoch, now: int, number: int) -> SignedRecord:

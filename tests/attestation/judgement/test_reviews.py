@@ -165,6 +165,13 @@ def test_a_coalition_of_an_earlier_edition_is_told_which_rule_needs_the_upgrade(
         require_known_rules(RULES + OF_CODE, Edition.THIRD, "policy")
 
 
+@pytest.mark.parametrize("edition", [Edition.THIRD, Edition.FOURTH])
+def test_no_node_admits_rules_of_an_owner_that_a_member_cannot_compile(edition):
+    world = World(edition=edition)
+    rules = world[NORTH].owner_policy(rules=RULES + OF_CODE)
+    assert bool(world[SOUTH].holdings.admit([rules]).admitted) == (edition is Edition.FOURTH)
+
+
 @pytest.mark.parametrize(
     ("need", "condition", "warned"),
     [
