@@ -5,16 +5,21 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
-from typing import TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import dagster as dg
 
 from comity.dagster_bridge.dagster_facts.asset_facts import DBT_ID, asset_name
+from comity.dagster_bridge.dagster_facts.column_facts import DBT_MANIFEST
 from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, function_of
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.sources import Code, Source
+
+if TYPE_CHECKING:
+    from comity.steps.evidence.dbt_sources import DbtSources
 
 Sources: TypeAlias = dict[str, Callable[[], Source]]
 """By asset. A source is listed when it is first needed, because the process of a step needs only its own."""
@@ -24,12 +29,16 @@ def sources_of(definitions: dg.Definitions, entry: Path) -> Sources:
     """The sources of the assets. Code that cannot be read has none."""
     sources: Sources = {}
     with contextlib.suppress(ConfigError):
-        code = Code(entry)
+        code, read = Code(entry), cache(_dbt_project)
+        resources = definitions.resources or {}
         for assets in assets_defs_of(definitions):
             source = cache(partial(_source, code, assets))
             for spec in assets.specs:
-                if DBT_ID not in spec.metadata:
-                    sources[asset_name(spec.key, spec.metadata)] = source
+                own = source
+                if DBT_ID in spec.metadata:
+                    used = [resources.get(key) for key in sorted(assets.required_resource_keys)]
+                    own = partial(_of_model, source, spec.metadata, used, read)
+                sources[asset_name(spec.key, spec.metadata)] = own
     return sources
 
 
@@ -40,6 +49,33 @@ def listed(sources: Mapping[str, Callable[[], Source]], assets: Iterable[str]) -
         with contextlib.suppress(ConfigError):
             found[name] = sources[name]()
     return found
+
+
+def _dbt_project(folder: str) -> DbtSources:
+    from comity.steps.evidence.dbt_sources import DbtSources
+
+    return DbtSources(Path(folder))
+
+
+def _of_model(
+    of_op: Callable[[], Source],
+    metadata: Mapping[str, Any],
+    resources: list[Any],
+    read: Callable[[str], DbtSources],
+) -> Source:
+    """The source of a model. dbt's own process checks that it has parsed these files.
+
+    Raises:
+        ConfigError: the project is not known, or its files do not show all that dbt compiles into the model.
+    """
+    manifest, model = getattr(metadata.get(DBT_MANIFEST), "manifest", {}), metadata[DBT_ID]
+    holders = (metadata.get("dagster_dbt/project"), *resources)
+    folders = filter(None, (getattr(each, "project_dir", None) for each in holders))
+    for project in map(read, map(str, folders)) if model in manifest.get("nodes", ()) else ():
+        is_its = project.name == manifest["metadata"].get("project_name")
+        if is_its and (lists := project.of_node(manifest, model)):
+            return replace(of_op(), lists=[*of_op().lists, *lists])
+    raise ConfigError(f"{model} has no source")
 
 
 def _source(code: Code, assets: dg.AssetsDefinition) -> Source:

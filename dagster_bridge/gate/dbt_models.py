@@ -22,7 +22,7 @@ from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID
 from comity.dagster_bridge.dagster_facts.internals import StepExecutionContext
 from comity.dagster_bridge.dagster_facts.step_facts import metadata_in, name_in
 from comity.dagster_bridge.gate.engine_tables import EngineTables
-from comity.node.client import LeftOut, PermittedOutput, StepAnswer, TermForm
+from comity.node.client import LeftOut, PermittedOutput, SourcesForm, StepAnswer, TermForm
 from comity.node.client.value_forms import PermitValues
 from comity.steps.dbt.plan import Built, Plan, Results, write_plan
 from comity.steps.storage.port import UNBOUND, Measured
@@ -41,12 +41,16 @@ class DbtModels:
         self._results = Results(self._folder / "results.jsonl")
         self._plan = Plan({}, [], str(self._results.path), None, [ids[name] for name in without_digest])
 
-    def plan(self, outputs: Iterable[PermittedOutput]) -> None:
+    def plan(self, outputs: Iterable[PermittedOutput], sources: SourcesForm | None) -> None:
         """Set what dbt may build. All partitions of a model are built by one statement, under the same permit."""
         # Keys and lists are given only to a command that runs.
         models = {self.ids[each.asset.partition("/")[2]]: replace(each, values=None) for each in outputs}
         left_out = sorted(set(self.ids.values()) - models.keys())
-        self._plan = replace(self._plan, models=models, left_out=left_out)
+        code = sources or SourcesForm()
+        of_models = {self.ids[name]: at for name, at in code.assets.items() if self.ids.get(name) in models}
+        self._plan = replace(
+            self._plan, models=models, left_out=left_out, sources=replace(code, assets=of_models)
+        )
 
     def held(self, command: Sequence[str], values: PermitValues | None) -> list[str]:
         """A command of dbt, held to the plan. Each command gets a file of its own, because it removes one with keys."""

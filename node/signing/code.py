@@ -8,11 +8,14 @@ Spec: docs/spec/reviews.md.
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
+
+import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.node.client import SourcesForm
@@ -34,6 +37,7 @@ from comity.protocol.spelling import asset_spelled, assets_as_written, whole_pat
 
 if TYPE_CHECKING:
     from comity.node.client.answers import IntentDetails
+    from comity.steps.evidence.checkout import Found
 
 PATTERNS_MAX: Final = 16
 """Names that get statements of their own. More share the pattern `**`, because an ask relies on few records."""
@@ -48,6 +52,7 @@ class Chosen:
     names: list[str]
     checkout: Path
     files: list[Path]
+    command: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,15 +123,30 @@ def _has_home(hand: Hand) -> bool:
     return hand.is_named or hand.home.config.exists()
 
 
-def _intent_named(hand: Hand, names: Sequence[str]) -> tuple[Hand, IntentDetails] | None:
+def _intent_named(hand: Hand, chosen: Chosen) -> tuple[Hand, IntentDetails] | None:
     """The intent that the only name stands for, with the home for its coalition. `decade` may also be an asset."""
+    names = chosen.names
     if len(names) == 1 and _has_home(hand) and (is_id(names[0]) or is_prefix(names[0])):
         if names[0].isalpha() and not any(each["kind"] == "intent" for each in hand.reader().ids(names[0])):
             return None
         record = hand.record(names[0], "intent")
         within = hand.within(record.header.coalition)
-        return within, shown_intent(within.reader().intent(record.id.hex()), record)
+        asked = shown_intent(within.reader().intent(record.id.hex()), record)
+        if chosen.files and asked["body"]["run"]["orchestrator"] == ORCHESTRATOR:
+            asked["statement"] = _statement_in(chosen.files[0])
+        return within, asked
     return None
+
+
+def _statement_in(file: Path) -> Any:
+    """Raises: ConfigError: the file does not have an agent's SQL with its salt."""
+    try:
+        given = msgspec.json.decode(file.read_bytes())["statement"]
+        statement = msgspec.convert({**given, "salt": bytes.fromhex(given["salt"])}, Statement)
+    except (OSError, ValueError, LookupError, TypeError) as exc:
+        cure = "the requester's organization writes it with `comity intent show INTENT --json`"
+        raise ConfigError(f"{file} cannot be read, or has no statement: {cure}") from exc
+    return {"salt": statement.salt.hex(), "text": statement.text}
 
 
 def _in_checkout(hand: Hand, chosen: Chosen, member: str) -> list[Piece]:
@@ -147,8 +167,9 @@ def _in_checkout(hand: Hand, chosen: Chosen, member: str) -> list[Piece]:
     paths = sorted({assets_as_written(each.partition("/")[2]) for each in patterns})
     exact = [each for each in paths if "*" not in each]
     pieces: list[Piece] = []
+    of_command = [_of_command(chosen)] if chosen.command else []
     for wanted in filter(None, (exact, *([each] for each in paths if "*" in each))):
-        for found in sources_in(chosen.checkout, wanted, chosen.files):
+        for found in of_command or sources_in(chosen.checkout, wanted, chosen.files):
             # The code may give only the end of a name, or none.
             start, digest = wanted[0].partition("*")[0] if wanted is not exact else "", found.digest
             for name in found.assets or wanted:
@@ -162,6 +183,20 @@ def _in_checkout(hand: Hand, chosen: Chosen, member: str) -> list[Piece]:
                 held_for = pattern if len(paths) <= PATTERNS_MAX else f"{writer}/**"
                 pieces.append(Piece(held_for, digest, found.lists, cast("CodeLook", look)))
     return pieces
+
+
+def _of_command(chosen: Chosen) -> Found:
+    """Raises: ConfigError: the command of `comity exec` or its intent file cannot be read."""
+    from comity.steps.evidence.checkout import Found
+    from comity.steps.exec.measurement import reviewed_source
+
+    try:
+        (file,), words = chosen.files, shlex.split(chosen.command)
+    except ValueError:
+        raise ConfigError(
+            "give --command as you would type it in a shell, and its intent file with --file"
+        ) from None
+    return Found(str(file), (), reviewed_source(file, words), file.parent)
 
 
 def _asked(hand: Hand, pieces: Sequence[Piece], form: CodeForm, *, keep: bool = False) -> list[Piece]:
@@ -206,7 +241,7 @@ def _hands(hand: Hand) -> list[Hand]:
 
 def pieces_shown(hand: Hand, chosen: Chosen) -> list[Piece]:
     """The code that some names stand for, in each coalition that decides on it."""
-    if (named := _intent_named(hand, chosen.names)) is not None:
+    if (named := _intent_named(hand, chosen)) is not None:
         return _of_intent(*named, CodeForm())
     pieces = _in_checkout(hand, chosen, hand.config().member if _has_home(hand) else _ANYBODY)
     with suppress(NodeUnreachableError):
@@ -228,7 +263,7 @@ def plan_of(hand: Hand, chosen: Chosen, signing: Signing) -> Plan:
     )
     _require_kind(held[0], signing)
     holder, plan = hand.holder(signing.key, held[0]), Plan()
-    named, hands = _intent_named(hand, chosen.names), _hands(hand)
+    named, hands = _intent_named(hand, chosen), _hands(hand)
     asked = (
         named[1] if named is not None and named[1]["body"]["run"]["orchestrator"] == ORCHESTRATOR else None
     )

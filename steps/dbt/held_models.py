@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import re
 import threading
+import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from comity.node.client import PermittedOutput, TermForm
 from comity.node.client.earlier_values import without_lists
 from comity.node.client.value_forms import PermitValues
+from comity.protocol.errors import ConfigError
 from comity.steps.dbt.internals import Model
 from comity.steps.dbt.lost_classes import require_classed_history, without_lost_classes
 from comity.steps.dbt.narrowing import Withheld, is_computed, narrow, require_supported
@@ -22,6 +25,8 @@ from comity.steps.dbt.plan import Built, Plan, Results, private
 from comity.steps.dbt.relation_content import relation_content
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.restricting import without_small_groups
+from comity.steps.evidence.dbt_sources import DbtSources
+from comity.steps.evidence.measurement import COARSE_NS, is_touched
 from comity.steps.permits.checking import require_within
 from comity.steps.permits.names import allowed_names, groups_for
 from comity.steps.storage.port import UNBOUND
@@ -41,6 +46,39 @@ class HeldModels:
         self._set_aside: dict[str, str] = {}
         self._grown: dict[str, bool] = {}
         """By model: whether its table has kept the rows of earlier runs."""
+        self._began_ns = time.time_ns() - COARSE_NS
+        self._unchecked = dict(plan.sources.assets)
+        self._seeds: dict[str, str] = {}
+
+    def parsed(self, project: str, graph: Mapping[str, Any], macros: Iterable[tuple[str, str]]) -> str:
+        """Check once that dbt has parsed the files that the intent names, and that none was touched meanwhile."""
+        planned, self._unchecked = self._unchecked, {}
+        if not (models := sorted(planned.keys() & graph["nodes"].keys())):
+            return ""
+        try:
+            now, files = DbtSources(Path(project)), set[str]()
+            for model in models:
+                decided = [self._plan.sources.lists[at] for at in planned[model]]
+                if (lists := now.of_node(graph, model)) is None:
+                    raise ConfigError(f"dbt compiles {model} from other files than Dagster's manifest names")
+                for each in (each for each in lists if each not in decided):
+                    other = [path for path in each if all(one.get(path) != each[path] for one in decided)]
+                    raise ConfigError(
+                        f"{other[0]} has changed" if other else f"a file of {model} was removed"
+                    )
+                files.update(lists[1], () if files else lists[0])
+                if model.startswith("seed.") and graph["nodes"][model]["package_name"] == now.name:
+                    self._seeds[model] = f"{project}/{graph['nodes'][model]['original_file_path']}"
+            for path in {path for package, path in macros if package == now.name} - files:
+                raise ConfigError(f"{path} was added")
+            for path in {each.rpartition("#")[0] or each for each in files}:
+                if is_touched(f"{project}/{path}", self._began_ns):
+                    raise ConfigError(f"{path} was written while dbt read it")
+        except ConfigError as exc:
+            cause = _drifted(str(exc))
+            self._write(Built(models[0], "", 0, "", 0, [], "nothing", [], 0, cause))
+            return cause.message
+        return ""
 
     def before(self, model: Model) -> None:
         """Narrow the query of a model to its permit. Each batch of a microbatch model is narrowed by itself.
@@ -101,6 +139,9 @@ class HeldModels:
             raise model.refusal(problem.message)
         if not built:
             return
+        # dbt reads a seed only when it loads it.
+        if model.id in self._seeds and is_touched(self._seeds[model.id], self._began_ns):
+            raise self._refuse(model, _drifted(f"{self._seeds[model.id]} was written while dbt read it"))
         # The table has all partitions, so its digest would be that of none of them.
         hashes = not permitted.partition and model.id not in self._plan.without_digest
         with model.committed():
@@ -184,6 +225,13 @@ class HeldModels:
         """Append a whole line at once."""
         with self._lock, open(self._plan.results, "ab", buffering=0, opener=private) as file:
             file.write(msgspec.json.encode(built) + b"\n")
+
+
+def _drifted(change: str) -> TermForm:
+    cure = "Run `dbt parse`, reload the definitions, and start the run again"
+    return TermForm(
+        "context_drifted", message=f"the dbt project is not as the step has measured it: {change}. {cure}"
+    )
 
 
 def _taken_back(model: Model, permitted: PermittedOutput) -> str:

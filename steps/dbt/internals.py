@@ -27,6 +27,7 @@ VERSIONS: Final = ("1.9", "1.12")
 
 NEEDED: Final = {
     "dbt.cli.main": ("cli.commands",),
+    "dbt.flags": ("get_flags",),
     "dbt.graph.selector": ("NodeSelector.get_selected(self, ...)",),
     "dbt.graph.graph": ("Graph.nodes(self)", "Graph.select_children(self, selected)"),
     "dbt.artifacts.resources": ("SnapshotConfig.snapshot_table_column_names",),
@@ -412,6 +413,10 @@ class ModelHolder(Protocol):
         """The unique ids of nodes that are not built, and neither is anything below them."""
         ...
 
+    def parsed(self, project: str, graph: Mapping[str, Any], macros: Iterable[tuple[str, str]]) -> str:
+        """Why nothing of a parsed project may run; otherwise an empty text. `macros` has each package and file."""
+        ...
+
     def before(self, model: Model) -> None:
         """Narrow a model that dbt is about to build, or refuse it."""
         ...
@@ -494,6 +499,7 @@ def hold_models(holder: ModelHolder) -> None:
 
     def without_left_out(original: Callable[[], Any], given: Mapping[str, Any]) -> set[str]:
         selector = given["self"]
+        _require_as_measured(holder, selector.manifest)
         selected: set[str] = original()
         for name in selected:
             config: Any = getattr(selector.manifest.nodes.get(name), "config", None)
@@ -558,6 +564,17 @@ def hold_models(holder: ModelHolder) -> None:
     _replace(run.MicrobatchModelRunner, "execute", build_batches)
     if hasattr(run.ModelRunner, _SECOND_NAME):
         _replace(run.ModelRunner, _SECOND_NAME, _free_name)
+
+
+def _require_as_measured(holder: ModelHolder, manifest: Any) -> None:
+    """Raises: DbtRuntimeError: dbt has parsed other files than those that the members have decided on."""
+    # Generic tests are macros, too.
+    macros = (each for each in manifest.macros.values() if not each.name.startswith("test_"))
+    files = {(each.package_name, each.original_file_path) for each in macros}
+    if problem := holder.parsed(
+        import_module("dbt.flags").get_flags().PROJECT_DIR, manifest.flat_graph, files
+    ):
+        raise _dbt_error()(problem)
 
 
 def _free_name(original: Callable[[], Any], given: Mapping[str, Any]) -> str:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from comity.node.client import PermittedOutput, TermForm
+from comity.node.client import PermittedOutput, SourcesForm, TermForm
 from comity.node.client.forms import DatasetForm
 from comity.node.client.value_forms import PermitValues
 from comity.protocol.errors import ConfigError
@@ -24,6 +24,7 @@ class Plan:
         results: the path of the file to which the process appends a line for each governed model.
         values: the keys and lists that obligations need. A plan with them is removed when it is read.
         without_digest: the unique ids of models whose `comity.Table` has `digest=False`.
+        sources: the code that the intent names, by dbt's unique ids.
     """
 
     models: dict[str, PermittedOutput]
@@ -31,6 +32,7 @@ class Plan:
     results: str
     values: PermitValues | None = None
     without_digest: list[str] = field(default_factory=list[str])
+    sources: SourcesForm = field(default_factory=SourcesForm)
 
 
 @dataclass(frozen=True, slots=True)

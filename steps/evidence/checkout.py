@@ -15,7 +15,9 @@ from typing import Final
 
 from comity.node.client import SourcesForm
 from comity.protocol.errors import ConfigError
+from comity.protocol.identifiers import pattern_matches
 from comity.steps.evidence.code_files import code_files
+from comity.steps.evidence.dbt_sources import PROJECT, DbtSources
 from comity.steps.evidence.python_text import Text, strings_in, text_of
 from comity.steps.evidence.sources import Code
 
@@ -24,6 +26,7 @@ _DECLARED: Final = re.compile(
     r'(?:\b(?:name|key)\s*=|AssetSpec\()\s*(?:[\w.]*AssetKey\()?(?:\[[^\]]*?)?"\d+"(?!,\s*")|"\d+":\s*[\w.]*AssetOut'
 )
 _OUTPUTS: Final = re.compile(r'\boutputs\s*=\s*[\[(][^\])]*|\.write\(\s*"\d+"')
+_MAKES_DBT: Final = re.compile(r"(?<!\n@)dbt_assets\(|DbtProjectComponent")
 _COMPUTED: Final = re.compile(r"\boutputs\s*=\s*(?!\[[\s\d\",]*\])")
 
 
@@ -61,25 +64,30 @@ def sources_in(checkout: Path, patterns: Sequence[str], files: Sequence[Path] = 
     """
     hinted = {f"{file.parent.resolve()}/{file.name}" for file in files}
     try:
-        candidates = [
-            each for each in _candidates(checkout.resolve(), hinted) if not hinted or hinted & each.files
-        ]
+        every = list(_candidates(checkout.resolve(), hinted))
+        candidates = [each for each in every if not hinted or hinted & each.files]
     except OSError as exc:
         raise ConfigError(f"the code in {checkout} cannot be read: {exc}") from exc
-    found: dict[bytes, Found] = {}
+    found, faults = dict[bytes, Found](), list[str]()
+    in_dbt = list(_models(checkout.resolve(), every, faults))
+    given = {os.path.relpath(each, checkout.resolve()) for each in hinted}
     for pattern in patterns:
-        chosen = _chosen(candidates, pattern) or (candidates if hinted else [])
-        if not chosen:
+        matching = _models_named(in_dbt, pattern, given)
+        others = [each for each in candidates if each.names - {""} or not (matching and each.runs_dbt)]
+        chosen = _chosen(others, pattern) or (others if hinted else [])
+        if not chosen and not matching:
             raise ConfigError(
                 f"no governed code in {', '.join(map(str, files or [checkout]))} makes {pattern}. Check the name and"
-                " the folder. If the code computes the name, give its file with --file"
+                " the folder. If the code computes the name, give its file with --file. For `comity exec`, give the"
+                " intent file with --file, and --command" + "".join(f". Also, {each}" for each in faults)
             )
         for each in chosen:
             entry, lists = os.path.relpath(each.file, checkout.resolve()), each.code.source(each.roots).lists
-            one = Found(entry, (), lists, Path(each.code.root))
-            one = found.get(digest := one.digest, one)
             names = {pattern} if "*" not in pattern else {n for n in each.names if _ends(pattern, n)}
-            found[digest] = replace(one, assets=tuple(sorted(names.union(one.assets))))
+            matching.append(Found(entry, tuple(names), lists, Path(each.code.root)))
+        for one in matching:
+            first = found.get(digest := one.digest, one)
+            found[digest] = replace(first, assets=tuple(sorted({*first.assets, *one.assets})))
     return list(found.values())
 
 
@@ -96,6 +104,13 @@ class _Candidate:
     def files(self) -> set[str]:
         return self.code.own(self.roots) | (self.code.shared if self.file == self.code.entry else set())
 
+    @property
+    def runs_dbt(self) -> bool:
+        if self.roots is not self.code.makers:
+            return any("dbt_assets" in each for each in self.code.text(self.file).assets.values())
+        texts = map(self.code.text, self.roots | self.code.shared)
+        return any(_MAKES_DBT.search(" ".join([text.code, *text.strings])) for text in texts)
+
     def mentions(self, part: str) -> bool:
         """Whether the code has a part of a name as a word, or in a string that may have placeholders."""
         texts = [self.code.text(path) for path in self.code.own(self.roots) | self.code.shared]
@@ -104,6 +119,38 @@ class _Candidate:
         return any(part in text.others or part in text.definitions for text in texts) or any(
             form.strip("*_") and fnmatchcase(part, form) for form in forms
         )
+
+
+def _models(
+    checkout: Path, candidates: Sequence[_Candidate], faults: list[str]
+) -> Iterator[tuple[str, Found]]:
+    """Each model of dbt by its name, with each op that may run it. Adds to `faults` why a project cannot be read."""
+    ops = [each.code.source(each.roots).lists for each in candidates if each.runs_dbt]
+    for path, file in code_files(checkout, ()).items() if ops else ():
+        if file.name == PROJECT and "dbt_packages/" not in path:
+            try:
+                project = DbtSources(file.parent)
+            except ConfigError as exc:
+                faults.append(str(exc))
+                continue
+            for name, entry in project.entries.items():
+                assets, lists = (project.asset(name) or "*",), project.lists(name)
+                place = path.removesuffix(PROJECT) + entry
+                yield from ((name, Found(place, assets, op + lists, file.parent)) for op in ops)
+
+
+def _models_named(models: Sequence[tuple[str, Found]], pattern: str, hinted: set[str]) -> list[Found]:
+    """The models with a name, or in the files that are given. A translator may give a model any other name."""
+    last = pattern.rpartition("/")[2]
+    names = {last, re.sub(r"_v\d+$", "", last)}
+    return [
+        one if "*" in pattern else replace(one, assets=(pattern,))
+        for name, one in models
+        if name in names
+        or pattern_matches(f"*/{pattern}", f"/{one.assets[0]}")
+        or one.entry in hinted
+        or ("*" in pattern and any(one.entry.startswith(each.removesuffix(PROJECT)) for each in hinted))
+    ]
 
 
 def _chosen(candidates: Sequence[_Candidate], pattern: str) -> list[_Candidate]:

@@ -6,6 +6,7 @@ docs/spec/evidence.md, section 1.1, says which files count, and which folders ar
 from __future__ import annotations
 
 import functools
+import hashlib
 import os
 import re
 import time
@@ -131,3 +132,8 @@ def _entries(folder: str, runs_max: int | None = None) -> tuple[list[str], list[
 
 _entries_of_code: Final = until_changed(_entries)
 _entries_of_any: Final = until_changed(functools.partial(_entries, runs_max=RUNS_MAX))
+
+
+def text_digest(path: Path) -> str:
+    """The digest (hex) of a file in a source. Git may change the ends of lines."""
+    return hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest()

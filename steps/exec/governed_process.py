@@ -23,6 +23,7 @@ from comity.node.client import (
     NodeError,
     OutputForm,
     PermittedOutput,
+    SourcesForm,
     StepAnswer,
     StepForm,
     TermForm,
@@ -37,7 +38,7 @@ from comity.steps.course.errors import StepError
 from comity.steps.course.versions import NewVersion
 from comity.steps.evidence.measurement import measure_distributions, own_distributions
 from comity.steps.exec.command import run_command
-from comity.steps.exec.measurement import ProcessMeasurement, measure_process
+from comity.steps.exec.measurement import ProcessMeasurement, measure_process, unreviewable
 from comity.steps.exec.plan import PlannedOutput, ProcessPlan, read_plan
 from comity.steps.exec.work_folder import laid, work_folder
 from comity.steps.node_access.asset_names import file_problem, name_problem, not_ours
@@ -137,7 +138,10 @@ class _CommandCourse(Course):
             self._is_same = False
             with contextlib.suppress(ConfigError):
                 again = measure_process(self.plan.command, Path(self.plan.folder), self.plan.code)
-                self._is_same = again.digest == self.measured.digest and (
+                self._is_same = (again.digest, again.source) == (
+                    self.measured.digest,
+                    self.measured.source,
+                ) and (
                     self.measured.context is None or measure_distributions(sys.path) == own_distributions()
                 )
         if not self._is_same:
@@ -164,7 +168,12 @@ class _Process:
             store.in_place.place.finish(store.file)
             finish_recorded(self.client, store.own(output.asset, (output.asset,)), output.partition)
         form = self._form(measured)
+        if not (lacking := unreviewable(plan.command, Path(plan.folder), measured.source)):
+            made = {each.asset: [0, 1] for each in form.outputs}
+            form = replace(form, sources=SourcesForm(measured.source, made))
         answer = decided(self.client, form, plan.wait_s, self._tell)
+        if lacking and any(need.code == "code_review" for need in answer.needs):
+            self.say(f"no review can count for this command, because {lacking}")
         report = self._report(answer)
         if answer.outcome not in GOES_AHEAD:
             return report

@@ -9,15 +9,19 @@ from __future__ import annotations
 import os
 import shutil
 import sys
+import tomllib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from comity.node.client import ContextForm
 from comity.protocol.encoding import encode
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import sha256
+from comity.steps.evidence.code_files import text_digest
 from comity.steps.evidence.measurement import CodeMeasurement, hashed_files, measure_context
 
 PROCESS_DOMAIN: Final = "comity process v1"
@@ -30,6 +34,8 @@ class ProcessMeasurement:
     digest: str
     files: int
     context: ContextForm | None
+    source: list[dict[str, str]]
+    """As `command_source` gives it."""
 
 
 def program_of(command: Sequence[str]) -> Path:
@@ -57,7 +63,47 @@ def measure_process(command: Sequence[str], folder: Path, names: Sequence[str]) 
     context = None
     if is_this_python(program_of(command)):
         context = measure_context(CodeMeasurement(folder, digest, len(listed)))
-    return ProcessMeasurement(digest, len(listed), context)
+    return ProcessMeasurement(digest, len(listed), context, command_source(command, folder, names))
+
+
+def command_source(command: Sequence[str], folder: Path, names: Sequence[str]) -> list[dict[str, str]]:
+    """The lists of the source that reviews name: the digest of a command's words, and the files of its code.
+
+    Raises:
+        ConfigError: a file cannot be read.
+    """
+    words = sha256(encode([word.encode("utf-8", "surrogateescape") for word in command]))
+    try:
+        paths = (path for name in names for path in _files(folder / name))
+        files = {os.path.relpath(path, folder): text_digest(path) for path in paths}
+    except OSError as exc:
+        raise ConfigError(f"the code ({', '.join(names)}) cannot be measured: {exc}") from exc
+    return [{"(command)": words.hex()}, files]
+
+
+def unreviewable(command: Sequence[str], folder: Path, source: list[dict[str, str]]) -> str:
+    """Why a source evidently lacks the script that its command runs; otherwise an empty text."""
+    words = command[1:] if "/" not in command[0] or Path(command[0]).parent.name == "bin" else command
+    given = [word for word in words if os.path.isfile(word)]  # noqa: PTH113  # a word can be too long for a path
+    code = {os.path.realpath(folder / name) for name in source[1]}
+    if not code or (given and code.isdisjoint(map(os.path.realpath, given))):
+        return f"`code` in the intent file does not name {given[0] if given else 'any file'}"
+    return ""
+
+
+def reviewed_source(intent_file: Path, command: Sequence[str]) -> list[dict[str, str]]:
+    """The lists of a command, for a reviewer.
+
+    Raises:
+        ConfigError: the intent file names no code, or a file cannot be read.
+    """
+    try:
+        names = msgspec.convert(tomllib.loads(intent_file.read_text("utf-8-sig")).get("code", []), list[str])
+    except (OSError, ValueError) as exc:
+        raise ConfigError(f"{intent_file} is not an intent file: {exc}") from exc
+    if not names:
+        raise ConfigError(f"{intent_file} names no code to review: list the files of the command in `code`")
+    return command_source(command, intent_file.resolve().parent, names)
 
 
 def is_this_python(program: Path) -> bool:

@@ -46,7 +46,16 @@ NamesArgument = Annotated[
 CheckoutOption = Annotated[Path, option("DIR", "Your checkout of the project.", "--checkout")]
 FilesOption = Annotated[
     list[Path] | None,
-    option("FILE", "A file that defines the assets, if the search does not find it.", "--file"),
+    option(
+        "FILE",
+        "A file that defines the assets, if the search does not find it. For an agent's SQL that its node does not"
+        " give: the output of `comity intent show --json` there.",
+        "--file",
+    ),
+]
+CommandOption = Annotated[
+    str,
+    option("COMMAND", "The command that `comity exec` runs. Give its intent file with --file.", "--command"),
 ]
 YesOption = Annotated[bool, flag("--yes", "Sign without asking. Needed if there is no terminal.")]
 
@@ -65,6 +74,7 @@ def review(
     credential: PersonCredentialOption,
     checkout: CheckoutOption = Path(),
     file: FilesOption = None,
+    words: CommandOption = "",
     days: DaysOption = 90,
     author: Annotated[
         list[str] | None, option("ID", "An author who has not signed, such as agent/coder.", "--author")
@@ -95,7 +105,7 @@ def review(
 
     forge = forge_word(forge_author or [], forge_reviewer or [], revision)
     signing = Signing("reviewed", key, credential, days, tuple(author or ()), forge, out)
-    _sign(at, at.hand(passphrase_file), Chosen(names, checkout, file or []), signing, yes=yes)
+    _sign(at, at.hand(passphrase_file), Chosen(names, checkout, file or [], words), signing, yes=yes)
 
 
 @command(app, "author", "comity code author letters --key agent.pem --credential CREDENTIAL --yes")
@@ -106,6 +116,7 @@ def author(
     credential: PersonCredentialOption,
     checkout: CheckoutOption = Path(),
     file: FilesOption = None,
+    words: CommandOption = "",
     days: DaysOption = 90,
     yes: YesOption = False,
     out: OutOption = None,
@@ -119,7 +130,7 @@ def author(
     from comity.node.signing.code import Chosen, Signing
 
     signing = Signing("authored", key, credential, days, out=out)
-    _sign(at, at.hand(passphrase_file), Chosen(names, checkout, file or []), signing, yes=yes)
+    _sign(at, at.hand(passphrase_file), Chosen(names, checkout, file or [], words), signing, yes=yes)
 
 
 def _sign(at: Here, hand: Hand, chosen: Chosen, signing: Signing, *, yes: bool) -> None:
@@ -160,7 +171,11 @@ def _sign(at: Here, hand: Hand, chosen: Chosen, signing: Signing, *, yes: bool) 
 
 @command(app, "show", "comity code show letters", "comity code show INTENT --json")
 def show_code(
-    at: Here, names: NamesArgument, checkout: CheckoutOption = Path(), file: FilesOption = None
+    at: Here,
+    names: NamesArgument,
+    checkout: CheckoutOption = Path(),
+    file: FilesOption = None,
+    words: CommandOption = "",
 ) -> None:
     """Show the digest, the files, the authors and the reviews of the code in a checkout or in an intent.
 
@@ -168,7 +183,7 @@ def show_code(
     """
     from comity.node.signing.code import Chosen, pieces_shown
 
-    pieces = pieces_shown(at.hand(), Chosen(names, checkout, file or []))
+    pieces = pieces_shown(at.hand(), Chosen(names, checkout, file or [], words))
     show([each.look for each in pieces], at.as_json, lambda out: _say(out, pieces))
 
 

@@ -132,11 +132,25 @@ def resumable(core: Core, drafted: Draft, form: StepForm) -> bytes | None:
             continue
         if pursuit.standing == "permitted" and any(may_begin(core, row.intent, run) for run in form.going):
             continue
+        if _may_get_more(core, pursuit.intent, pursuit.permit):
+            continue
         if pursuit.standing not in ENDED and not started_by_others(
             core, pursuit.permit, {form.run, *form.resumes}
         ):
             open_one = open_one or row.intent
     return open_one
+
+
+def _may_get_more(core: Core, intent: VerifiedRecord[Intent], permit: VerifiedRecord[Permit] | None) -> bool:
+    """Whether a permit leaves out outputs whose code has statements. A review may arrive in several records.
+
+    An intent with an approval is kept, because a new intent would need another.
+    """
+    if permit is None or any(each.header.outcome == "approved" for each in core.holdings.about(intent.id)):
+        return False
+    claimed = {claim.index for claim in permit.body.claims}
+    left = (group.source for index, group in enumerate(intent.body.classes) if index not in claimed)
+    return any(core.holdings.about(source) for source in left if source)
 
 
 def _could_ask(core: Core, drafted: Draft, other: AnyRecord) -> bool:

@@ -15,10 +15,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from comity.node.client import ReadForm, StartAnswer, StartForm
+from comity.node.client import ReadForm, SourcesForm, StartAnswer, StartForm
 from comity.protocol.errors import ConfigError
 from comity.protocol.toml_document import TomlDocument, parse_toml
-from comity.steps.exec.measurement import is_this_python, measure_process
+from comity.steps.exec.measurement import is_this_python, measure_process, reviewed_source, unreviewable
 from comity.steps.exec.plan import read_plan
 from comity.steps.storage.disk.asset_folder import kept_versions, sidecar_of
 from comity_process import DEVNULL, PIPE, ComityProcess
@@ -39,6 +39,10 @@ def test_what_the_command_wrote_is_promoted_with_what_vouches_for_it(node: FakeN
     (form,) = node.steps
     assert (form.orchestrator, form.step, form.purpose) == ("comity-exec", "release", "survival_study")
     assert [each.asset for each in form.inputs] == ["patients"]
+    command = [sys.executable, str(bench.work)]
+    assert form.sources == SourcesForm(lists := reviewed_source(bench.intent, command), {"released": [0, 1]})
+    assert (list(lists[1]), lists == reviewed_source(bench.intent, [*command, "-x"])) == (["work.py"], False)
+    assert "does not name" in unreviewable(["python", str(bench.patients)], bench.folder, lists)
     (made,) = node.actuations
     digest = hashlib.sha256(PATIENTS.encode()).hexdigest()
     assert (made.digest, made.rows, made.columns, made.media_type) == (digest, 3, COLUMNS, "text/csv")

@@ -1,0 +1,229 @@
+"""The source of each model of a dbt project, from the project's files alone. Neither dbt nor Jinja runs.
+
+Spec: docs/spec/evidence.md, "The source of an asset".
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final
+
+from comity.protocol.errors import ConfigError
+from comity.protocol.identifiers import sha256
+from comity.steps.evidence.code_files import text_digest
+
+PROJECT: Final = "dbt_project.yml"
+PACKAGES: Final = ""
+"""The name that stands for all models of installed packages."""
+_LOCK: Final = "package-lock.yml"
+_SETTINGS: Final = (PROJECT, "packages.yml", "dependencies.yml", _LOCK, "vars.yml", ".dbtignore")
+_CODE: Final = {
+    "model": (".sql", ".py"),
+    "seed": (".csv",),
+    "snapshot": (".sql",),
+    "macro": (".sql",),
+    "function": (".sql", ".py"),
+    "test": (),
+    "analysis": (),
+}
+"""The kinds of folders in which dbt reads YAML, with the endings of their code."""
+_NOT_CODE: Final = ("description", "docs", "tests", "data_tests")
+_QUOTED: Final = re.compile(r"""['"]([\w. -]+)(?=\\?['"])""")
+_COMPUTED: Final = re.compile(r"""\b(ref|source)\s*\((?!(\s*(\w+\s*=\s*)?(['"][^'"]*['"]|\d+),?)*+\s*\))""")
+"""A call of `ref` or `source` with an argument that is not a literal."""
+
+
+@dataclass(slots=True)
+class _Part:
+    """A model, a table of a source, or the files that all models share. `text` has its code and its settings."""
+
+    files: dict[str, str] = field(default_factory=dict[str, str])
+    text: str = ""
+    entry: str = ""
+    """The file that defines a model. Empty if the project only configures it."""
+
+    def add_entry(self, path: str, entry: Any) -> None:
+        text = json.dumps(entry, default=str, ensure_ascii=False, separators=(",", ":"))
+        self.files[path] = sha256(text.encode(errors="replace")).hex()
+        self.text += f"\n{text}"
+
+    def setting(self, key: str) -> str:
+        found = re.search(rf"""\b{key}['"]?\s*[=:]\s*(\[[^]]*|[^,)}}\n]+)""", self.text)
+        return found[1] if found else ""
+
+
+class DbtSources:
+    """The sources of the models, seeds and snapshots of one project, as its files are now.
+
+    Raises:
+        ConfigError: a file cannot be read, or is not as dbt needs it.
+    """
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self._shared, self._parts = _Part(), defaultdict[str, _Part](_Part)
+        try:
+            self.name = str(self._read())
+        except (OSError, ValueError, TypeError, LookupError, AttributeError, RecursionError) as exc:
+            raise ConfigError(f"the dbt project in {root} cannot be measured: {exc}") from exc
+        self.entries = {PACKAGES: _LOCK} if _LOCK in self._shared.files else {}
+        """The file of each model that has a table, by its name."""
+        self._inlined = defaultdict[str, list[_Part]](list)
+        for name, part in self._parts.items():
+            materialized = part.setting("materialized")
+            if part.entry and materialized.strip("'\" ") != "ephemeral":
+                self.entries[name] = part.entry
+            if not part.entry or re.search(r"ephemeral|\(", materialized):
+                self._inlined[name.removeprefix("/")].append(part)
+        self._common = self._reached(self._shared, set(_QUOTED.findall(self._shared.text)))
+
+    def lists(self, name: str) -> list[dict[str, str]]:
+        """The two lists of a model: the files that all models share, and its own."""
+        return [self._common, self._reached(self._parts[name], None if name else set(self._inlined))]
+
+    def asset(self, name: str) -> str:
+        """The name that `dagster-dbt` gives a model by default."""
+        part = self._parts[name]
+        schema = _QUOTED.findall(part.setting("schema"))
+        return "/".join(_QUOTED.findall(part.setting("asset_key")) or [*schema[:1], name])
+
+    def of_node(self, graph: Mapping[str, Any], model: str) -> list[dict[str, str]] | None:
+        """The lists of a node of dbt's manifest; None if they lack a file that dbt compiles into it."""
+        node = graph["nodes"][model]
+        lists = self.lists(node["name"] if node["package_name"] == self.name else PACKAGES)
+        waiting, seen = [node], {model}
+        while waiting:
+            node = waiting.pop()
+            path = node["original_file_path"].replace("\\", "/")
+            if path.endswith((".yml", ".yaml")):
+                path += f"#{node['source_name']}." if "source_name" in node else "#"
+                path += node["name"]
+            if node["package_name"] == self.name and not any(path in each for each in lists):
+                return None
+            for above in set(node.get("depends_on", {}).get("nodes", ())) - seen:
+                seen.add(above)
+                parent = graph["sources"].get(above) or graph["nodes"].get(above)
+                if parent and parent["config"].get("materialized", "ephemeral") == "ephemeral":
+                    waiting.append(parent)
+        return lists
+
+    def _reached(self, first: _Part, named: set[str] | None) -> dict[str, str]:
+        """The files of a part, with those of the ephemeral models and sources that it reaches."""
+        files, waiting, seen = dict(first.files), self._named(first) if named is None else named, set[str]()
+        while waiting:
+            seen.add(name := waiting.pop())
+            for part in self._inlined.get(name, ()):
+                files |= part.files
+                waiting |= self._named(part) - seen
+        return files
+
+    def _named(self, part: _Part) -> set[str]:
+        return set(self._inlined if _COMPUTED.search(part.text) else _QUOTED.findall(part.text))
+
+    def _read(self) -> object:
+        """Read all files. Returns the name of the project."""
+        project = _yaml(self.root / PROJECT)
+        found = list(_files(self.root, project))
+        self._share_settings(self.root, set())
+        self._shared.text = json.dumps(project.get("vars"), default=str, ensure_ascii=False)
+        described = [(path, _yaml(self.root / path)) for kind, path, _ in found if kind == "yaml"]
+        names = {
+            str(version.get("defined_in") or f"{entry['name']}_v{version['v']}"): str(entry["name"])
+            for _, document in described
+            for entry in document.get("models") or ()
+            for version in entry.get("versions") or ()
+        }
+        inherited: list[tuple[_Part, str]] = []
+        for kind, path, folders in (each for each in found if each[0] != "yaml"):
+            text = "" if kind == "seed" else (self.root / path).read_text("utf-8", "replace")
+            snapshots = re.findall(r"\{%-?\s*snapshot\s+(\w+)", text) if kind == "snapshot" else []
+            for name in snapshots or [names.get(folders[-1], folders[-1])]:
+                part = self._shared if kind in ("macro", "function") else self._parts[name]
+                part.files[path], part.entry = text_digest(self.root / path), path
+                part.text += f"\n{text}"
+                inherited.append((part, _settings(project.get(f"{kind}s"), [project["name"], *folders])))
+        for path, document in described:
+            self._describe(path, document)
+        for part, settings in inherited:
+            part.text += settings
+        return project["name"]
+
+    def _share_settings(self, folder: Path, seen: set[Path]) -> None:
+        """Add the settings of a project to the shared files, and all code of its local packages."""
+        seen.add(folder.resolve())
+        for path in (folder / name for name in _SETTINGS if (folder / name).is_file()):
+            self._share(path)
+            for package in _yaml(path).get("packages") or () if path.name in _SETTINGS[1:3] else ():
+                local = folder / package.get("local", ".")
+                if local.resolve() not in seen:
+                    self._share_settings(local, seen)
+                    for _, name, _ in _files(local, _yaml(local / PROJECT)):
+                        self._share(local / name)
+
+    def _share(self, path: Path) -> None:
+        self._shared.files[Path(os.path.relpath(path, self.root)).as_posix()] = text_digest(path)
+
+    def _describe(self, path: str, document: Any) -> None:
+        """Give each entry of a YAML file to the model or table that it configures."""
+        entries: list[tuple[str, str, Any]] = []
+        for section in ("models", "seeds", "snapshots", "functions"):
+            for entry in map(_code_of, document.get(section) or ()):
+                entries += [(str(entry["name"]), str(entry["name"]), entry)] * (len(entry) > 1)
+                if "relation" in entry:
+                    self._parts[entry["name"]].entry = path
+        for source in document.get("sources") or ():
+            common = _code_of({**source, "tables": None})
+            for table in map(_code_of, source.get("tables") or ()):
+                entries.append((f"/{table['name']}", f"{source['name']}.{table['name']}", [common, table]))
+        for name, place, entry in entries:
+            (self._shared if "{" in name else self._parts[name]).add_entry(f"{path}#{place}", entry)
+
+
+def _files(root: Path, project: Any) -> Iterator[tuple[str, str, list[str]]]:
+    """The files that dbt reads: the kind, the path, and the names under which `dbt_project.yml` configures each."""
+    for kind, endings in _CODE.items():
+        for top in project.get(f"{kind}-paths", ["analyses" if kind == "analysis" else f"{kind}s"]):
+            if "{" in top:
+                raise ValueError(f"Jinja computes its {kind}-paths")
+            for folder, _, names in sorted(os.walk(root / top)):
+                path, below = (Path(os.path.relpath(folder, each)) for each in (root, root / top))
+                for name in sorted(name for name in names if name[0] not in ".#~"):
+                    stem, ending = os.path.splitext(name)  # noqa: PTH122  # thousands of files
+                    if ending.lower() in (*endings, ".yml", ".yaml"):
+                        found = kind if ending.lower() in endings else "yaml"
+                        yield found, (path / name).as_posix(), [*below.parts, stem]
+
+
+def _settings(level: Any, names: list[str]) -> str:
+    """The settings that `dbt_project.yml` has for a file, the most specific first."""
+    if not hasattr(level, "items"):
+        return ""
+    own = {key: value for key, value in level.items() if not isinstance(value, dict) or "hook" in key}
+    below = _settings(level.get(names[0]), names[1:]) if names else ""
+    return f"{below}\n{json.dumps(own, default=str, ensure_ascii=False)}"
+
+
+def _code_of(entry: Any) -> dict[str, Any]:
+    """An entry of YAML without its documentation and its tests. A column may be listed only for these."""
+    code = {key: value for key, value in entry.items() if key not in _NOT_CODE and value is not None}
+    for key in {"columns", "versions"} & code.keys():
+        code[key] = [each for each in map(_code_of, code[key]) if each.keys() != {"name"}]
+    return {key: value for key, value in code.items() if key != "columns" or value}
+
+
+def _yaml(path: Path) -> Any:
+    try:
+        yaml = import_module("yaml")
+    except ImportError as exc:
+        raise ConfigError(f"{path} cannot be read without PyYAML: pip install pyyaml") from exc
+    try:
+        return yaml.load(path.read_bytes(), getattr(yaml, "CSafeLoader", yaml.SafeLoader)) or {}
+    except yaml.YAMLError as exc:
+        raise ValueError(f"{path} is not YAML: {exc}") from exc

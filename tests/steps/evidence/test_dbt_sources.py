@@ -1,0 +1,138 @@
+"""Each model of a dbt project has a source of its own, which its files alone give."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import pytest
+
+from comity.protocol.errors import ConfigError
+from comity.steps.dbt.held_models import HeldModels
+from comity.steps.dbt.plan import Plan
+from comity.steps.evidence.checkout import sources_in
+from comity.steps.evidence.dbt_sources import DbtSources
+from comity.steps.evidence.measurement import COARSE_NS, is_touched
+from comity.steps.evidence.sources import form_of
+from waiting import Wait
+
+FILES = {
+    "dbt_project.yml": "name: study\nmodels: {study: {inner: {+materialized: ephemeral}, marts: {+schema: marts}}}",
+    "packages.yml": "packages: [{local: ../common}]",
+    "package-lock.yml": "sha1_hash: one",
+    "../common/dbt_project.yml": "name: common",
+    "../common/macros/two.sql": "{% macro two() %} 2 {% endmacro %}",
+    "macros/one.sql": "{% macro one() %} 1 {% endmacro %}",
+    "seeds/wards.csv": "ward\n1\n",
+    "snapshots/all.sql": "{% snapshot history %} select * from {{ ref('wards') }} {% endsnapshot %}",
+    "models/inner/deep.sql": "select * from {{ source('raw', 'visits') }}",
+    "models/clean.sql": "{{ config(materialized='ephemeral') }} select * from {{ ref('deep') }}",
+    "models/marts/stays.sql": "select * from {{ ref(\"clean\") }} join {{ ref('wards') }}",
+    "models/scores.py": "def model(dbt, session): return dbt.ref('stays')",
+    "models/any.sql": "select * from {{ ref('cl' ~ 'ean') }}",
+    "models/costs_v2.sql": "select 2",
+    "models/schema.yml": """
+models:
+- {name: stays, description: Stays, config: {alias: first}, columns: [{name: id, data_tests: [unique]}]}
+- {name: costs, versions: [{v: 2}], config: {meta: {dagster: {asset_key: [money, costs]}}}}
+sources: [{name: raw, schema: landing, tables: [{name: visits}, {name: bills, identifier: b1}]}]
+snapshots: [{name: bills_then, relation: "source('raw', 'bills')"}]
+""",
+    "tests/positive.sql": "select 1",
+    "target/run/stays.sql": "select 1",
+}
+MODELS = "any bills_then costs history scores stays wards"
+DEFINITIONS = """
+from dagster_dbt import dbt_assets
+from comity.dagster_bridge import govern
+
+@dbt_assets(manifest="study/target/manifest.json")
+def study(context, dbt): ...
+
+defs = govern(Definitions(assets=[study]))
+"""
+
+
+def node(name: str, file: str, *above: str) -> dict[str, object]:
+    said = {"config": {"materialized": "ephemeral"}, "depends_on": {"nodes": above}}
+    return {"name": name, "package_name": "study", "original_file_path": f"models/{file}", **said}
+
+
+NODES = {"a": node("stays", "marts/stays.sql", "b"), "b": node("clean", "clean.sql")}
+GRAPH = {"nodes": NODES | {"c": node("scores", "scores.py", "b")}, "sources": {}}
+
+
+def lists_in(root: Path, files: dict[str, str]) -> dict[str, object]:
+    for name, text in files.items():
+        (root / name).parent.resolve().mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    sources = DbtSources(root)
+    return {name: sources.lists(name) for name in MODELS.split()}
+
+
+@pytest.mark.parametrize(
+    ("file", "old", "new", "changed"),
+    [
+        ("dbt_project.yml", "marts}", "other}", MODELS),
+        ("package-lock.yml", "one", "two", MODELS),
+        ("../common/macros/two.sql", "2", "3", MODELS),
+        ("macros/one.sql", "1", "3", MODELS),
+        ("seeds/wards.csv", "1", "2", "wards"),
+        ("seeds/wards.csv", "\n", "\r\n", ""),
+        ("snapshots/all.sql", "*", "1", "history"),
+        ("models/inner/deep.sql", "*", "1", "any stays"),
+        ("models/marts/stays.sql", "*", "1", "stays"),
+        ("models/scores.py", "stays", "wards", "scores"),
+        ("models/costs_v2.sql", "2", "3", "costs"),
+        ("models/schema.yml", "first", "second", "stays"),
+        ("models/schema.yml", "landing", "other", "any bills_then stays"),
+        ("models/schema.yml", "b1", "b2", "any bills_then"),
+        ("models/schema.yml", "Stays", "All stays", ""),
+        ("models/schema.yml", "[unique]}", "[]}, {name: age, tests: [not_null]}", ""),
+        ("tests/positive.sql", "1", "2", ""),
+        ("target/run/stays.sql", "1", "2", ""),
+    ],
+)
+def test_a_change_concerns_only_the_models_that_it_can_change(
+    tmp_path: Path, file: str, old: str, new: str, changed: str
+) -> None:
+    before = lists_in(tmp_path / "ours/study", FILES)
+    after = lists_in(tmp_path / "theirs/dbt", FILES | {file: FILES[file].replace(old, new)})
+    assert [name for name in before if before[name] != after[name]] == changed.split()
+
+
+def test_names_are_those_of_dagster_and_a_source_that_lacks_a_file_is_not_given(tmp_path: Path) -> None:
+    lists_in(root := tmp_path / "study", FILES)
+    sources = DbtSources(root)
+    assert list(map(sources.asset, ("stays", "costs", "wards"))) == ["marts/stays", "money/costs", "wards"]
+    assert (sources.of_node(GRAPH, "a"), sources.of_node(GRAPH, "c")) == (sources.lists("stays"), None)
+    for text in ("models: [", "models: [1]", "- 1"):
+        with pytest.raises(ConfigError, match="cannot be measured"):
+            lists_in(root, {"models/schema.yml": text})
+
+
+def test_a_reviewer_finds_each_model_with_the_op_that_runs_it(tmp_path: Path) -> None:
+    lists = lists_in(tmp_path / "study", FILES | {"../definitions.py": DEFINITIONS})
+    (found,) = sources_in(tmp_path, ["marts/**"])
+    assert (found.assets, found.lists[1:]) == (("marts/stays",), lists["stays"])
+    assert list(found.lists[0]) == ["definitions.py"]
+    (renamed,) = sources_in(tmp_path, ["other/name"], [tmp_path / found.entry])
+    assert renamed.digest == found.digest
+    # The models of installed packages have one more source.
+    assert sum(bool(each.assets) for each in sources_in(tmp_path, ["**"])) == len(lists) + 1
+
+
+def test_dbt_runs_nothing_if_it_has_parsed_other_files(tmp_path: Path) -> None:
+    lists = lists_in(root := tmp_path / "study", FILES)
+    plan, wait = Plan({}, [], str(tmp_path / "results"), sources=form_of({"a": lists["stays"]})), Wait(20.0)
+    while is_touched(str(root / "target/run/stays.sql"), time.time_ns() - COARSE_NS):
+        wait.pause()
+    assert HeldModels(plan).parsed(str(root), GRAPH, [("study", "macros/one.sql")]) == ""
+    assert "macros/gone.sql was added" in HeldModels(plan).parsed(
+        str(root), GRAPH, [("study", "macros/gone.sql")]
+    )
+    began = HeldModels(plan)
+    lists_in(root, {"models/inner/deep.sql": "select 1"})
+    assert "models/inner/deep.sql has changed" in HeldModels(plan).parsed(str(root), GRAPH, [])
+    lists_in(root, {"models/inner/deep.sql": FILES["models/inner/deep.sql"]})
+    assert "deep.sql was written while dbt read it" in began.parsed(str(root), GRAPH, [])
