@@ -117,6 +117,7 @@ READER = [
         "/v1/status",
         "/v1/coalition",
         "/v1/credentials",
+        "/v1/code/statements",
         "/v1/intents",
         f"/v1/intents/{'0' * 64}",
         "/v1/decisions",
@@ -149,6 +150,7 @@ READER += [
     ("POST", f"/v1/{name}")
     for name in (
         "checkpoints",
+        "code",
         "fetches",
         "page-links",
         "policy-trials/explanations",
@@ -162,6 +164,7 @@ OPERATOR = [
         "looks",
         "verifications",
         "verifications/withdrawals",
+        "code/files",
         "intents/withdrawals",
         "invitations",
         "proposals",
@@ -196,6 +199,8 @@ FORMS = {
     "/v1/invitations": {"key": CODE, "until": 0},
     "/v1/page-links": {},
     "/v1/checkpoints": {},
+    "/v1/code": {},
+    "/v1/code/files": {},
     "/v1/fetches": {"ids": []},
     "/v1/agent-calls": {},
     "/v1/subject-keys": {},
