@@ -58,6 +58,7 @@ nav:
   - People and agents:
       - Keys and credentials: access.md
       - Approvals: approvals.md
+      - Code reviews: code-review.md
       - Agents: agents.md
   - Audit:
       - Audit log and lineage: audit.md

@@ -10,7 +10,7 @@ from typing import Any
 import pandas as pd
 import pytest
 
-from comity.attestation.policy.engine import ColumnFacts, ContextFacts, PolicyRequest, evaluate
+from comity.attestation.policy.engine import CodeFacts, ColumnFacts, ContextFacts, PolicyRequest, evaluate
 from comity.attestation.policy.lint import PolicyNames, lint
 from comity.attestation.policy.rules import compile_rules, schema_text
 from comity.node.client import PermittedOutput, TermForm
@@ -26,7 +26,7 @@ RULE = re.compile(
 )
 RULES = RULE.findall(PAGE)
 AFTER = "after"
-NEEDS = {"approval": "an approval", "launch_ticket": "a ticket"}
+NEEDS = {"approval": "an approval", "launch_ticket": "a ticket", "code_review": "a review"}
 
 
 def block(language: str) -> str:
@@ -60,6 +60,7 @@ def judged(rules: str, names: PolicyNames, path: str, columns: list[str], facts:
         "purpose": "research", "tier": 1, "fresh": False, "weight": 600_000, "ticket": False
     }  # fmt: skip
     kinds = {each.name: each.type for each in fields(ContextFacts)}
+    kinds |= {f"code_{each.name}": each.type for each in fields(CodeFacts)}
     for name, value in facts.items():
         if name.startswith("context.") and name != "context.items":
             attribute = name.removeprefix("context.")
@@ -67,6 +68,7 @@ def judged(rules: str, names: PolicyNames, path: str, columns: list[str], facts:
             context[attribute] = (
                 (tuple(value.split(", ")) if value != "-" else ()) if several else plain(value)
             )
+    code = {name[5:]: context.pop(name) for name in list(context) if name.startswith("code_")}
     request = PolicyRequest(
         subject="spiffe://clinic.example/automation/dagster",
         member="clinic.example",
@@ -81,7 +83,7 @@ def judged(rules: str, names: PolicyNames, path: str, columns: list[str], facts:
         ),
         items=plain(facts.get("context.items", "1")),
         rows_by=entry.rows_by,
-        context=ContextFacts(**context),
+        context=ContextFacts(**context, code=CodeFacts(**code)),
     )
     said = evaluate(compile_rules(rules), request)
     assert isinstance(said, Outcome), said
@@ -155,8 +157,8 @@ def shown(rule: str, names: PolicyNames, example: str) -> list[str]:
     return (shown_cases if lines[0].startswith("asset ") else shown_table)(rule, names, lines)
 
 
-def test_there_are_twenty_rules() -> None:
-    assert [int(number) for number, *_ in RULES] == list(range(1, 21))
+def test_the_rules_are_numbered_in_order() -> None:
+    assert [int(number) for number, *_ in RULES] == list(range(1, 23))
     assert PAGE.count("\n### ") == len(RULES)
 
 
