@@ -30,7 +30,7 @@ def code_lines(core: Core, intent: VerifiedRecord[Intent]) -> list[str]:
 def _of_code(code: AssetCode) -> Iterator[str]:
     authors = words.row(map(words.subject, code["authors"]))
     yield (f"Written by {authors}." if authors else "Your node knows no author.") + (
-        " It counts as written by an agent." * code["by_agent"]
+        " Rules treat the code as written by an AI agent." * code["by_agent"]
     )
     reviews = [each for each in code["statements"] if (each["claim"], each["state"]) == (REVIEWED, "counts")]
     for each in reviews:
@@ -90,7 +90,7 @@ def _compared(
 
     found = {
         "code": _code_changed(core, was, now),
-        "outputs": (differ("writes", words.assets) or other("partitions"))
+        "output names": (differ("writes", words.assets) or other("partitions"))
         + differ("has an effect outside for", words.assets),
         "columns": differ("asks for the columns", columns) + differ("names no columns for", words.assets),
         "purpose": [f"The purpose was {words.name(was.purpose)}."] * (was.purpose != now.purpose),

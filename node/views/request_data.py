@@ -15,6 +15,7 @@ from comity.node.views import request_words as words
 from comity.protocol.column_classes import PLAIN, classes_withheld
 from comity.protocol.execution import Actuation, Intent, ItemClass
 from comity.protocol.governance_state import GovernanceState
+from comity.protocol.value_obligations import REPLACEMENTS, columns_of
 from comity.protocol.verified import VerifiedRecord
 
 
@@ -25,6 +26,7 @@ class Data:
     Attributes:
         columns: each column with a class that it has, or with an empty text.
         is_known: whether records name the columns. If not, `columns` are those that a policy expects.
+        replaced: the columns of an output whose values have to be replaced.
     """
 
     asset: str
@@ -32,6 +34,7 @@ class Data:
     classes: tuple[str, ...]
     columns: tuple[tuple[str, str], ...]
     is_known: bool
+    replaced: frozenset[str] = frozenset()
 
 
 def data_of(governance: Governance, asset: str, state: GovernanceState, names: Sequence[str]) -> Data:
@@ -59,10 +62,13 @@ def data_written(
 ) -> Data:
     """One output. If it declares no columns, it may have each column that is read and not withheld."""
     data = data_of(governance, group.asset, state, permitted.columns_kept() if permitted else group.columns)
+    terms = permitted.claim.obligations if permitted else ()
+    named = (name for each in terms if each.code in REPLACEMENTS for name in columns_of(each.parameters))
+    data = replace(data, replaced=frozenset(named))
     if group.columns:
         return data
     columns = dict.fromkeys(column for each in (*read, data) for column in each.columns)
-    gone = classes_withheld(permitted.claim.obligations) if permitted else ()
+    gone = classes_withheld(terms)
     return replace(data, columns=tuple(each for each in columns if each[1] not in gone))
 
 
@@ -115,8 +121,14 @@ def described(found: Sequence[Data], unknown: str) -> Iterator[str]:
 def _columns(some: Iterable[Data], perhaps: str) -> Iterator[str]:
     """A line for each class of columns, so that many columns without a class push no classed one out of the row."""
     of_class: defaultdict[str, list[str]] = defaultdict(list)
-    for column, name in (each for data in some for each in data.columns):
-        of_class[name] += [column] if column else []
+    replaced: dict[str, bool] = {}
+    for data in some:
+        for column, name in data.columns:
+            of_class[name] += [column] if column else []
+            replaced[column] = replaced.get(column, True) and column in data.replaced
     for name in sorted(of_class, key=lambda name: (not name, name)):
-        which = f"{words.name(name)} columns" if name else "Other columns" if len(of_class) > 1 else "Columns"
-        yield f"{which}{perhaps}: {words.columns(of_class[name]) or 'the names are not known'}."
+        others = "Columns without a class" if len(of_class) > 1 else "Columns"
+        shown = words.row(
+            words.columns([column]) + " (replaced)" * replaced[column] for column in of_class[name]
+        )
+        yield f"{f'{words.name(name)} columns' if name else others}{perhaps}: {shown or 'the names are not known'}."

@@ -68,10 +68,11 @@ def request_facts(core: Core, intent_id: bytes) -> list[RequestFact]:
     facts = {
         "Who asks": [_requester(core, intent)],
         "Purpose": [words.name(intent.body.purpose) + f".{preview}" * realm.startswith(_PREVIEW)],
-        "Data read": [*described(read, "No record names the columns.")] or ["The request names no data."],
+        "Data read": [*described(read, "Your node has no record of its columns.")]
+        or ["The request names no data."],
         "Data written": [line for some in written.values() for line in described(some, unknown)],
         "Withheld or replaced": words.by_asset(limits)
-        + [f"The rules of {beside} may withhold more."] * bool(beside),
+        + [f"The rules of the coalition {beside} may withhold more."] * bool(beside),
         "Who gets it": [
             *words.by_asset(readers),
             f"Comity does not know who can read the storage of {intent.member}, or what else the code sends out.",
@@ -181,7 +182,8 @@ def _readers(
         found = [releasable(policies, classed, member) for policies, classed in ruled]
         if not any(each.withheld for each in found):
             roles = words.row(words.name(name) for each in found for name in each.approvals)
-            what = "of each version" if any(each.each_version for each in found) else "of the copies"
+            is_each = any(each.each_version for each in found)
+            what = f"of each version by a person of {writer}" if is_each else "of the copies"
             needs = f", with a separate approval {what} in the role {roles}" if roles else ""
             after.setdefault(needs, []).append(member)
     for needs, members in after.items():

@@ -103,7 +103,7 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
         "The purpose was <care>.",
     ):
         assert line in changed
-    assert changed.endswith("Unchanged: outputs, inputs, requester and coalition's rules.")
+    assert changed.endswith("Unchanged: output names, inputs, requester and coalition's rules.")
 
     # Only the clinic's own node knows the names of data that cross into the study.
     released = OutputForm("released", columns=["name", "id", "days"], reversible=True)
@@ -112,7 +112,9 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
         said = facts(member, "study", "study")
         assert said["Data read"].startswith(patients if member is north else "Data whose name")
         assert "<personal> data" in said["Data read"]
-        assert said["Data written"].endswith("<identifier> columns: <id>. Other columns: <days>.")
+        assert said["Data written"].endswith(
+            "<identifier> columns: <id> (replaced). Columns without a class: <days>."
+        )
         assert "would have to leave out <name>." in said["Withheld or replaced"]
         assert "would have to replace id by a pseudonym" in said["Withheld or replaced"]
         assert f"let {INSTITUTE} get a copy, with a separate approval of each version" in said["Who gets it"]
