@@ -29,14 +29,14 @@ from comity.attestation.judgement.reviews import is_statement
 from comity.attestation.machines.releasing import recipients_waited_for
 from comity.node.client.code_forms import CodeStatement
 from comity.node.client.engine_types import enforced
-from comity.node.client.forms import RefusalForm
+from comity.node.client.forms import RefusalForm, TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
 from comity.node.facts.answers import COPY, is_of_copy
 from comity.node.facts.assets import asset_id
-from comity.node.facts.code import statement_row
+from comity.node.facts.code import needs_told, statement_row
 from comity.node.facts.held_runs import HeldRun, held_run, held_runs
 from comity.node.facts.published_assets import published_names
 from comity.node.facts.revocations import marks_of
@@ -526,9 +526,18 @@ def _told(
     asked = views.intent(core, record.id)
     # `comity record show` has the signed record, for a verifier.
     del asked["record"]
+    decision = _decision(core, decided) if decided is not None else None
+    # A permit may leave the asset out, because its code waits for a review.
+    for vote in decision["votes"] if decision is not None and subject.kind == "asset" else ():
+        for group, said in zip(record.body.classes, vote["classes"], strict=False):
+            if group.asset == subject.name:
+                needs = needs_told(
+                    core, record, (TermForm(**each) for each in said["needs"]), asset=group.asset
+                )
+                said["needs"] = list(map(plain_term, needs))
     return {
         "intent": asked,
-        "decision": _decision(core, decided) if decided is not None else None,
+        "decision": decision,
         "work": _work(core, permit) if permit else [],
         "written": _written(core, subject, record.body, permit) if permit else [],
         "classes_withheld": _classes_withheld(subject, record.body, permit.body) if permit else [],

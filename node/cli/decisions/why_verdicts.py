@@ -255,6 +255,8 @@ def _verdict(found: Reasons, each: ReasonIntent, asset: str) -> Verdict:
         # A decision on several assets can leave one of them out, because that one still waits.
         is_waiting = bool(groups) and all(group["mode"] != "refuse" for group in groups)
         reasons = [_reason(one) for one in sorted(said or asked["causes"], key=lambda one: not one["rule"])]
+        reviews = (one for group in groups for one in group["needs"] if one["code"] == "code_review")
+        reasons = [*dict.fromkeys(f"it needs {_reason(one)}" for one in reviews if is_waiting), *reasons]
         return replace(verdict, state=State.DEFERRED if is_waiting else State.REFUSED, reasons=tuple(reasons))
     partition = version["partition"] if version else found["partition"]
     output = next((one for one in decided["outputs"] if one["partition"] == partition), decided["outputs"][0])

@@ -124,6 +124,9 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     for said in (wanted(changed), north.says("waiting"), north.says("why", "letters", status=None)):
         assert f"since the review by spiffe://{NORTH}/{ann.name} at " in said
         assert ": changed wording.py)" in said
+    sources = SourcesForm(work.lists, {"letters": list(range(len(work.lists)))})
+    assert north.step([OutputForm("beds"), OutputForm("letters")], sources=sources).outcome == "restrict"
+    assert ": changed wording.py)" in north.says("why", "letters", status=None).partition("\n")[0]
     work.change("third")
     (note,) = work.sign(ann, "review", "letters")["notes"]
     assert f"{changed.intent[:16]} waits with another code digest" in note
