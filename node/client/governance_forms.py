@@ -40,18 +40,27 @@ class ReleaseForm:
 
 
 @dataclass(frozen=True, slots=True)
+class ApprovedCopy:
+    """A recipient, and the id and the digest of a version that is approved for it."""
+
+    to: str
+    version: str
+    digest: str
+
+
+@dataclass(frozen=True, slots=True)
 class KeptResults:
     """The versions of one partition that a store keeps, because a release asks for the approval of each version.
 
     `version` is the id of the newest version. `digests` are those of the versions that wait or were copied last.
-    `approved` has the recipient, the id and the digest of each version that is approved, the newest first.
+    `approved` has the newest version first.
     """
 
     asset: str
     partition: str
     version: str
     digests: list[str]
-    approved: list[tuple[str, str, str]]
+    approved: list[ApprovedCopy]
 
 
 @dataclass(frozen=True, slots=True)

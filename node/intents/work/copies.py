@@ -22,7 +22,13 @@ from comity.attestation.machines.releasing import (
 )
 from comity.attestation.policy.releases import checks_versions
 from comity.node.client.forms import GovernanceForm, PublishedForm, TermForm
-from comity.node.client.governance_forms import EVERYBODY, KeptResults, ReleaseAnswer, ReleaseForm
+from comity.node.client.governance_forms import (
+    EVERYBODY,
+    ApprovedCopy,
+    KeptResults,
+    ReleaseAnswer,
+    ReleaseForm,
+)
 from comity.node.client.problems import Refused, not_found
 from comity.node.core.core import Core
 from comity.node.facts.assets import ADOPTION, governance_in, named_here
@@ -156,7 +162,9 @@ def _kept(core: Core, asset: str, partition: str, realm: str) -> KeptResults:
     ]
     results.sort(key=lambda each: -each.made.body.generation)
     digests = {each.made.id: each.made.body.content.digest.hex() for each in results}
-    approved = [(r.to, r.made.id.hex(), digests[r.made.id]) for r in results if r.state != "waiting"]
+    approved = [
+        ApprovedCopy(r.to, r.made.id.hex(), digests[r.made.id]) for r in results if r.state != "waiting"
+    ]
     return KeptResults(asset, partition, "", sorted(set(digests.values())), approved)
 
 

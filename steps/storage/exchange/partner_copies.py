@@ -152,7 +152,9 @@ class PartnerCopies:
         """
         made, refused = False, list[TermForm]()
         for member, exchange in self.shared.locations.items():
-            for actuation, digest in (each[1:] for each in kept.approved if each[0] == member):
+            for actuation, digest in (
+                (each.version, each.digest) for each in kept.approved if each.to == member
+            ):
                 if holds(self._result_note(member), actuation.encode()):
                     break
                 # The node is asked under the lock. So a newer version is either known to it, or is written later.
