@@ -327,7 +327,7 @@ class GovernedStep(Course):
         require_tables(context, [each for each in own if each[1] not in in_engines], self.answer)
         if self.dbt is not None:
             begins = self._permitted_models(context, [key for _, key in own])
-            self.dbt.plan(begins, self.form.sources)
+            self.dbt.plan(begins, self.form.sources if self.answer.holds_sources else None)
         else:
             if self.answer.apart and self.unbound.previews == "refuse":
                 for name, writer in written_in_place(context):

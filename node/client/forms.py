@@ -316,6 +316,8 @@ class StepAnswer:
     """Whether the node can record versions whose content no digest binds (see `ActuationForm`)."""
     attest: bool = False
     """Whether the step should give new evidence, because it waits and a rule reads freshness."""
+    holds_sources: bool = False
+    """Whether the permit relies on authors or reviews. The files of the sources then must not change."""
 
     @property
     def waits_for(self) -> list[TermForm]:

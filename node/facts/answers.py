@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.claims import causes_in, mode_without_claim, outcomes_on, permitted_classes
+from comity.attestation.judgement.reviews import is_statement
 from comity.attestation.judgement.tally import refused_classes
 from comity.attestation.machines.pursuit import Pursuit
 from comity.node.client.forms import (
@@ -35,7 +36,7 @@ from comity.node.messages.sentences import with_columns_as_written
 from comity.node.messages.terms import cause_form, need_form, obligation_form
 from comity.protocol.column_classes import WITHOUT_CLASS
 from comity.protocol.editions import Edition
-from comity.protocol.execution import Actuation, Claim, Intent, Permit, Vote
+from comity.protocol.execution import Actuation, Ask, Claim, Intent, Observation, Permit, Vote
 from comity.protocol.outcome import Cause, Mode, Need, Obligation, indices_of, union
 from comity.protocol.spelling import column_as_written
 from comity.protocol.verified import VerifiedRecord
@@ -97,6 +98,7 @@ def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: b
             outputs=outputs,
             permit=pursuit.permit.id.hex(),
             expires=pursuit.permit.body.expires,
+            holds_sources=_relies_on_statements(core, pursuit.permit.body),
             causes=causes,
             left_waiting=[] if whole else _left_waiting(core, pursuit.intent.body, pursuit.permit.body),
             left_out=[] if whole else _left_out(core, pursuit, pursuit.permit.body.claims),
@@ -130,6 +132,12 @@ def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: b
         attest=is_aging(core, pursuit),
         **common,
     )
+
+
+def _relies_on_statements(core: Core, permit: Permit) -> bool:
+    ask = core.holdings.get(permit.ask, Ask)
+    named = core.holdings.get_all(ask.body.relied, Observation) if ask is not None else ()
+    return ask is None or any(is_statement(each, permit.t) for each in named)
 
 
 def _for_bridge(core: Core, asked: VerifiedRecord[Intent], permit: Permit) -> list[PermittedOutput]:

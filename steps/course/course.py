@@ -221,6 +221,10 @@ class Course:
             raise StepRefused(f"{what} was not begun", [cause], self.answer)
         return begun
 
+    def _held_code(self, code: CodeMeasurement) -> CodeMeasurement:
+        """The code that must not change. Without a review, a step may write a YAML or SQL file that it names."""
+        return code if self.answer.holds_sources else replace(code, sources=())
+
     def require_same_code(self) -> None:
         """Check that the permitted code is the code that will run or, once the work has begun, the code that ran.
 
@@ -228,7 +232,7 @@ class Course:
             UnwritableError: files of the code have changed.
         """
         if self.code is not None:
-            require_unchanged(self.code, self._loaded)
+            require_unchanged(self._held_code(self.code), self._loaded)
 
     # New versions in a store that stages them
 
@@ -396,7 +400,7 @@ class Course:
         Raises:
             StepError: a version is not recorded. Those before it may be.
         """
-        if self.code is not None and (changed := self.code.changed_source()):
+        if self.code is not None and (changed := self._held_code(self.code).changed_source()):
             cause = TermForm("context_drifted", message=f"{changed} was changed during the work")
             text = f"the result of step {self.name} was stored and is not recorded: {cause.message}. Run it again"
             raise WriteRefused(text, [cause], self.answer)

@@ -113,6 +113,8 @@ def _runs_as_written(files: Iterable[str], caller: FrameType) -> bool:
                 each for each in names.values() if type(each) is FunctionType and each.__globals__ is names
             ]
             running += [each.__code__ for each in own if each.__code__.co_filename == names["__file__"]]
+            if not _has_constants(names, file):
+                return False
             with contextlib.suppress(OSError):
                 # The header of the byte code has the time of the text that was loaded.
                 header = Path(str(names.get("__cached__"))).read_bytes()[4:12]
@@ -129,6 +131,27 @@ def _runs_as_written(files: Iterable[str], caller: FrameType) -> bool:
         if not all(each in written for each in running):
             return False
     return True
+
+
+def _has_constants(names: Mapping[str, object], file: str) -> bool:
+    """Whether a loaded module has the numbers and strings that its file assigns at the top level."""
+    import ast
+
+    try:
+        statements = ast.parse(Path(file).read_bytes()).body
+    except (OSError, SyntaxError, ValueError):
+        return False
+    last = {
+        target.id: each.value
+        for each in statements
+        if isinstance(each, ast.Assign | ast.AnnAssign)
+        for target in (each.targets if isinstance(each, ast.Assign) else [each.target])
+        if isinstance(target, ast.Name)
+    }
+    written = {name: value.value for name, value in last.items() if isinstance(value, ast.Constant)}
+    return all(
+        value is None or repr(names.get(name, value)) == repr(value) for name, value in written.items()
+    )
 
 
 def _is_file(names: Mapping[str, object], path: str) -> bool:

@@ -91,6 +91,7 @@ def answer_of(decided: Sequence[Decided], *, by_asset: bool) -> StepAnswer:
         left_out=[out for each in said for out in each.left_out] if by_asset or not waits else [],
         attest=not goes_on and any(each.attest for each in said),
         records_unbound=all(each.records_unbound for each in said),
+        holds_sources=any(each.holds_sources for each in said),
     )
 
 

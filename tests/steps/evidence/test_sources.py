@@ -6,6 +6,7 @@ import importlib
 import shutil
 import sys
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -177,9 +178,12 @@ def test_steps_and_another_checkout_agree(node: FakeNode, load: Any, tmp_path: P
     ]
 
 
-def test_a_step_has_no_source_if_its_process_runs_an_older_text(node: FakeNode, load: Any) -> None:
-    older = load({**STEPS, "ward_counts.py": STEPS["ward_counts.py"].replace("return", "_ =")}, "ward_counts")
-    Path(older.__file__).write_text(STEPS["ward_counts.py"])
+@pytest.mark.parametrize("change", [("return", "_ ="), ("LEAST = 5", "LEAST = 1")])
+def test_a_step_has_no_source_if_its_process_runs_an_older_text(node: FakeNode, load: Any, change) -> None:
+    text = STEPS["ward_counts.py"] + "LEAST = 5\n"
+    older = load({**STEPS, "ward_counts.py": text.replace(*change)}, "ward_counts")
+    Path(older.__file__).write_text(text)
+    Path(older.__cached__).unlink(missing_ok=True)
     older.main()
     assert [form.sources for form in node.steps] == [None]
 
@@ -215,14 +219,19 @@ def test_a_linked_file_counts_by_its_content(tmp_path: Path) -> None:
     assert sources_in(tmp_path / "clone", ["raw/visits"]) == [before]
 
 
-def test_a_result_is_discarded_if_its_sql_changes_during_the_work(node: FakeNode, load: Any) -> None:
+@pytest.mark.parametrize("is_reviewed", [True, False])
+def test_a_result_is_discarded_if_its_sql_changes_during_the_work(
+    node: FakeNode, load: Any, is_reviewed
+) -> None:
+    node.otherwise = lambda form: replace(execute(form), holds_sources=is_reviewed)
     path = "src/ward/assets/visits.py"
     result = run(
         load(
             {**PACKAGE, path: PACKAGE[path].replace("read_text()", "write_text('')")}, "ward.definitions"
         ).defs
     )
-    assert "ward/sql/visits.sql was changed" in str(failure(result, "visits"))
+    assert result.success != is_reviewed
+    assert result.success or "ward/sql/visits.sql was changed" in str(failure(result, "visits"))
 
 
 @pytest.mark.parametrize(
