@@ -72,7 +72,7 @@ class HeldModels:
             for path in {path for package, path in macros if package == now.name} - files:
                 raise ConfigError(f"{path} was added")
             for path in {each.rpartition("#")[0] or each for each in files}:
-                if is_touched(f"{project}/{path}", self._began_ns):
+                if is_touched(str(now.places.get(path, now.root / path)), self._began_ns):
                     raise ConfigError(f"{path} was written while dbt read it")
         except ConfigError as exc:
             cause = _drifted(str(exc))

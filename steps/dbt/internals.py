@@ -498,8 +498,7 @@ def hold_models(holder: ModelHolder) -> None:
     run = import_module("dbt.task.run")
 
     def without_left_out(original: Callable[[], Any], given: Mapping[str, Any]) -> set[str]:
-        selector = given["self"]
-        _require_as_measured(holder, selector.manifest)
+        _require_as_measured(holder, (selector := given["self"]).manifest)
         selected: set[str] = original()
         for name in selected:
             config: Any = getattr(selector.manifest.nodes.get(name), "config", None)

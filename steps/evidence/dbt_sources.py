@@ -67,7 +67,8 @@ class DbtSources:
     """
 
     def __init__(self, root: Path) -> None:
-        self.root = root
+        self.root, self.places = root, dict[str, Path]()
+        """The project's folder, and the files of settings and of local packages by their paths in the lists."""
         self._shared, self._parts = _Part(), defaultdict[str, _Part](_Part)
         try:
             self.name = str(self._read())
@@ -131,7 +132,7 @@ class DbtSources:
         """Read all files. Returns the name of the project."""
         project = _yaml(self.root / PROJECT)
         found = list(_files(self.root, project))
-        self._share_settings(self.root, set())
+        self._share(".", set())
         self._shared.text = json.dumps(project.get("vars"), default=str, ensure_ascii=False)
         described = [(path, _yaml(self.root / path)) for kind, path, _ in found if kind == "yaml"]
         names = {
@@ -155,20 +156,23 @@ class DbtSources:
             part.text += settings
         return project["name"]
 
-    def _share_settings(self, folder: Path, seen: set[Path]) -> None:
+    def _share(self, named: str, seen: set[str]) -> None:
         """Add the settings of a project to the shared files, and all code of its local packages."""
-        seen.add(folder.resolve())
-        for path in (folder / name for name in _SETTINGS if (folder / name).is_file()):
-            self._share(path)
-            for package in _yaml(path).get("packages") or () if path.name in _SETTINGS[1:3] else ():
-                local = folder / package.get("local", ".")
-                if local.resolve() not in seen:
-                    self._share_settings(local, seen)
-                    for _, name, _ in _files(local, _yaml(local / PROJECT)):
-                        self._share(local / name)
-
-    def _share(self, path: Path) -> None:
-        self._shared.files[Path(os.path.relpath(path, self.root)).as_posix()] = text_digest(path)
+        seen.add(named)
+        folder = self.root / named
+        if not (folder / PROJECT).is_file():
+            # Dagster may run a copy of the project, which has a local package only where dbt has installed it.
+            locked = {each.get("local"): each.get("name") for each in _yaml(self.root / _LOCK)["packages"]}
+            folder = self.root / "dbt_packages" / (locked.get(named) or folder.name)
+        settings = [name for name in _SETTINGS if (folder / name).is_file()]
+        code = [path for _, path, _ in _files(folder, _yaml(folder / PROJECT))] if named != "." else []
+        for name in (*settings, *code):
+            self.places[path := os.path.normpath(f"{named}/{name}")] = folder / name
+            self._shared.files[path] = text_digest(folder / name)
+        for name in {"packages.yml", "dependencies.yml"}.intersection(settings):
+            for package in _yaml(folder / name).get("packages") or ():
+                if (local := os.path.normpath(Path(named, package.get("local", ".")))) not in seen:
+                    self._share(local, seen)
 
     def _describe(self, path: str, document: Any) -> None:
         """Give each entry of a YAML file to the model or table that it configures."""

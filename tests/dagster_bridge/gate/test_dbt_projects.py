@@ -15,6 +15,7 @@ from dagster_dbt import DbtCliResource, dbt_assets
 
 from api_calls import solo
 from comity.dagster_bridge import govern
+from comity.steps.evidence.checkout import sources_in
 from dagster_runs import materialized, run_beside
 from dbt_locations import DBT, fork_dbt, write_project
 from postgresql import postgresql
@@ -144,3 +145,9 @@ async def test_the_component_of_dagster_dbt_is_governed(
         job = defs.resolve_implicit_global_asset_job_def()
         result = await trio.to_thread.run_sync(job.execute_in_process)
         assert " ".join(sorted(materialized(result))) == "patients plain/growing released"
+        # A reviewer gets the digest of each model from the files alone.
+        (made, *_) = (await house.ask(lambda client: client.lineage("released"), "reader"))["actuations"]
+        asked = await house.ask(lambda client: client.intent(made["intent"]), "reader")
+        for group in asked["body"]["classes"]:
+            (found,) = sources_in(tmp_path, [group["asset"].partition("/")[2]])
+            assert found.digest.hex() == group["source"]

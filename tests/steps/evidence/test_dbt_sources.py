@@ -19,7 +19,7 @@ from waiting import Wait
 FILES = {
     "dbt_project.yml": "name: study\nmodels: {study: {inner: {+materialized: ephemeral}, marts: {+schema: marts}}}",
     "packages.yml": "packages: [{local: ../common}]",
-    "package-lock.yml": "sha1_hash: one",
+    "package-lock.yml": "{packages: [{local: ../common, name: own}], sha1_hash: one}",
     "../common/dbt_project.yml": "name: common",
     "../common/macros/two.sql": "{% macro two() %} 2 {% endmacro %}",
     "macros/one.sql": "{% macro one() %} 1 {% endmacro %}",
@@ -106,6 +106,9 @@ def test_names_are_those_of_dagster_and_a_source_that_lacks_a_file_is_not_given(
     sources = DbtSources(root)
     assert list(map(sources.asset, ("stays", "costs", "wards"))) == ["marts/stays", "money/costs", "wards"]
     assert (sources.of_node(GRAPH, "a"), sources.of_node(GRAPH, "c")) == (sources.lists("stays"), None)
+    (root / "dbt_packages").mkdir()
+    (tmp_path / "common").rename(root / "dbt_packages/own")
+    assert DbtSources(root).lists("stays") == sources.lists("stays")
     for text in ("models: [", "models: [1]", "- 1"):
         with pytest.raises(ConfigError, match="cannot be measured"):
             lists_in(root, {"models/schema.yml": text})
