@@ -180,10 +180,10 @@ def codes_in_code() -> Codes:
         for family, code in codes_of_node(node, scope, room):
             found[family].add(code)
     found[CAUSES] |= codes_by_outcome()
-    # Only rules name this need.
-    found[NEEDS] |= {"fresh"}
-    # The bridge gives this code of the node, too, if a lake table changes while it is loaded.
-    found[BRIDGE] -= {"content_changed"}
+    # Only rules name these needs.
+    found[NEEDS] |= {"fresh", "code_review"}
+    # The bridge gives these codes of the node, too: if a lake table changes while it is loaded, or a kept file is gone.
+    found[BRIDGE] -= {"content_changed", "copy_outdated"}
     return dict(found)
 
 

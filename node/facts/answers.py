@@ -72,9 +72,8 @@ def answer(core: Core, intent: bytes, *, restrictions: bool = False, by_asset: b
     Raises:
         Refused: as `pursuit_of`.
     """
-    pursuit = pursuit_of(core, intent)
+    pursuit, row = pursuit_of(core, intent), core.store.intent(intent)
     votes, realm = _votes(core, pursuit), pursuit.intent.header.realm
-    row = core.store.intent(intent)
     ways = decode_state(row.state).ways if row is not None else []
     common: dict[str, Any] = {
         "intent": intent.hex(),

@@ -67,7 +67,7 @@ class Overview:
         states = [
             await each.call(partial(_state, each.core, each.connected(), seen)) for each, seen in coalitions
         ]
-        return self._last | {"coalitions": list(filter(None, states))}
+        return self._last | {"coalitions": [each for each in states if each]}
 
     def read(self, first: Core) -> Iterator[dict[str, Any] | None]:
         """Yield None between two portions of the records, and then the answer without `coalitions`."""
@@ -155,7 +155,7 @@ def _state(core: Core, connected: frozenset[str], seen: Mapping[str, Seen]) -> A
         found.append(
             each["misbehaviour"]["count"] > 0 and f"{each['member']} has signed contradicting records"
         )
-    witnesses = said["log"]["witnesses"] if said["log"] else []
+    witnesses = log["witnesses"] if (log := said.get("log")) else []
     found += [f"witness {each['witness']}: {each['problem']}" for each in witnesses if each["problem"]]
     where = f"{core.name}: " if core.coalitions.are_several else ""
     out = [f"{each['name']}: {each['problem']}" for each in said["coalitions_out"]]

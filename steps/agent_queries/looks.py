@@ -192,7 +192,8 @@ class _Look:
             if of_persons:
                 batch = with_persons(batch.select(names), [Obliged(MIN_GROUP_ROWS, "", 1, names[0])])  # noqa: PLW2901
             columns = batch.columns[-1:] if of_persons else [batch[name] for name in names]
-            found.append(sum(map(_hashed, columns, map(self._keys.__getitem__, names))))
+            hashes = map(_hashed, columns, map(self._keys.__getitem__, names))
+            found.append(sum(hashes, np.zeros(len(batch), np.uint64)))
         return np.concatenate(found)
 
 

@@ -193,7 +193,7 @@ class DbtSources:
 def _files(root: Path, project: Any) -> Iterator[tuple[str, str, list[str]]]:
     """The files that dbt reads: the kind, the path, and the names under which `dbt_project.yml` configures each."""
     for kind, endings in _CODE.items():
-        for top in project.get(f"{kind}-paths", ["analyses" if kind == "analysis" else f"{kind}s"]):
+        for top in map(str, project.get(f"{kind}-paths", ["analyses" if kind == "analysis" else f"{kind}s"])):
             if "{" in top:
                 raise ValueError(f"Jinja computes its {kind}-paths")
             for folder, _, names in sorted(os.walk(root / top)):
@@ -209,7 +209,9 @@ def _settings(level: Any, names: list[str]) -> str:
     """The settings that `dbt_project.yml` has for a file, the most specific first."""
     if not hasattr(level, "items"):
         return ""
-    own = {key: value for key, value in level.items() if not isinstance(value, dict) or "hook" in key}
+    own: dict[str, object] = {
+        key: value for key, value in level.items() if not isinstance(value, dict) or "hook" in key
+    }
     below = _settings(level.get(names[0]), names[1:]) if names else ""
     return f"{below}\n{json.dumps(own, default=str, ensure_ascii=False)}"
 

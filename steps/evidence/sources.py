@@ -80,7 +80,7 @@ class Code:
         self._texts: dict[str, Text] = {}
         self._entries, self._below = cache(_entries), cache(_below)
         self.edges, self._named = cache(self._edges), cache(self._files_named)
-        self._module, self._single = cache(self._find_module), cache(lambda path: self._listed([path]))
+        self._module, self._single = cache(self._find_module), cache(self._listed_alone)
         self.discovered: set[str] = set()
         self.reachable = self._closure([self.entry], self._loaded_by)
         self._loaded = {self.entry, *map(os.path.abspath, module_files())}
@@ -173,6 +173,9 @@ class Code:
 
     def _listed(self, files: Iterable[str]) -> dict[str, str]:
         return {os.path.relpath(path, self.root): self.text(path).digest for path in sorted(files)}
+
+    def _listed_alone(self, path: str) -> dict[str, str]:
+        return self._listed([path])
 
     def _changed(self, files: set[str]) -> str:
         """A file that was changed, added or removed. The process does not read a module again that it had loaded."""

@@ -80,4 +80,4 @@ def what_next(row: ReleaseEntry) -> str:
     """Why a version is not copied although it waits for nobody, and what to do."""
     from comity.node.messages.copy_causes import UNTIL_COPIED
 
-    return f"{row['reason']}. Make the asset again" if row.get("reason") else UNTIL_COPIED
+    return f"{reason}. Make the asset again" if (reason := row.get("reason")) else UNTIL_COPIED

@@ -142,6 +142,18 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
         north.bridge.start(StartForm(changed.intent, "letters"))
     assert "it was withdrawn" in eventually(lambda: (said := work.run(north)).needs and wanted(said))
 
+    a_held_run_goes_on(north, work, ann)
+    after_a_restore(here, north, work, backup)
+    monkeypatch.setattr(code, "DAY_S", 0)
+    work.change("fourth")
+    (ended,) = work.sign(ann, "review", "letters", status=1)["statements"]
+    assert "does not count: it ended" in wanted(work.run(north))
+    if thorough:
+        monkeypatch.setattr(code_notes, "SOURCES_KEPT_MAX", 4)
+        after_pruning(north, work, review, ended)
+
+
+def a_held_run_goes_on(north, work, ann) -> None:
     work.change("held")
     sources = SourcesForm(work.lists, {"shop/letters": list(range(len(work.lists)))})
     steps = [LaunchedStep("letters", [OutputForm("shop/letters")])]
@@ -153,6 +165,8 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     eventually(lambda: north.bridge.standings(StandingsForm(["held"]))[0].standing == "decided")
     work.change("second")
 
+
+def after_a_restore(here, north, work, backup) -> None:
     north.stop()
     key = (north.home / "keys/organization.pem").replace(here.place / "organization.pem")
     shutil.rmtree(north.home)
@@ -161,16 +175,10 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     here.start(north)
     north.comity("node", "restore", "--confirm")
     assert "it is from before a restore" in wanted(work.run(north))
-
-    monkeypatch.setattr(code, "DAY_S", 0)
-    work.change("fourth")
     eventually(lambda: now() > restored)
-    (ended,) = work.sign(ann, "review", "letters", status=1)["statements"]
-    assert "does not count: it ended" in wanted(work.run(north))
 
-    if not thorough:
-        return
-    monkeypatch.setattr(code_notes, "SOURCES_KEPT_MAX", 4)
+
+def after_pruning(north, work, review, ended) -> None:
     for text in ("fifth", "sixth"):
         work.change(text)
         assert ": changed wording.py)" in wanted(work.run(north))
