@@ -13,6 +13,7 @@ from typing import Any, Final
 from comity.node.home.config import read_config, write_config
 from demo_main.nodes import Node
 from demo_main.object_store import ObjectStore
+from demo_main.officer import OfficersBrowser
 from demo_main.orchestrators import Orchestrator
 from demo_main.organizations import OWN, STUDY, Organization, Subject
 from demo_main.preparing import SITE, intrusions
@@ -85,15 +86,21 @@ def _make_homes(stage: Stage, pool: ThreadPoolExecutor) -> None:
         done += [
             pool.submit(stage.commands.comity, subject.account, subject.place, "key", "new", subject.key)
             for subject in cast.subjects
-            # The officer's key is made in the browser, if there is one.
-            if stage.browser is None or subject is not cast.officer
+            # The officers' keys are made in the browser, if there is one.
+            if stage.browser is None or subject not in (cast.officer, cast.institute_officer)
         ]
         for each in done:
             each.result()
-        page, workers = (f"127.0.0.1:{port}" for port in free_ports(2))
+        page, own_page, workers = (f"127.0.0.1:{port}" for port in free_ports(3))
         _set(cast.officer.organization, page_listen=page)
         data, drafts = str(cast.institute.assets), str(cast.institute.place / "drafts")
-        _set(cast.institute, workers_listen=workers, agents_data=(data,), agents_results=drafts)
+        _set(
+            cast.institute,
+            page_listen=own_page,
+            workers_listen=workers,
+            agents_data=(data,),
+            agents_results=drafts,
+        )
         modes = {organization.home.stat().st_mode & 0o777 for organization in cast.organizations}
         seen = {"mode 0700": modes == {0o700}}
         if cast.north.account.uid is not None:
@@ -192,7 +199,7 @@ def _publish(stage: Stage, pool: ThreadPoolExecutor) -> None:
     cast, story = stage.cast, stage.story
     with story.phase("authority", "Credentials, consents, and what the clinics release"):
         automations = [pool.submit(_issue_automation, stage, each) for each in cast.workers]
-        _make_officers_key(stage)
+        make_officers_key(stage, cast.officer, stage.browser)
         people = [
             *(pool.submit(issue, stage, each, "--class", "data-steward",
                           "--asset", f"{each.organization.member}/**", "--purpose", PURPOSE)
@@ -221,8 +228,8 @@ def _publish(stage: Stage, pool: ThreadPoolExecutor) -> None:
             "; ".join(f"{each.title}: consent {consent.removeprefix('*=')}" for each, consent in consents)
         )
         story.say(
-            f"{cast.operator.spiffe} delegates drafts to {cast.agent.spiffe}; both clinics sign that they release "
-            "their say over the institute's survival, and nothing else"
+            f"{cast.operator.spiffe} delegates drafts and outcomes to {cast.agent.spiffe}; both clinics sign that "
+            "they release their say over the institute's survival, and nothing else"
         )
 
 
@@ -283,14 +290,13 @@ def _issue_automation(stage: Stage, organization: Organization, coalition: str =
     )
 
 
-def _make_officers_key(stage: Stage) -> None:
-    """The officer makes a key in the page of the clinic's node. Its public half goes into a file."""
-    officer = stage.cast.officer
-    if stage.browser is None:
+def make_officers_key(stage: Stage, officer: Subject, browser: OfficersBrowser | None) -> None:
+    """An officer makes a key in the page of the own node. Its public half goes into a file."""
+    if browser is None:
         return
     organization = officer.organization
     link = stage.comity(organization, "page", "--home", organization.home)["link"]
-    officer.account.file(officer.public, stage.browser.make_key(link).encode())
+    officer.account.file(officer.public, browser.make_key(link).encode())
 
 
 def issue(stage: Stage, subject: Subject, *more: str) -> None:
@@ -319,7 +325,7 @@ def _delegate(stage: Stage) -> None:
         operator.place,
         *("credential", "issue", "--subject", agent.path, "--kind", "agent", "--public", public),
         *("--class", "analyst/agent", "--asset", f"{cast.institute.member}/drafts/**", "--purpose", PURPOSE),
-        *("--read", "survival", "--read", "drafts/**"),
+        *("--asset", f"{cast.institute.member}/outcomes", "--read", "survival", "--read", "drafts/**"),
         *("--under", stage.credentials[operator.path], "--key", operator.key, "--days", "7"),
         *("--home", operator.organization.home, "--out", out, "--publish"),
     )

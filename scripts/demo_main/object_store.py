@@ -57,8 +57,8 @@ class ObjectStore:
 
     def holds(self, name: str, data: bytes) -> bool:
         """Whether the bucket has these bytes under the name of a copy."""
-        digest = hashlib.sha256(data).hexdigest()
-        return bool(self._files().cat_file(f"{BUCKET}/{name}.versions/{digest}") == data)
+        files, path = self._files(), f"{BUCKET}/{name}.versions/{hashlib.sha256(data).hexdigest()}"
+        return bool(files.exists(path) and files.cat_file(path) == data)
 
     def _files(self) -> Any:
         import s3fs

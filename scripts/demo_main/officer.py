@@ -45,6 +45,7 @@ class OfficersBrowser:
     """One profile with one tab. `close` ends it."""
 
     def __init__(self, program: str) -> None:
+        self.program = program
         self._thread = ThreadPoolExecutor(1, "browser")
         self._driver: Playwright | None = None
         self._browser: Browser | None = None
@@ -80,6 +81,29 @@ class OfficersBrowser:
             page.locator("#sign").click()
             page.locator("#outcome").wait_for()
             return page.locator("#outcome").inner_text()
+
+        return self._at_page(at)
+
+    def approve_result(self, version: str, picture: Path) -> str:
+        """Open a result from the list of waiting work, look at its rows, and approve it for all members.
+
+        Returns the cells of its first rows, with spaces between them.
+
+        Args:
+            picture: the file for a picture of the page with the rows.
+        """
+
+        def at(page: Page) -> str:
+            page.locator("nav a", has_text="Waiting").click()
+            page.locator(f'main a[href="#/result/{version}"]').first.click()
+            page.locator("#look").click()
+            page.locator("#table-rows").wait_for()
+            cells = page.locator("#table-rows tbody .cell").all_inner_texts()
+            page.screenshot(path=picture, full_page=True)
+            page.get_by_label("The copy for every other member").get_by_role("button", name="Approve").click()
+            page.locator("#sign").click()
+            page.locator("#outcome", has_text="Your approval was handed in").wait_for()
+            return " ".join(cells)
 
         return self._at_page(at)
 

@@ -95,6 +95,8 @@ class Cast:
     board: Organization
     stewards: Mapping[str, Subject]
     officer: Subject
+    reviewer: Subject
+    institute_officer: Subject
     operator: Subject
     agent: Subject
     stranger: Account
@@ -132,15 +134,22 @@ class Cast:
         officer = Subject(
             "officer/4d11", "the data protection officer", south, place / "south-officer", south.account
         )
+        reviewer = Subject("reviewer/5b27", "a reviewer", south, place / "south-reviewer", south.account)
+        institute_officer = Subject(
+            "officer/9e03",
+            "the institute's officer",
+            institute,
+            place / "institute-officer",
+            institute.account,
+        )
         operator = Subject(
             "operator/7f3a", "an operator", institute, place / "institute-operator", institute.account
         )
         agent = Subject(
             "agent/trend-finder", "an agent", institute, place / "institute-agent", accounts["agent"]
         )
-        return cls(
-            place, north, south, institute, board, stewards, officer, operator, agent, accounts["stranger"]
-        )
+        subjects = (officer, reviewer, institute_officer, operator, agent)
+        return cls(place, north, south, institute, board, stewards, *subjects, accounts["stranger"])
 
     @property
     def organizations(self) -> tuple[Organization, ...]:
@@ -153,7 +162,8 @@ class Cast:
 
     @property
     def subjects(self) -> tuple[Subject, ...]:
-        return (*self.stewards.values(), self.officer, self.operator, self.agent)
+        officers = (self.officer, self.institute_officer)
+        return (*self.stewards.values(), *officers, self.reviewer, self.operator, self.agent)
 
     @property
     def exchange(self) -> Path:

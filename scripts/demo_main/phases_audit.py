@@ -15,7 +15,7 @@ from demo_main.tampering import copy_without_intent
 def _report(stage: Stage, home: Path, name: str) -> Any:
     """Have the institute write a report, and put it among the results, where the auditor can read it."""
     institute, folder = stage.cast.institute, stage.results / name
-    made = stage.comity(institute, "audit", "--out", institute.place / name, "--home", home)
+    made = stage.comity(institute, "audit", "--names", "--out", institute.place / name, "--home", home)
     shutil.copytree(institute.place / name, folder)
     for path in (folder, *folder.rglob("*")):
         path.chmod(0o755 if path.is_dir() else 0o644)
@@ -57,6 +57,49 @@ def audit(stage: Stage) -> None:
             },
             records={"survival_actuation": stage.survival},
         )
+        _find_people(stage)
+
+
+def _rows(report: Path) -> list[Any]:
+    return [
+        json.loads(line) for line in (report / "decisions.jsonl").read_text(encoding="utf-8").splitlines()
+    ]
+
+
+def _find_people(stage: Stage) -> None:
+    """Find in the report the author and the reviewer of the code of `outcomes`, and the approver of its result."""
+    cast = stage.cast
+    rows = [row for row in _rows(stage.results / "audit") if stage.outcomes in row["versions"]]
+
+    def named(outcome: str, field: str) -> list[str]:
+        # The report leaves out the scheme, and authority classes may follow a name.
+        return sorted(
+            {
+                f"spiffe://{name.split()[0]}"
+                for row in rows
+                if row["outcome"] == outcome
+                for name in row[field]
+            }
+        )
+
+    authors, reviewers = named("execute", "authors"), named("execute", "reviewers")
+    approvers = named("result_approved", "approved_by")
+    stage.story.say(
+        f"the report says that {', '.join(authors)} wrote the code of outcomes, that {', '.join(reviewers)} reviewed"
+        f" it, and that {', '.join(approvers)} approved the result"
+    )
+    officer = [cast.institute_officer.spiffe]
+    stage.story.claim(
+        "report_names_people",
+        {
+            "the author": authors == [cast.agent.spiffe],
+            "the reviewer": reviewers == [cast.reviewer.spiffe],
+            "the look": named("looked", "looked_by") == officer,
+            "the approval": approvers == officer,
+            "the copy names the approver": named("copied", "approved_by") == officer,
+        },
+        records={"outcomes_actuation": stage.outcomes},
+    )
 
 
 def hide(stage: Stage) -> None:
@@ -69,9 +112,10 @@ def hide(stage: Stage) -> None:
             stage.results / "audit-later",
             institute.place / "copy",
         )
-        rows = map(json.loads, (earlier / "decisions.jsonl").read_text(encoding="utf-8").splitlines())
         *_, row = (
-            each for each in rows if each["outcome"] == "refuse" and each["member"] == institute.member
+            each
+            for each in _rows(earlier)
+            if each["outcome"] == "refuse" and each["member"] == institute.member
         )
         copy_without_intent(institute.home, copy, bytes.fromhex(row["record"]))
         for path in (copy, *copy.rglob("*")):

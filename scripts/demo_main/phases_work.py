@@ -255,8 +255,6 @@ def pool(stage: Stage) -> None:
             records={"approval": approval, **_ids("pooled", said)},
             runs={"released": run.id},
         )
-        # From here on the institute makes each thing when the demo says so.
-        stage.service(cast.institute).end()
 
 
 def _approvals(stage: Stage, intent: str) -> list[str]:

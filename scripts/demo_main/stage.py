@@ -36,6 +36,7 @@ class Stage:
         transitions: ids of the clinics' transitions, by member.
         launched: the run that Clinic North's steward has launched.
         registry_before, released_before: Clinic South's registry before its correction, and what it then released.
+        outcomes: the actuation of the newest `outcomes`, which the officer approves.
         survival: the actuation of `survival`.
         revocation: the record that revokes the agent's credential.
         held: the intent for which no quorum was in reach.
@@ -62,6 +63,7 @@ class Stage:
     launched: str = ""
     registry_before: bytes = b""
     released_before: str = ""
+    outcomes: str = ""
     survival: str = ""
     revocation: str = ""
     held: str = ""

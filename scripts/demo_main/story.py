@@ -24,6 +24,9 @@ CLAIMS: Final = (
     "models_decided",
     "held_run_released",
     "deferred_then_executed",
+    "change_deferred",
+    "reviewed_code_ran",
+    "result_approved",
     "curves_equal",
     "owners_released",
     "worked_without_home",
@@ -51,6 +54,7 @@ CLAIMS: Final = (
     "policy_changed",
     "member_dismissed",
     "audit_verified",
+    "report_names_people",
     "removal_found",
 )
 """Claims that the demo has to observe to succeed. Any other claim counts only if the demo states it."""

@@ -47,6 +47,10 @@ TRUE = (
     "agent_narrowed",
     "agent_suspended",
     "agent_resumed",
+    "change_deferred",
+    "reviewed_code_ran",
+    "result_approved",
+    "report_names_people",
     "curves_equal",
     "preview_apart",
     "bundle_verified",
@@ -133,7 +137,7 @@ def test_everything_that_the_whole_story_claims_is_observed(served: ServedDemo) 
     assert said["lineage_records"] == report.records
     assert [target["asset"] for target in report.targets] == ["institute.example/survival"]
     # As in the tests of the page: where no browser is, the officer has used the command.
-    pictures = ("curves.png", "lineage.png", *(("approval.png",) if browser_program() else ()))
+    pictures = ("curves.png", "lineage.png", *(("approval.png", "result.png") if browser_program() else ()))
     assert ("approves in the page" in " ".join(told.split())) == bool(browser_program())
     for picture in pictures:
         assert (bundle.parent / picture).read_bytes().startswith(b"\x89PNG")

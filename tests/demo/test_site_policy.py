@@ -28,7 +28,7 @@ RELEASED = ("time", "status", "sex", "ph.ecog", "age_decade")
 @pytest.fixture
 def world() -> World:
     policy, taxonomy = read_policy(SITE / "policy.toml").policy, read_taxonomy(SITE / "taxonomy.toml")
-    world = World(FOUR, policy=policy, taxonomy=taxonomy, edition=Edition.THIRD)
+    world = World(FOUR, policy=policy, taxonomy=taxonomy, edition=Edition.FOURTH)
     world.tell(world[NORTH].owner_policy(any_=("live", 0)))
     world.tell(world[SOUTH].owner_policy(any_=("standing", START + YEAR)))
     for name in (NORTH, SOUTH):
@@ -202,6 +202,12 @@ def test_one_member_down_decides_and_a_live_owner_down_defers(world: World) -> N
     assert pursuit.standing == "permitted"
 
 
+def test_outcomes_wait_for_a_review_by_the_clinic(world: World) -> None:
+    _, pursuit = ask(world, world[INSTITUTE], "outcomes", released(world)[1:])
+    assert pursuit.standing == "deferred"
+    assert [(need.code, need.parameters) for need in pursuit.needs] == [("code_review", {"member": SOUTH})]
+
+
 def test_without_a_measured_context_nothing_is_made(world: World) -> None:
     intent = world[NORTH].intent("follow_up", purpose=STUDY)
     pursuit = world.decide(intent)
@@ -213,7 +219,7 @@ def test_the_rule_that_a_clinic_adds_leaves_small_counts_out_of_drafts(tmp_path:
     for name, content in changed_policy().items():
         (tmp_path / name).write_bytes(content)
     policy, taxonomy = read_policy(tmp_path / "policy.toml").policy, read_taxonomy(SITE / "taxonomy.toml")
-    world = World(FOUR, policy=policy, taxonomy=taxonomy)
+    world = World(FOUR, policy=policy, taxonomy=taxonomy, edition=Edition.FOURTH)
     _, pursuit = ask(world, world[INSTITUTE], "drafts/events")
     (claim,) = pursuit.permit.body.claims
     assert [(each.code, dict(each.parameters)) for each in claim.obligations] == [

@@ -107,7 +107,9 @@ def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAns
         for each in core.coalitions:
             forget_copies(each, made.body.asset)
     wanted = {name for each in found.values() for name in each.approvals}
-    lacks = ended or [term for member, each in found.items() for term in copy_lacks(made.body, member, each)]
+    # One approval of a version serves all readers of a shared location, so one command is named.
+    named = {form.member: together(found.values())} if results else found
+    lacks = ended or [term for member, each in named.items() for term in copy_lacks(made.body, member, each)]
     return ReleaseAnswer(
         allowed,
         sorted({name for each in found.values() for name in each.needed}),

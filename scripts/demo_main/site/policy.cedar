@@ -52,6 +52,12 @@ unless { context.ticket };
 forbid (principal, action == Action::"materialize", resource in DataClass::"pooled")
 unless { context.approvals.contains("data-protection-officer") };
 
+// Clinic South reviews the code that counts the outcomes of its patients. One review covers every run of that code.
+
+@id("owner-reviews") @mode("defer") @reason("code_not_reviewed") @needs("code_review(member=clinic-south.example)")
+forbid (principal, action == Action::"materialize", resource in DataClass::"outcomes")
+unless { context.code_reviewer_members.contains("clinic-south.example") };
+
 // Whatever is made from patients' data runs in a context that has measured itself.
 
 @id("measured-context") @mode("defer") @reason("context_not_measured") @needs("tier(at_least=1)")

@@ -67,6 +67,12 @@ def enrolment(north: pd.DataFrame, south: pd.DataFrame) -> pd.DataFrame:
     return pd.DataFrame({"clinic": ["north", "south"], "patients": [len(north), len(south)]})
 
 
+@dg.asset(ins={"south": CLINICS["south"]})
+def outcomes(south: pd.DataFrame) -> pd.DataFrame:
+    """Clinic South's patients by sex, for all members."""
+    return south.groupby("sex")["status"].agg(patients="size").reset_index()
+
+
 @dg.asset(key=["drafts", "events_by_ecog"])
 def events_by_ecog(pooled: pd.DataFrame) -> pd.DataFrame:
     """Deaths by performance status. An agent was asked to examine them."""
@@ -90,6 +96,7 @@ ASSETS = (
     pooled,
     survival,
     enrolment,
+    outcomes,
     events_by_ecog,
     summary,
     *([linked] if "DEMO_LINKS" in os.environ else []),
@@ -118,7 +125,7 @@ defs = govern(
         executor=dg.in_process_executor,
         resources={
             "io_manager": GovernedFilesIOManager(
-                base=str(HOME / "assets"), exchange=EXCHANGE, exchange_options=STORE
+                base=str(HOME / "assets"), exchange=EXCHANGE, exchange_options=STORE, publish=["outcomes"]
             )
         },
     ),
