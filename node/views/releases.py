@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, cast
 
@@ -18,7 +20,7 @@ from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
 from comity.node.core.heads import standing
 from comity.node.facts.entitlements import credential_of
-from comity.node.facts.results import Result, all_results, approvals_of, result_of
+from comity.node.facts.results import Result, all_results, approvals_of, own_slots, result_of, results_in
 from comity.node.facts.unnamed_runs import usual_realm
 from comity.node.messages.copy_causes import UNTIL_COPIED, copy_ended, copy_lacks
 from comity.node.store.head_names import filed_as
@@ -41,9 +43,20 @@ def releases(core: Core) -> list[ReleaseEntry]:
     return sorted(rows, key=lambda row: (row["asset"], row["to"], row["state"], row["until"]))
 
 
-def waiting_results(core: Core) -> list[WaitingResult]:
-    """The versions whose copies wait until a person of this organization approves them, the newest of a slot first."""
-    return [row for row in result_rows(all_results(core)) if row["state"] == "waiting" and row["classes"]]
+def waiting_results(core: Core, enough: int = sys.maxsize) -> list[WaitingResult]:
+    """The versions whose copies wait until a person of this organization approves them, the newest of a slot first.
+
+    Args:
+        enough: versions of one asset after which its earlier partitions are not read. Each takes a millisecond.
+    """
+    found: list[WaitingResult] = []
+    versions: defaultdict[str, set[str]] = defaultdict(set)
+    for head in reversed(list(own_slots(core))):
+        for row in result_rows(results_in(core, head)) if len(versions[head.asset]) < enough else ():
+            if row["state"] == "waiting" and row["classes"]:
+                versions[head.asset].add(row["version"])
+                found.append(row)
+    return found
 
 
 def result_rows(results: Iterable[Result]) -> list[WaitingResult]:

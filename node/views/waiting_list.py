@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 INPUTS_LISTED_MAX: Final = 8
 """The number of input versions that an answer names for such a difference. One is enough to tell intents apart."""
 RESULTS_MAX: Final = 16
-"""Waiting versions of one asset that are listed, the newest. An asset with many partitions then hides no request."""
+"""Waiting versions of one asset that are listed, of its last partitions. Many partitions then hide no request."""
 
 
 def waiting(core: Core) -> list[WaitingIntent]:
@@ -97,11 +97,13 @@ def _results(core: Core) -> Iterator[WaitingSummary]:
     """The versions whose copies wait for a person's approval, in rows like those of waiting intents."""
     of_asset: defaultdict[str, dict[str, list[WaitingResult]]] = defaultdict(dict)
     for each in sorted(
-        waiting_results(core), key=lambda each: (each["at"], each["generation"]), reverse=True
+        waiting_results(core, RESULTS_MAX + 1),
+        key=lambda each: (each["at"], each["generation"]),
+        reverse=True,
     ):
         of_asset[each["asset"]].setdefault(each["version"], []).append(each)
     for asset, versions in of_asset.items():
-        more = f" ({len(versions)} versions wait; the newest are listed)" * (len(versions) > RESULTS_MAX)
+        more = " (more versions wait: `comity release list`)" * (len(versions) > RESULTS_MAX)
         for version, found in islice(versions.items(), RESULTS_MAX):
             made = core.holdings.get(bytes.fromhex(version), Actuation)
             asked = core.holdings.get(made.body.intent, Intent) if made is not None else None
@@ -114,9 +116,8 @@ def _results(core: Core) -> Iterator[WaitingSummary]:
             ):
                 whom = "every member" if to == EVERYBODY else to
                 said = f"a copy for {whom} needs the approval of this version in the role {name}{more}"
-                term = TermForm(
-                    "copy_not_approved", {"asset": asset, "member": to, "class": name}, message=said
-                )
+                about = {"asset": asset, "member": to, "class": name} | ({"more": "yes"} if more else {})
+                term = TermForm("copy_not_approved", dict(about), message=said)
                 needs.append(
                     {
                         **plain_term(term),

@@ -120,7 +120,7 @@ class _Look:
         by, person = self._job.grouped_by, self._job.person
         if not by:
             part.notes.append(
-                "There is no grouping: the result has no column of `rows_by`, and no quasi-identifier."
+                "There is no grouping: the policy names no column to group this result by, and no quasi-identifier."
             )
             return
         hashes = self._hashes(self._table, by)

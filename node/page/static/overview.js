@@ -87,7 +87,7 @@ function waiting({ said: { rows: listed, count }, yours: { length: yours } }, co
   const parts = [
     [kinds.get("step")?.length, "step", "steps"],
     [kinds.get("review")?.length, "step for a review of its code", "steps for a review of their code"],
-    [kinds.get("result")?.length, "result for approval", "results for approval"],
+    [kinds.get("result")?.length, "result for approval", listed.some((each) => each.needs.some((need) => need.parameters?.more)) ? "or more results for approval" : "results for approval"],
     [count - listed.length, "further request"],
     ...coalitions.map(({ name, changes }) => [changes, `change of the coalition ${name}`, `changes of the coalition ${name}`]),
     ...coalitions.map(({ name, wrong }) => [wrong, `problem with your data in ${name}`, `problems with your data in ${name}`]),
