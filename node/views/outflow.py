@@ -24,10 +24,10 @@ PORTION: Final = 200
 
 
 class Exit(NamedTuple):
-    """One way on which an asset has left. `to` is a member, an agent or a coalition; empty for an external effect."""
+    """One way on which an asset has left. `to` is a member or an agent; empty for an external effect."""
 
     asset: str
-    how: Literal["copy", "use", "agent", "crossing", "effect"]
+    how: Literal["copy", "use", "agent", "effect"]
     to: str
 
 
@@ -72,7 +72,7 @@ class Outflow:
                 to = str(said.parameters.get(MEMBER, ""))
                 found = {(Exit(_own_asset(core, each), "copy", to), "") for each in header.subject}
         elif (asked := row.read(Intent)) is not None and is_own:
-            found = set(_own_exits(core, asked))
+            found = set(_own_exits(asked))
         elif asked is not None:
             for version in asked.inputs():
                 if version not in assets:
@@ -85,14 +85,13 @@ class Outflow:
                 self._signs[way].append((row.at, row.place, output))
 
 
-def _own_exits(core: Core, asked: Intent) -> Iterator[tuple[Exit, str]]:
+def _own_exits(asked: Intent) -> Iterator[tuple[Exit, str]]:
+    """A crossing into another coalition is no exit: partners get only records, until a copy is made."""
     for group in asked.classes:
         if source := source_of(group.asset):
             yield Exit(source, "agent", asked.requester), group.asset
         if group.external_effect:
             yield Exit(group.asset, "effect", ""), group.asset
-        if group.crossings and not core.is_alone:
-            yield Exit(group.asset, "crossing", core.name), group.asset
 
 
 def _own_asset(core: Core, version: bytes) -> str:

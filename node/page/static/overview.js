@@ -13,7 +13,6 @@ const HOW = {
   copy: (to) => [to === "*" ? "Every partner" : to, "got a copy"],
   use: (to) => [to, "asked for a step that may have read it"],
   agent: (to) => [subject(to, "agent"), "had it opened for queries"],
-  crossing: (to) => [["The coalition ", quoted(to)], "it is made from data that only another coalition has records of"],
   effect: () => ["Not recorded", "its step declares an effect outside, such as a sent message"],
 };
 

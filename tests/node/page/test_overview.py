@@ -51,7 +51,8 @@ def test_the_first_page_says_what_records_show(monkeypatch: pytest.MonkeyPatch) 
     begin(group("plain/in", crossings=(crossing(NORTH),)))
     core.admit([release(north.node, table, INSTITUTE, START - 31 * DAY_S)])
     said = shown(first, core, world, NORTH)
-    own = [("crossing", "plain/in", core.name), ("effect", "plain/letters", "")]
+    # Partners get only the records of data that cross into their coalition.
+    own = [("effect", "plain/letters", "")]
     assert left(said) == own
     assert [
         (e["asset"].partition("/")[2], e["classes"], e["guessed"], e["columns"]) for e in said["assets"]
@@ -82,4 +83,4 @@ def test_the_first_page_says_what_records_show(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(overview, "LISTED_MAX", 1)
     said = shown(first, core, world, NORTH)
     assert [each["classed"] for each in said["assets"]] == [{"inst": ["quasi_identifier"]}]
-    assert (said["assets_count"], len(said["left"]), said["left_count"]) == (4, 1, 4)
+    assert (said["assets_count"], len(said["left"]), said["left_count"]) == (4, 1, 3)
