@@ -199,7 +199,8 @@ def _refused(core: Core, asked: Asked) -> list[BridgeRefusal]:
         times = [each.header.at - 1 for each in asked.intents[:1]]
         since = max([*times, newest.header.at if newest is not None else 0])
         told = _refusals_of(core, lambda form: asked.name in form.assets, since)
-        if newest is not None and recipients_waited_for(core.holdings, newest):
+        records = [(core, newest), *core.coalitions.twins(core, newest)] if newest is not None else []
+        if any(recipients_waited_for(each.holdings, made) for each, made in records):
             # An approval or a change of a list has outdated what the step said.
             told = [each for each in told if not any(code.startswith(COPY) for code in each["codes"])]
         is_told = any(code.startswith(COPY) for each in told for code in each["codes"])

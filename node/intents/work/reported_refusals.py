@@ -6,7 +6,7 @@ If a step has read restricted data and failed, the sentence says what policy had
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from comity.attestation.judgement.claims import causes_in, read_version
 from comity.node.client.forms import InputRead, RefusalAnswer, RefusalForm
@@ -20,9 +20,6 @@ from comity.protocol.execution import Actuation
 from comity.protocol.outcome import Cause, Mode
 from comity.protocol.spelling import column_as_written
 
-if TYPE_CHECKING:
-    pass
-
 WORDS_MAX: Final = 2_000
 """Characters of a sentence, and of a name."""
 NAMES_MAX: Final = 64
@@ -30,9 +27,19 @@ NAMES_MAX: Final = 64
 
 
 def note_everywhere(core: Core, form: RefusalForm, since: int | None = None) -> RefusalAnswer:
-    """Keep a refusal for each coalition of the node, as `note` does."""
-    said = [note(each, form, since) for each in core.coalitions]
+    """Keep a refusal for each coalition of the node, as `note` does.
+
+    The refusal of a copy is kept only by the coalitions that have releases and versions of the asset, if there are
+    any. An approval helps in no other coalition.
+    """
+    releasing = [each for each in core.coalitions.present() if is_of_copy(form) and _has_releases(each, form)]
+    said = [note(each, form, since) for each in releasing or core.coalitions]
     return RefusalAnswer(said[0].at, list(dict.fromkeys(words for each in said for words in each.withheld)))
+
+
+def _has_releases(core: Core, form: RefusalForm) -> bool:
+    versions = (core.store.versions(core.coalition, asset_id(core, each), 0, 1) for each in form.assets[:1])
+    return any(each.policy.releases for each in core.policies) and any(versions)
 
 
 def note(core: Core, form: RefusalForm, since: int | None = None) -> RefusalAnswer:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from comity.node.client import OutputForm, SourcesForm
+from comity.node.client import OutputForm, RefusalForm, SourcesForm
 from comity.node.client.governance_forms import ReleaseForm
 from studies import (
     APPROVED,
@@ -74,6 +74,15 @@ def facts(member: Member, coalition: str, run: str) -> dict[str, str]:
     }
 
 
+def see_a_result_wait(north: Member, version: str) -> None:
+    (cause,) = north.bridge.releasable(ReleaseForm(version, "*", copying=True)).causes
+    assert version in [row.get("version") for row in north.reader("study").waiting()]
+    north.bridge.refused(RefusalForm("study", "released", ["released"], cause.message, [cause.code]))
+    for name in ("released", "study"):
+        said = north.says("why", name)
+        assert said.count("comity release approve") == said.count("release approve --coalition study") == 1
+
+
 def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
     north, institute = here.member(NORTH), here.member(INSTITUTE)
     clinic(here, north, institute)
@@ -128,9 +137,7 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
 
     # A result waits, too.
     officer(north, "study")(waits := newest(north, "study", "study"))
-    version = north.work(north.bridge.step(waits, 20.0))["released"].actuation
-    assert not north.bridge.releasable(ReleaseForm(version, INSTITUTE, copying=True)).allowed
-    assert version in [row.get("version") for row in north.reader("study").waiting()]
+    see_a_result_wait(north, north.work(north.bridge.step(waits, 20.0))["released"].actuation)
 
     # A classed column is not lost among many others.
     wide = [OutputForm(f"wide{n}", columns=[f"c{n}_{c}" for c in range(20)]) for n in range(8)]
