@@ -22,6 +22,7 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.judgement.case import Fault
 from comity.attestation.judgement.judge import judge
+from comity.attestation.judgement.reviews import is_statement
 from comity.attestation.judgement.tally import (
     Permitted,
     RefusedByQuorum,
@@ -61,7 +62,7 @@ from comity.attestation.machines.requester_events import (
 )
 from comity.attestation.machines.voter import adverse_to, build_case
 from comity.protocol.errors import LocalProtocolError
-from comity.protocol.execution import Intent, Permit, Refusal, Vote
+from comity.protocol.execution import Intent, Observation, Permit, Refusal, Vote
 from comity.protocol.limits import (
     ASK_AGE_S_MAX,
     ASK_AHEAD_S,
@@ -485,9 +486,12 @@ class Requester:
         """
         relied = gather(pursuit.intent, self._holdings, int(now), pursuit.offered)
         at_hand = self._at_hand(pursuit, relied)
-        if at_hand <= pursuit.considered:
+        # A withdrawn statement about code is left out, so its withdrawal is not at hand. That can lift a rule.
+        absent = self._holdings.get_all(pursuit.considered - at_hand, Observation)
+        gone = {record.id for record in absent if is_statement(record, 0)}
+        if at_hand <= pursuit.considered and not gone:
             return False
-        pursuit.considered |= at_hand
+        pursuit.considered = (pursuit.considered | at_hand) - gone
         own = pursuit.votes.get(self._author.member)
         governance = self._holdings.governance()
         if own is None or governance is None:

@@ -143,6 +143,7 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     assert "it was withdrawn" in eventually(lambda: (said := work.run(north)).needs and wanted(said))
 
     a_held_run_goes_on(north, work, ann)
+    an_author_withdraws(north, work, coder, bo)
     after_a_restore(here, north, work, backup)
     monkeypatch.setattr(code, "DAY_S", 0)
     work.change("fourth")
@@ -163,6 +164,16 @@ def a_held_run_goes_on(north, work, ann) -> None:
     eventually(lambda: north.bridge.standings(StandingsForm(["held"]))[0].steps["letters"].needs)
     work.sign(ann, "review", "shop/*")
     eventually(lambda: north.bridge.standings(StandingsForm(["held"]))[0].standing == "decided")
+    work.change("second")
+
+
+def an_author_withdraws(north, work, coder, person) -> None:
+    work.change("shared")
+    waiting = work.run(north)
+    (word,) = work.sign(coder, "author", "letters")["statements"]
+    work.sign(person, "author", "letters")
+    withdraw(coder, word["record"])
+    permitted(north, waiting)
     work.change("second")
 
 
