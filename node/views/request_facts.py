@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 FORESEEN_MAX: Final = 16
 """Dry runs that are kept. Each open tab asks again at each event, and votes wait during a dry run."""
 _PREVIEW: Final = "preview/"
+_EXTRACTS: Final = "No table is changed. The agent's SQL runs on temporary extracts of these tables."
 _KINDS: Final = {"person": "The person ", "agent": "The agent ", "automation": "The automated pipeline "}
 
 
@@ -70,7 +71,8 @@ def request_facts(core: Core, intent_id: bytes) -> list[RequestFact]:
         "Purpose": [words.name(intent.body.purpose) + f".{preview}" * realm.startswith(_PREVIEW)],
         "Data read": [*described(read, "Your node has no record of its columns.")]
         or ["The request names no data."],
-        "Data written": [line for some in written.values() for line in described(some, unknown)],
+        "Data written": [_EXTRACTS] * all(source_of(group.asset) for group in intent.body.classes)
+        + [line for some in written.values() for line in described(some, unknown)],
         "Withheld or replaced": words.by_asset(limits)
         + [f"The rules of the coalition {beside} may withhold more."] * bool(beside),
         "Who gets it": [

@@ -251,7 +251,10 @@ def _say_statement(out: Console, said: IntentDetails) -> None:
             *(f"    | {line}" for line in given["text"].expandtabs(4).split("\n")),
         )
     if any(source_of(group["asset"]) for group in said["body"]["classes"]):
-        out.print("  a permit also serves the agent's further queries on these versions of the tables")
+        out.print(
+            "  a review covers only this SQL. If nobody signs as its reviewer or author, a permit also serves the"
+            " agent's further queries on these versions of the tables"
+        )
 
 
 def _say_class(out: Console, group: Any, said: IntentDetails) -> None:

@@ -34,7 +34,7 @@ export async function statement({ body }, said) {
     known ? sql(said.statement.text, { id: "sql" }) : el("p", { class: "failed" }, "The SQL cannot be shown. The requester's node is offline, no longer has it, or keeps it because it names internal data."),
     el("h2", {}, opens ? "Tables that are opened" : "The table that is made"),
     list(tables, { id: "tables" }),
-    opens ? el("p", {}, "Your approval also counts for the agent's further queries on these versions of the tables. The rules may still leave out columns and rows.") : null,
+    opens ? el("p", {}, "Your approval also counts for the agent's further queries on these versions of the tables, unless somebody signs as the reviewer or author of this SQL. The rules may still leave out columns and rows.") : null,
   );
 }
 

@@ -43,6 +43,9 @@ def test_a_reviewed_statement_runs_for_every_agent_and_no_other_text_does(
     assert ann.name in str(need)
     (intent,) = one.calls()[0]["intents"]
     shown, file = north.comity("intent", "show", intent), here.place / "statement.json"
+    told = north.says("code", "show", intent)
+    assert "a review covers only this SQL" in told
+    assert "No table is changed" in told
     file.write_text(json.dumps({"statement": shown["statement"] | {"text": "FROM notes"}}))
     assert "nothing was signed" in review(ann, intent, "--file", file, status=2)["error"]["message"]
     file.write_text(json.dumps(shown))
