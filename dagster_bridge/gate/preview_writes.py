@@ -100,6 +100,8 @@ def begin_locally(context: StepExecutionContext, node: LocalNode, writes: Previe
     """
     if not answers(node.home):
         context.log.info("Comity: %s%s", node.in_words(), "" if node.ruled else f" --dagster {node.project}")
+    if said := node.said_of_reviews():
+        context.log.warning("Comity: %s", said)
     if not node.ruled or writes == "allow":
         return
     writer = _writer_elsewhere(context, node)

@@ -15,6 +15,7 @@ import fcntl
 import hashlib
 import json
 import os
+import re
 import select
 import signal
 import socket
@@ -50,6 +51,7 @@ _PROJECT_FILE: Final = ".comity-local"
 """The file beside the homes that names the project."""
 _IN_FORCE: Final = "rules.sha256"
 _ANSWER_BYTES: Final = 65_536
+_NEEDS_REVIEW: Final = re.compile(rb'(?m)^(?:(?!//).)*@needs\s*\(\s*"[^"]*\bcode_review\b')
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +104,14 @@ class LocalNode:
             "a local node starts. The project has no rules, so its steps run as before, and the node notes them. To"
             f" write the first rules: comity policy template {self.rules}"
         )
+
+    def said_of_reviews(self) -> str:
+        """The sentence for the step that starts the node or brings new rules into force, if a rule needs a review."""
+        with contextlib.suppress(OSError, ConfigError):
+            is_new = self.ruled and (self.digest_in_force() != self.rules_digest() or not answers(self.home))
+            if is_new and any(_NEEDS_REVIEW.search(each.read_bytes()) for each in self.rules.glob("*.cedar")):
+                return "a local node leaves out the rules that need a code review. In production, steps wait for it"
+        return ""
 
     def rules_digest(self) -> str:
         """The digest of the files with the rules. A change of it brings the rules into force anew.

@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from comity.attestation.policy.rules import examine
 from comity.node.client.local_node import OUTSIDE, POLICY_FILE, REALM, LocalNode
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import write_coalition
@@ -29,6 +30,7 @@ from comity.node.maintenance.new_home import NewHome
 from comity.node.signing.hand import Hand, now, passphrase_from
 from comity.protocol.errors import ConfigError
 from comity.protocol.governance import Policy
+from comity.protocol.reviews import CODE_REVIEW
 
 DAYS: Final = 3_650
 """How long the keys of a local node are valid. Nobody renews them."""
@@ -114,11 +116,22 @@ def _coalition_of(node: LocalNode) -> tuple[str, NewCoalition]:
     return member, NewCoalition(
         name=NAME,
         taxonomy=classes,
-        policies=[NamedPolicy(each.name, _of_one(each.policy, member)) for each in sources],
+        policies=[NamedPolicy(each.name, _of_one(_without_reviews(each.policy), member)) for each in sources],
         classes=(classes.classes[0].name,),
         realms=(REALM,),
         days=DAYS,
     )
+
+
+def _without_reviews(policy: Policy) -> Policy:
+    """A policy without the rules that need a review of the code. A developer's own code has none yet."""
+    rules, sentences = policy.rules, dict(policy.sentences)
+    for each in reversed(examine(rules).written):
+        if any(need.code == CODE_REVIEW for need in each.rule.effects.needs):
+            tokens = each.statement.tokens
+            rules = rules[: tokens[0].offset] + rules[tokens[-1].end :]
+            sentences.pop(each.rule.id, None)
+    return msgspec.structs.replace(policy, rules=rules, sentences=sentences)
 
 
 def _of_one(policy: Policy, member: str) -> Policy:

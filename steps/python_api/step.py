@@ -445,6 +445,8 @@ def _asked(
 
     if isinstance(node, LocalNode) and not answers(node.home):
         log.warning("Comity: %s", node.in_words())
+    if isinstance(node, LocalNode) and (said := node.said_of_reviews()):
+        log.warning("Comity: %s", said)
     try:
         client = PatientClient(client_of(node), max(wait_max_s, NODE_WAIT_S_MIN), say=log.warning)
         governed = read_governed_assets(node)
