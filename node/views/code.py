@@ -103,11 +103,20 @@ def _look(
         (Code(core, asset, source, intent), need) for intent, source, need in waiting if source == code.source
     ]
     problem = chain if isinstance(chain, str) else code.problem(chain, claim)
-    if isinstance(chain, Chain) and claim == REVIEWED and same and not problem:
-        asking, need = same[0]
-        if not any(each.helps(chain, wanted) for each, wanted in same):
-            problem = asking.problem(chain) or f"the request waits for {need.message}, and this is not one"
     note = ""
+    if isinstance(chain, Chain) and claim == REVIEWED and same and not problem:
+        # A review that does not help a preview still counts in the environments of its credential.
+        realms = {intent.header.realm for intent, source, _ in waiting if source == code.source}
+        if beyond := {
+            each for each in realms if each.startswith("preview/") and each not in chain.own.realms
+        }:
+            note = f"the review will not count for the request in {min(beyond)}: the credential lacks that environment"
+        meant = [
+            (each, need) for each, need in same if each.intent and each.intent.header.realm not in beyond
+        ]
+        if meant and not any(each.helps(chain, wanted) for each, wanted in meant):
+            asking, need = meant[0]
+            problem = asking.problem(chain) or f"the request waits for {need.message}, and this is not one"
     if waiting and not same and code.intent is None:
         intent, source, _ = waiting[0]
         changes = changes_in(core, lists_kept(core, asset, source), code.lists)

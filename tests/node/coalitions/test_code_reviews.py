@@ -59,10 +59,10 @@ class Checkout:
         (found,) = sources_in(self.folder, [self.asset])
         return found.lists
 
-    def run(self, member: Member) -> StepAnswer:
+    def run(self, member: Member, **changes: Any) -> StepAnswer:
         """The answer to a step with this code, once the members have voted."""
         sources = SourcesForm(self.lists, {self.asset: list(range(len(self.lists)))})
-        intent = member.step(self.asset, sources=sources, wait_s=0.0).intent
+        intent = member.step(self.asset, sources=sources, wait_s=0.0, **changes).intent
         return eventually(lambda: (said := member.bridge.step(intent)).causes + said.outputs and said)
 
     def sign(self, holder: Holder, verb: str, *words: object, status: int = 0) -> Any:
@@ -144,6 +144,7 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
 
     a_held_run_goes_on(north, work, ann)
     an_author_withdraws(north, work, coder, bo)
+    a_preview_waits(north, work, ann)
     after_a_restore(here, north, work, backup)
     monkeypatch.setattr(code, "DAY_S", 0)
     work.change("fourth")
@@ -174,6 +175,16 @@ def an_author_withdraws(north, work, coder, person) -> None:
     work.sign(person, "author", "letters")
     withdraw(coder, word["record"])
     permitted(north, waiting)
+    work.change("second")
+
+
+def a_preview_waits(north, work, ann) -> None:
+    north.comity("preview", "start", "pr-1", "--class", "officer")
+    work.change("previewed")
+    wanted(work.run(north, credential="preview/pr-1"))
+    (note,) = work.sign(ann, "review", "letters")["notes"]
+    assert "will not count for the request in preview/pr-1" in note
+    permitted(north, work.run(north))
     work.change("second")
 
 
