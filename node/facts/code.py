@@ -277,6 +277,13 @@ class Code:
                 if review["why"]
                 else f"lasts until {date_of(review['not_after'])}"
             )
+            if (
+                need
+                and "class" not in need.parameters
+                and review["kind"] == "automation"
+                and not review["why"]
+            ):
+                ending = "does not meet a rule that asks for a person's review"
             return f"{_review_said(review)} {ending}"
         if earlier is None:
             return f"this node knows no {'such ' if need and need.parameters else ''}review"
@@ -359,6 +366,8 @@ def _told(
         "review": assets_as_written(codes[0].asset) if is_named else intent.id.hex()[:16],
         "reviewers": ",".join(people[:PATHS_MAX]),
     }
+    if intent.body.run.orchestrator == "comity-exec":
+        parameters["of"] = "command"
     for kind in _CHANGES:
         if paths := {path for each in shown if each["changes"] for path in each["changes"][kind]}:
             parameters[kind] = ",".join(sorted(paths))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import Final
 
 import msgspec
 
@@ -25,12 +26,15 @@ from comity.node.messages.escaping import word
 from comity.node.signing.credentials import sequence_number
 from comity.node.signing.hand import now
 from comity.node.store.history import history
+from comity.protocol.editions import Edition
 from comity.protocol.errors import ComityError
 from comity.protocol.governance import Credential, Suspension
 from comity.protocol.spelling import asset_spelled, assets_as_written
 from comity.protocol.toml_values import date_of
 from comity.protocol.value_obligations import LISTS
 from comity.protocol.verified import VerifiedRecord
+
+_CODE_UNDONE: Final = " Earlier code reviews and persons' authorships no longer count there: sign them again."
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +117,8 @@ def after_restore(home: Home) -> AfterRestore:
     rules = [
         f"The rules of {each.file.name} are those of epoch {holdings.epoch.number}, from"
         f" {date_of(holdings.epoch.body.started)}. Publish later changes again."
+        + _CODE_UNDONE
+        * (holdings.edition >= Edition.FOURTH)
         for each, holdings in present
         if len(holdings.epoch.members) == 1 and holdings.epoch.body.started <= last.at
     ]

@@ -102,7 +102,9 @@ def deed_for(need: TermForm, intent: str) -> str:
     A voter has written the parameters. Each becomes one word of the shell, because people copy commands.
     """
     page = page_for(need.code, "need")
-    return _filled(page.deed, {**need.parameters, "intent": intent}, word) if page else ""
+    deed = _filled(page.deed, {**need.parameters, "intent": intent}, word) if page else ""
+    is_of_command = deed and need.code == "code_review" and need.parameters.get("of") == "command"
+    return f"{deed} --file INTENT_FILE --command 'THE COMMAND'" if is_of_command else deed
 
 
 TO_RECOGNISE: Final = (

@@ -262,6 +262,9 @@ def test_a_partner_reviews_at_its_own_node_and_ci_speaks_for_its_forge(
     north.work(work.run(north))
     said = north.says("code", "show", "released", "--checkout", work.folder)
     assert ("says CI" in said, "reviewed by" in said) == (True, False)
+    letters = Checkout(here.place / "letters", "letters")
+    letters.sign(ci, "review", "letters", *forge[1:], "Bo Diddley")
+    assert "does not meet a rule that asks for a person's review" in wanted(letters.run(north))
     assert len(withdraw(ci, signed[0]["record"])["withdrawn"]) == 2
     assert "it was withdrawn" in wanted(work.run(north))
 

@@ -93,6 +93,7 @@ def test_a_list_waits_until_it_is_made_again_or_confirmed(here: Studies) -> None
     said = restore(here, north, backup(north))
     assert said["lists"] == [f"{NORTH}/withdrawals"]
     assert "rules of home" in said["undone"][1]
+    assert "Earlier code reviews" in said["undone"][1]
     assert f"{NORTH}/withdrawals" in warned(north)
     waits(lambda: north.step(released))
     waits(lambda: north.step("summary", "released"))

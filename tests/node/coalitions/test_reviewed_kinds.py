@@ -86,6 +86,7 @@ def test_a_reviewed_command_runs_until_a_word_or_a_line_changes(here: Studies) -
     assert outcome("-x") == "defer"
     script.write_text(f"{script.read_text()}true\n")
     assert outcome() == "defer"
+    assert "CREDENTIAL --file INTENT_FILE --command 'THE COMMAND'" in north.says("waiting")
     assert f"does not name {bench.work}" in bench.run("--wait", 1, command=("sh", bench.work)).errors
 
 
