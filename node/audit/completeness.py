@@ -8,7 +8,7 @@ from __future__ import annotations
 import sqlite3
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate
+from itertools import accumulate, takewhile
 from pathlib import Path
 from typing import Final
 
@@ -24,7 +24,7 @@ from comity.node.audit.log_files import Keys, Mark, Stated, bounds, headers_of, 
 from comity.node.audit.page import Audit
 from comity.node.audit.past import Past
 from comity.node.audit.rows import Row
-from comity.node.audit.timeline import is_control, is_of_timeline, timeline_of
+from comity.node.audit.timeline import Arrival, is_control, is_of_timeline, timeline_of
 from comity.node.audit.verdict import Late, Log, Verdict, Witness
 from comity.node.store.history import Heading, Stored
 from comity.protocol.control import number_in
@@ -115,7 +115,7 @@ class _Reading:
         self._folder, self._audit, self.stated = folder, audit, audit.log or Stated()
         self._since, self._before = audit.question.since, audit.question.before
         self.verdict, self._held = Verdict(), dict[bytes, Stored]()
-        self.marks = self.verdict.marks
+        self.marks, self._places = self.verdict.marks, dict[bytes, int]()
         self._add, self._except = self.verdict.coverage.add, self.verdict.exceptions.append
         self._past = Past(self._held.get, audit.member, audit.made, names=audit.question.names)
         for name in self.stated.bundles:
@@ -134,12 +134,16 @@ class _Reading:
             notes = list(self._keys.read(self._folder, self.stated, origin))
             signed = {each.checkpoint for each, _ in notes if each is not None}
             tree, roots = GrowingTree(), dict.fromkeys((each.size for each in signed), b"")
-            for record in ids_of(self._folder, self.stated, origin):
+            for place, record in enumerate(
+                ids_of(self._folder, self.stated, origin), self.stated.firsts()[origin]
+            ):
                 tree.add(record)
                 if tree.size in roots:
                     roots[tree.size] = tree.root()
                 if (held := self._held.get(record)) and is_of_timeline(held.header.kind, held.header.subject):
                     self.verdict.records.setdefault(record, held)
+                    if held.header.kind in ("epoch", "owner_policy"):
+                        self._places.setdefault(record, place)
             sound = {each for each in signed if roots[each.size] == each.root}
             if any(each is None for each, _ in notes):
                 self._add(f"A checkpoint of the log {origin} lacks the signature of its key.")
@@ -180,7 +184,7 @@ class _Reading:
                 self._except(f"The log began at {date_of(first.header.at)}, after the period.")
         if lacking := Prunings(controls_among(records, self._past)).lacking:
             self._add(lacking)
-        timeline = timeline_of(records, self._past, self._since, self._before)
+        timeline = timeline_of(records, self._past, self._since, self._before, dict(self._arrivals()))
         verdict.timeline = timeline.events
         verdict.exceptions += timeline.exceptions
         for each in (one for one in self._held.values() if one.header.kind == "misbehaviour"):
@@ -193,6 +197,24 @@ class _Reading:
                 (verdict.exceptions if is_own else verdict.remarks).append(text[0].upper() + text[1:])
         if not verdict.logs:
             self._except("The store has no log, so nothing proves that it is complete. Start the node once.")
+
+    def _arrivals(self) -> Iterator[tuple[str, Arrival]]:
+        """Date the first leaf of each epoch and owner's policy. Their own times say only when they were written."""
+        # A node keeps few checkpoints, so its own requests narrow the time. A request may have come back from a
+        # partner after a loss, so only a checkpoint shows that a leaf existed.
+        wanted, latest, asked = set(self._places.values()), 0, dict[int, int]()
+        last = max(wanted, default=0)
+        for place, _, header in takewhile(
+            lambda each: each[0] <= last, headers_of(self._folder, self.stated)
+        ):
+            if place in wanted:
+                asked[place] = latest
+            elif header is not None and (header.kind, header.member) == ("intent", self._audit.member):
+                latest = max(latest, header.at)
+        for record, place in self._places.items():
+            lacked = (each.at for each in self.marks if each.place <= place and each.witness is None)
+            held = min((each.at for each in self.marks if each.place > place), default=0)
+            yield record.hex(), Arrival(max([asked.get(place, 0), *lacked]), held)
 
     def read_witnesses(self) -> None:
         """Say who has cosigned, and who should have."""

@@ -6,7 +6,7 @@ All of it follows from signed records, so `comity verify` derives it again.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Final
 
@@ -38,6 +38,7 @@ class Event(msgspec.Struct, frozen=True):
     """A change of control.
 
     Attributes:
+        at: the time that the record states. For `rules` and `members` the node may have taken the record much later.
         what: `log_begins`, `audit_mode_begins`, `audit_mode_changes`, `audit_mode_ends`, `restore`, `records_lost`,
             `pruned`, `rules`, `members`, `revocation` or `suspension`.
         record: the id of the record that states it, in hex.
@@ -56,20 +57,30 @@ class Timeline(msgspec.Struct, frozen=True):
     exceptions: list[str]
 
 
+class Arrival(msgspec.Struct, frozen=True):
+    """Signed times at which the node's log still lacked a record, and at which it held it. 0 if none is known."""
+
+    lacked: int = 0
+    held: int = 0
+
+
 def is_of_timeline(kind: str, subject: Sequence[bytes]) -> bool:
     """Whether `timeline_of` needs a record, by its header."""
     return kind in _LOGGED or (kind == "observation" and any(each in CONTROLS for each in subject))
 
 
-def timeline_of(records: Sequence[Stored], past: Past, since: int, before: int) -> Timeline:
+def timeline_of(
+    records: Sequence[Stored], past: Past, since: int, before: int, arrivals: Mapping[str, Arrival]
+) -> Timeline:
     """The timeline of a period.
 
     Args:
         records: those of `is_of_timeline`, of all time, in the order of the log.
         past: it also finds the records that these revoke or suspend, and the authority over all of them.
+        arrivals: by the id of a record, in hex.
     """
     controls = [each for each in records if is_control(each, past)]
-    events = [*_of_log(controls), *_of_rules(records, past), *_taken_back(records, past, since, before)]
+    events = [*_of_log(controls), *_taken_back(records, past, since, before)]
     changes = list(_audit_modes(controls))
     for (_, earlier), (record, mode) in zip([(None, AuditMode()), *changes], changes, strict=False):
         what = "ends" if mode == AuditMode() else "begins" if earlier == AuditMode() else "changes"
@@ -89,10 +100,23 @@ def timeline_of(records: Sequence[Stored], past: Past, since: int, before: int) 
     # The first log begins before it takes the epochs that are older than itself.
     begun = min((each.header.at for each in controls), default=0)
     places |= {each.id.hex(): -1 for each in records if each.id in past.epochs and each.header.at < begun}
-    shown = sorted(
-        (each for each in events if since <= each.at < before), key=lambda each: places[each.record]
-    )
-    return Timeline(shown, observed + lacking)
+    shown = [each for each in events if since <= each.at < before]
+    for each in _of_rules(records, past):
+        arrival = arrivals.get(each.record, Arrival())
+        # Rules that were drafted before the period may have come into force in it.
+        may_arrive = max(each.at, arrival.lacked) < before and since <= (arrival.held or before)
+        if may_arrive or since <= each.at < before:
+            shown.append(msgspec.structs.replace(each, text=f"{each.text} {_arrived(arrival, each.at)}"))
+    return Timeline(sorted(shown, key=lambda each: places[each.record]), observed + lacking)
+
+
+def _arrived(arrival: Arrival, signed: int) -> str:
+    """Say when rules reached the node. They were not in force there before."""
+    lacked, held = date_of(arrival.lacked), date_of(arrival.held)
+    if not arrival.held:
+        return "No checkpoint shows when it reached this node."
+    is_bounded = signed < arrival.lacked <= arrival.held
+    return f"It reached this node {f'between {lacked} and' if is_bounded else 'by'} {held}."
 
 
 def _event(record: Stored, what: str, text: str) -> Event:
@@ -202,24 +226,24 @@ def _of_rules(records: Sequence[Stored], past: Past) -> Iterator[Event]:
             # An organization signs its policy again after a change of its key.
             said = (body.consents, body.rules)
             if owners.get(each.member) != said:
-                yield _event(each, "rules", f"{each.member} set its owner's policy.")
+                yield _event(each, "rules", f"{each.member} signed its owner's policy.")
             owners[each.member] = said
         elif each.id in past.epochs:
             previous, version = (
                 past.epochs.get(body.previous),
-                f"Configuration version {past.number(each.id)}",
+                f"Configuration version {past.number(each.id)} was drafted. It",
             )
             now, then = (
                 {str(one.id) for one in (epoch.members if epoch else ())} for epoch in (body, previous)
             )
-            moves = (("added", now - then), ("removed", then - now))
+            moves = (("adds", now - then), ("removes", then - now))
             if words := " and ".join(f"{verb} {', '.join(sorted(who))}" for verb, who in moves if who):
                 yield _event(each, "members", f"{version} {words}.")
             keys = {one.id: one.keys for one in (previous.members if previous else ())}
             if who := [one.id for one in body.members if keys.get(one.id, one.keys) != one.keys]:
-                yield _event(each, "members", f"{version} changed the keys of {', '.join(who)}.")
+                yield _event(each, "members", f"{version} changes the keys of {', '.join(who)}.")
             if previous is not None and previous.governing() != body.governing():
-                yield _event(each, "rules", f"{version} changed the rules.")
+                yield _event(each, "rules", f"{version} changes the rules.")
 
 
 def _taken_back(records: Sequence[Stored], past: Past, since: int, before: int) -> Iterator[Event]:

@@ -71,6 +71,7 @@ def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> Joined:
     Raises:
         ConfigError: the home cannot take part with this file.
         VerificationError: the fingerprint differs; or the file only has an epoch for this home that lacks signatures.
+        NodeStartingError: the home has the records, and its node has not finished its start in time.
     """
     given, before = completed(read_coalition(path)), read_card(hand.home.card)
     hand = hand.within(given.coalition)
@@ -104,6 +105,8 @@ def join_coalition(hand: Hand, path: Path, fingerprint: str | None) -> Joined:
             # Only the node changes the assets in a note that exists, and it may be doing so now.
             if not each.reach.exists() or (each == hand.home and not has_process(each.path)):
                 write_note(each, reach_of(each))
+    # This follows the writing: a node that begins to start later reads the new files.
+    hand.await_start()
     told, problem = _tell_node(client, merged)
     return Joined(merged, changed, left, told, problem, is_further=is_new and bool(hand.home.within))
 

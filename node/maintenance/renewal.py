@@ -251,6 +251,7 @@ def _author(signer: Author, hand: Hand, named: KeyName | None) -> Author:
 
 
 def _runs(hand: Hand, *, needed: bool) -> bool:
+    hand.await_start()
     try:
         hand.reader().status()
     except NodeNotRunningError:

@@ -9,6 +9,7 @@ import base64
 import getpass
 import os
 import sys
+import time
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -40,6 +41,10 @@ F = TypeVar("F", bound=Form)
 PASSPHRASE_FILE_BYTES_MAX: Final = 4_096
 BEFORE_S: Final = 300
 """A record is valid from this long before it is signed, because the clocks of the members differ."""
+STARTING_S: Final = 180.0
+"""Seconds that a command waits for a node that is starting. It takes a few, and a minute on a busy machine."""
+LOOK_EVERY_S: Final = 0.1
+"""Seconds between two looks at a node that is starting."""
 PREFIX_MIN: Final = 6
 """The fewest digits of a shortened id."""
 
@@ -295,6 +300,25 @@ class Hand:
         from comity.node.client import NodeClient
 
         return NodeClient.of_home(self.home.path, role).within(self.asks)
+
+    def await_start(self) -> None:
+        """Wait until a node that is starting answers, or ends. It may have read its files before they were changed.
+
+        Raises:
+            NodeStartingError: it still starts after `STARTING_S` seconds.
+        """
+        from comity.node.client.local_node import answers
+        from comity.node.client.node_errors import NodeStartingError
+        from comity.node.client.process_lock import has_process
+
+        end = time.monotonic() + STARTING_S
+        while has_process(self.home.path) and not answers(self.home.path):
+            if time.monotonic() > end:
+                raise NodeStartingError(
+                    f"the node of {self.home.path} is still starting after {STARTING_S:g} s, and may lack this change",
+                    hint="wait with `comity node status --until quorum`, and repeat this command",
+                )
+            time.sleep(LOOK_EVERY_S)
 
     def reader(self) -> NodeClient:
         """A client that only looks. If there is no home, and none is named, it asks the local node of this folder.

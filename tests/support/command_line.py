@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import json
+import os
 import shlex
 import sys
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from typer.testing import CliRunner
 
 from comity.node.cli.app import app
 from comity.node.cli.terminal.commands import _USAGE_ERROR
+from comity.node.client import process_lock
 
 
 @dataclass(frozen=True)
@@ -43,6 +45,9 @@ def comity(*arguments: object, status: int | None = 0) -> Said:
             command.main([str(argument) for argument in arguments], prog_name=command.name)
         except SystemExit as exc:
             ended = exc.code
+        # The end of a real process releases the lock of `comity node start`.
+        while arguments[:2] == ("node", "start") and process_lock._held:
+            os.close(process_lock._held.pop())
         sys.stdout.flush()
         sys.stderr.flush()
         said = Said(

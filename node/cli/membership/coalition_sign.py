@@ -191,6 +191,7 @@ def _hand_in(hand: Hand, file: CoalitionFile) -> bool:
         return False
     newest = file.newest
     try:
+        hand.await_start()
         hand_in(hand, file)
     except NodeError:
         # The node reads the folder `proposals`, too. With the last signature, the epoch may be in force already.

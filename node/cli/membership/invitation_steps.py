@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Any
 
 import typer
 
@@ -19,7 +17,7 @@ from comity.node.cli.terminal.invocation import running
 from comity.node.cli.terminal.options import Signer
 from comity.node.cli.terminal.output import Console, print_json
 from comity.node.cli.terminal.words import when
-from comity.node.client.node_errors import NodeNotRunningError, NodeStartingError
+from comity.node.client.node_errors import NodeNotRunningError
 from comity.node.client.problems import Refused
 from comity.node.coalition.cards import Card, read_card
 from comity.node.coalition.coalition_file import CoalitionFile, write_coalition
@@ -32,9 +30,6 @@ from comity.node.signing.credentials import Wish, issued
 from comity.node.signing.hand import Hand
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.governance import PublicKey, Taxonomy
-
-STARTING_S: Final = 60
-"""Seconds to wait for a node that is starting. It takes a few."""
 
 
 def tell(at: Signer, *lines: str) -> None:
@@ -171,12 +166,7 @@ def _issue(at: Signer, hand: Hand, authority_class: str) -> str:
     wish = Wish(AUTOMATION, "automation", (authority_class,), node_key=True)
     record, body = issued(hand, wish, organization_key=at.organization_key)
     try:
-        # A node that is starting may have read its files already.
-        for _ in range(STARTING_S):
-            with suppress(NodeStartingError):
-                hand.reader().status()
-                break
-            time.sleep(1)
+        hand.await_start()
         hand.deliver(record, None)
     except NodeNotRunningError:
         # The node reads it from the coalition file when it starts.

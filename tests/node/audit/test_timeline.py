@@ -9,12 +9,13 @@ from msgspec.structs import replace
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.audit.past import Past
-from comity.node.audit.timeline import NAMED_MAX, Timeline, is_of_timeline, timeline_of
+from comity.node.audit.timeline import NAMED_MAX, Arrival, Timeline, is_of_timeline, timeline_of
 from comity.node.facts.audit_mode import AuditMode
 from comity.node.store.history import as_stored
 from comity.protocol.control import control_subject
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Observation
+from comity.protocol.toml_values import date_of
 from world import NORTH, SOUTH, START, World
 
 ON, OFF = AuditMode((f"{NORTH}/export",)).parts()[0], AuditMode().parts()[0]
@@ -43,7 +44,7 @@ def timeline(
     past.learn([as_stored(world.genesis.encoded())], [])
     stored = [as_stored(each.encoded()) for each in records]
     assert all(is_of_timeline(each.header.kind, each.header.subject) for each in stored)
-    return timeline_of(stored, past, START + since, START + before)
+    return timeline_of(stored, past, START + since, START + before, {})
 
 
 @pytest.mark.parametrize(
@@ -130,8 +131,16 @@ def test_an_epoch_is_an_event_if_it_changes_members_or_rules(world: World) -> No
         chain.append(replace(chain[-1], id=bytes([number]) * 32, body=body))
     past = Past(lambda _: None, NORTH, START, names=False)
     past.learn(chain, [])
-    assert [each.text for each in timeline_of(chain, past, 0, 2 * START).events[1:]] == [
-        "Configuration version 2 changed the rules.",
-        f"Configuration version 3 removed {chain[0].body.members[0].id}.",
-        f"Configuration version 4 changed the keys of {second.id}.",
+    drafted = chain[0].header.at
+    times = {0: (0, drafted), 2: (drafted + 100, drafted + 200), 3: (drafted, drafted + 200)}
+    arrivals = {chain[number].id.hex(): Arrival(*each) for number, each in times.items()}
+    lacked, held = map(date_of, times[2])
+    events = timeline_of(chain, past, 0, 2 * START, arrivals).events[1:]
+    assert [each.text.partition(" was drafted. ")[2] for each in events] == [
+        f"It changes the rules. It reached this node between {lacked} and {held}.",
+        f"It removes {first.id}. It reached this node by {held}.",
+        f"It changes the keys of {second.id}. No checkpoint shows when it reached this node.",
     ]
+    # A later period lists each version that may have reached the node in it.
+    for since, shown in ((1, events[1:]), (150, events), (201, events[2:])):
+        assert timeline_of(chain, past, drafted + since, drafted + since + 9, arrivals).events == shown

@@ -1,0 +1,83 @@
+"""A configuration version reaches a node that is starting, and a report says when it did."""
+
+from __future__ import annotations
+
+import fcntl
+import re
+import time
+from pathlib import Path
+
+import pytest
+import trio
+
+import houses
+from api_calls import equip, solo, step, submit
+from comity.node.coalition.coalition_file import read_coalition, write_coalition
+from comity.node.coalition.governance_files import NamedPolicy
+from comity.node.coalition.successors import draft_successor
+from comity.node.home.home import Home
+from comity.node.opening import read_home_contents
+from comity.node.signing import hand
+from comity.protocol.toml_values import date_of
+from command_line import Said, comity
+from houses import DEADLINE_S, DRAFTED, found, hand_of, sign, street
+from waiting import Wait
+from world import NORTH, RULES, policy_body
+
+
+def drafted(home: Home, path: Path) -> Path:
+    """Write the next configuration version, drafted some time ago."""
+    held = read_coalition(home.coalition)
+    author, policy = hand_of(home).organization(None, held.coalition), policy_body(f"{RULES}\n// New.\n")
+    file = draft_successor(held, author, DRAFTED + 1, policies=[NamedPolicy("main", policy)])
+    write_coalition(path, sign(file, home))
+    return path
+
+
+async def run(home: Home, *words: object, status: int = 0) -> Said:
+    return await trio.to_thread.run_sync(lambda: comity(*words, "--home", home.path, status=status))
+
+
+async def test_join_waits_for_a_node_that_has_read_its_files(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = found(place, (NORTH,))[NORTH]
+    words, read = ("coalition", "join", drafted(home, place / "next.toml")), read_home_contents(home)
+    monkeypatch.setattr(houses, "read_home_contents", lambda _: read)
+    said: list[Said] = []
+
+    async def join() -> None:
+        said.append(await run(home, *words))
+
+    with home.process_lock.open("wb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_SH)
+        async with street() as here:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(join)
+                wait = Wait(DEADLINE_S)
+                while len(read_coalition(home.coalition).epochs) == 1:
+                    await wait.let_run()
+                house = await here.start(home)
+            assert (await house.ask(lambda client: client.coalition(), "reader"))["epoch"] == 1
+            assert "The running node is in epoch 1." in said[0].output
+            await house.end()
+        monkeypatch.setattr(hand, "STARTING_S", 0.0)
+        assert "is still starting" in (await run(home, *words, status=3)).errors
+
+
+async def test_a_report_says_that_new_rules_came_after_a_step_under_the_old_ones(place: Path) -> None:
+    async with solo(place) as house:
+        file = drafted(house.home, place / "next.toml")
+        await equip(house)
+        asked = date_of(int(time.time()))
+        await submit(house, step("plain/a"))
+        await run(house.home, "coalition", "join", file)
+        await run(house.home, "audit", "--since", date_of(DRAFTED + 2), "--out", place / "report")
+    (event,) = (
+        e for e in comity("verify", place / "report", "--json").json["timeline"] if e["what"] == "rules"
+    )
+    assert event["at"] == DRAFTED + 1
+    words = r"Configuration version 1 was drafted. It changes the rules. It reached this node between (\S+) and (\S+)\."
+    times = re.fullmatch(words, event["text"])
+    assert times is not None
+    assert asked <= times[1] <= times[2]
