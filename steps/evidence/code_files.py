@@ -15,7 +15,10 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 PYTHON_SUFFIX: Final = ".py"
-SUFFIXES: Final = (PYTHON_SUFFIX, ".sql", ".j2", ".jinja", ".jinja2", ".sh", ".R", ".yaml", ".yml")
+SUFFIXES: Final = (
+    ".py", ".sql", ".SQL", ".j2", ".jinja", ".jinja2", ".yaml", ".yml",
+    ".sh", ".bash", ".R", ".r", ".Rmd", ".ipynb", ".jl", ".js", ".sas", ".scala",
+)  # fmt: skip
 """The endings of the files that the source of an asset can have."""
 WITHOUT_CODE_MAX: Final = 100
 """Folders in a row without code, after which the other folders beside them are taken for data."""

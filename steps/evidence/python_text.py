@@ -36,6 +36,11 @@ _IDLE: Final = re.compile(
     r"""(?:import|from)\b|\w?"\d+f?"\s*$|if (?:__name__ ==|[\w.]*TYPE_CHECKING:)|\s*$"""
 )
 _PATCHES: Final = re.compile(r"setattr|\b(?:exec|eval|globals|vars|patch|with_resources)\b")
+_KEEPS: Final = re.compile(
+    r"\.(?:append|add|update|setdefault|extend|insert)\(|\]\s*=[^=]|[+|]=|\b(?:global|setattr|singledispatch)\b"
+    r"|__(?:init_subclass|subclasses)__|\b(?:self|cls)\.\w+\s*=[^=]"
+)
+_RUNS_MODULE: Final = re.compile(r"(?<!\S)-m\s+(\w[\w.]*)")
 _ASSET: Final = re.compile(r"@(?:\w+\.)*(?:asset|multi_asset|\w+_assets)\b")
 _FACTORY: Final = re.compile(r"@[\w.]*asset(?:s|\b)|\b(?:multi_)?asset\(|AssetsDefinition[.(]")
 _OTHER: Final = re.compile(
@@ -47,11 +52,13 @@ _VALUE: Final = re.compile(r"(?:\w+\.)*(?:(?!Assets)[A-Z]\w*|get\w*ogger|compile
 
 @dataclass(slots=True)
 class Text:
-    """One file. Only `digest` and `paths` are known of a file that is not Python."""
+    """One file. Only `digest`, `paths` and `runs` are known of a file that is not Python."""
 
     digest: str
     paths: set[str] = field(default_factory=set[str])
     """Strings that may name a file of code, or a folder."""
+    runs: list[str] = field(default_factory=list[str])
+    """The modules that commands such as `python -m tool` run."""
     code: str = ""
     """The text without comments. Each string is replaced by its position in `strings`."""
     strings: list[str] = field(default_factory=list[str])
@@ -69,6 +76,13 @@ class Text:
     """Whether importing the file may make assets that are not in `assets`."""
     acts: bool = False
     """Whether importing the file may change how other code runs."""
+    hands_to: set[str] = field(default_factory=set[str])
+    """The words of its decorators, base classes and assigned calls. Importing the file may register code with them."""
+
+    @property
+    def keeps(self) -> bool:
+        """Whether the code may keep what it is handed, as a registry does."""
+        return _KEEPS.search(self.code) is not None
 
 
 @until_changed
@@ -80,6 +94,7 @@ def text_of(path: str) -> Text:
     text, whole = Text(sha256(data).hex()), data.decode("utf-8-sig", "replace").replace("\r", "\n")
     if not path.endswith(".py"):
         text.paths.update(_FILE.findall(whole))
+        text.runs = _modules_run(whole)
         text.strings = re.findall(r"[\w.]+", whole) if path.endswith((".yaml", ".yml")) else []
         return text
 
@@ -100,8 +115,14 @@ def strings_in(text: Text, code: str) -> list[str]:
     return [text.strings[int(at)] for at in re.findall(r'"(\d+)f?"', code) if int(at) < len(text.strings)]
 
 
+def _modules_run(words: str) -> list[str]:
+    names = _RUNS_MODULE.findall(words) if "-m" in words else []
+    return [name + ending for name in names for ending in ("", ".__main__")]
+
+
 def _read_imports(text: Text) -> None:
     code = text.code
+    text.runs = _modules_run(" ".join(text.strings))
     for found in _IMPORT.finditer(code):
         if head := _FROM.search(code[code.rfind("\n", 0, found.start()) + 1 : found.start()]):
             for name, alias in re.findall(r"([\w.]+|\*)(?:\s+as\s+(\w+))?", found[1]):
@@ -141,6 +162,8 @@ def _read_statements(text: Text) -> None:
         if (bound := _BINDS.match(statement)) is None:
             text.acts = True
             continue
+        if statement.startswith("class"):
+            text.hands_to.update(re.findall(r"\w+", statement[bound.end(1) :].partition(":")[0]))
         if bound[1] and not decorators and "sset" not in statement:
             text.others[bound[1]] = ""
             continue
@@ -148,6 +171,8 @@ def _read_statements(text: Text) -> None:
         value = "" if bound[1] else statement[bound.start(3) :]
         text.acts |= bool(value and (_PATCHES.search(value) or ";" in value))
         unknown = [each for each in decorators if not (_ASSET.match(each) or _OTHER.match(each))]
+        text.acts |= any("register" in each.partition("(")[0] for each in unknown)
+        text.hands_to.update(re.findall(r"\w+", " ".join([*unknown, *re.findall(r"([\w.]+)\(", value)])))
         text.may_make |= bool(unknown) or (
             "(" in value and not (_OTHER.match(callee) or _VALUE.match(callee))
         )

@@ -145,8 +145,33 @@ class Code:
     def source(self, roots: Iterable[str]) -> Source:
         """The shared list, and a list for each own file. So a launch of many assets has each file once."""
         files = self.own(roots)
+        while joining := [
+            path
+            for path, kept in self._registering.items()
+            if path not in files and not (kept.isdisjoint(files) and kept.isdisjoint(self.shared))
+        ]:
+            files |= self.own(joining)
         lists = [self._shared_list, *map(self._single, sorted(files - self.shared))]
         return Source(lists, lambda: self._changed(files | self.shared))
+
+    @cached_property
+    def _registering(self) -> dict[str, set[str]]:
+        """The files whose import hands code to other files, each with those of them that may keep it."""
+        keeping = cache(self._keeping)
+        found = {
+            path: {
+                each
+                for edge in self.edges(path)
+                if edge[2] in handed or edge[1] == "*"
+                for each in keeping(edge[0])
+            }
+            for path in self.reachable - self.shared
+            if (handed := self.text(path).hands_to)
+        }
+        return {path: kept for path, kept in found.items() if kept}
+
+    def _keeping(self, path: str) -> set[str]:
+        return {each for each in self.own([path]) if self.text(each).keeps}
 
     @cached_property
     def _made(self) -> set[str]:
@@ -278,7 +303,8 @@ class Code:
         bases, above = list(self._upwards(os.path.dirname(path))), os.path.dirname(self._home)
         climbs = "parent" in text.code or "dirname" in text.code
         further = [above] if climbs and not self._is_alone and _CLIMBS.search(text.code) else []
-        exact, loose = set[str](), set[str]()
+        modules = filter(None, (self._module(bases[0], name) for name in text.runs))
+        exact, loose = set(filter(None, map(self._file, modules))), set[str]()
         near = {name for base in bases + further for name in text.paths & entries(base)}
         for named in near.union(each for each in text.paths if "." in each or "/" in each):
             is_file, fixed = named.endswith(SUFFIXES), re.sub(r"[^/]*[{}*%?\]].*", "", named).lstrip("/")

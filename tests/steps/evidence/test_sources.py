@@ -202,6 +202,8 @@ def test_a_step_has_no_source_if_its_process_runs_an_older_text(node: FakeNode, 
         ("definitions.py", "from .assets.beds import *\nx = MOST\n", True),
         ("clean.py", "import importlib\nx = importlib.import_module('ward.assets.beds')\n", True),
         ("clean.py", "x = __import__(name)\n", True),
+        ("clean.py", "def tool():\n    run([python, '-m', 'ward.assets.beds'])\n", True),
+        ("assets/beds.py", "@pd.api.extensions.register_series_accessor('x')\nclass X: ...\n", True),
     ],
 )
 def test_another_assets_file_counts_only_if_it_can_matter(
@@ -210,6 +212,20 @@ def test_another_assets_file_counts_only_if_it_can_matter(
     path = f"src/ward/{file}"
     (found,) = sources_in(write(tmp_path, {**PACKAGE, path: PACKAGE.get(path, "") + added}), ["raw/visits"])
     assert (set(found.files) != SHARED | VISITS) == counts
+
+
+@pytest.mark.parametrize(
+    "use", ["@rule\ndef limit(): ...\n", "class Limit(rule): ...\n", "_ = rule(print)\n"]
+)
+@pytest.mark.parametrize(("body", "counts"), [("RULES.append(f)", True), ("return f", False)])
+def test_a_file_that_registers_code_with_an_assets_file_counts(tmp_path: Path, use, body, counts) -> None:
+    clean, beds = "src/ward/clean.py", "src/ward/assets/beds.py"
+    files = {
+        clean: f"{PACKAGE[clean]}RULES = []\ndef rule(f):\n    {body}\n",
+        beds: f"{PACKAGE[beds]}from ward.clean import rule\n{use}",
+    }
+    (found,) = sources_in(write(tmp_path, PACKAGE | files), ["raw/visits"])
+    assert ("ward/assets/beds.py" in found.files) == counts
 
 
 def test_a_linked_file_counts_by_its_content(tmp_path: Path) -> None:
