@@ -14,8 +14,9 @@ from typing import Final
 from comity.node.core.coalitions import BaseCore
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.envelope import SignedRecord
+from comity.protocol.execution import Intent
 from comity.protocol.limits import ASK_AGE_S_MAX
-from comity.protocol.verified import AnyRecord
+from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 OF_MEMBER_MAX: Final = 200
 """Intents that are kept for each member, the newest ones. So a member with many intents hides no others."""
@@ -48,14 +49,14 @@ class AskedOfPeople:
             self.note(vote)
 
     def note(self, vote: SignedRecord) -> None:
-        """Note the partners' intents in a vote that needs an approval. Votes by other members are ignored."""
+        """Note the intents in a vote that needs an approval. Votes by other members are ignored."""
         if vote.header.member != self._member or not any(
             each in (vote.body_bytes or b"") for each in _WANTED
         ):
             return
         for subject in vote.header.subject:
             intent = self._holdings.get(subject)
-            if intent is None or intent.member == self._member:
+            if intent is None:
                 continue
             kept = self._of[intent.member]
             kept.pop(subject, None)
@@ -67,6 +68,10 @@ class AskedOfPeople:
         """Remove an intent that no longer waits for an approval."""
         self._of[intent.member].pop(intent.id, None)
 
+    def own(self) -> list[VerifiedRecord[Intent]]:
+        """This organization's own intents. A permit may have left some of their outputs out."""
+        return self._holdings.get_all(self._of[self._member], Intent)
+
     def __iter__(self) -> Iterator[AnyRecord]:
-        ids = [each for kept in self._of.values() for each in kept]
+        ids = [each for member, kept in self._of.items() if member != self._member for each in kept]
         return iter([record for each in ids if (record := self._holdings.get(each)) is not None])

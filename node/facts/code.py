@@ -31,7 +31,7 @@ from comity.node.core.core import Core
 from comity.node.facts.assets import named_here
 from comity.node.facts.entitlements import author_of, classes_held
 from comity.node.facts.revocations import state_of
-from comity.node.facts.standings import own_vote
+from comity.node.facts.standings import is_open, own_vote
 from comity.node.messages.escaping import named
 from comity.node.messages.sentences import cause_sentence, deed_for
 from comity.node.messages.terms import need_form
@@ -306,6 +306,26 @@ def reviews_lacking(
     judged = zip(intent.body.classes, vote.body.judgements if vote is not None else judgements, strict=False)
     needs = ((group, need) for group, each in judged for need in each.outcome.needs)
     return [(group, need_form(need)) for group, need in needs if need.code == CODE_REVIEW]
+
+
+def left_unreviewed(core: Core, intent: VerifiedRecord[Intent]) -> dict[str, TermForm]:
+    """The assets that a permit has left out for a review, until they have that review or a later request."""
+    found: dict[str, TermForm] = {}
+    at = intent.header.at
+    for group, need in reviews_lacking(core, intent):
+        asked = core.store.asking(core.coalition, asset=group.asset, member=intent.member, since=at)
+        others = (
+            each for each in core.holdings.get_all(asked, Intent) if each.header.realm == intent.header.realm
+        )
+        if any(each.header.at > at or is_open(core, each) for each in others):
+            continue
+        code = Code(core, group.asset, group.source, intent)
+        reviewers = (each.chain for each in code.signed if not each.is_authorship)
+        if not any(
+            code.helps(each, need) for each in reviewers if is_person(each) or "class" in need.parameters
+        ):
+            found[group.asset] = need
+    return found
 
 
 def review_helps(core: Core, intent: VerifiedRecord[Intent], credential: bytes) -> bool:

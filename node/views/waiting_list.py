@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from comity.attestation.machines.pursuit import UNDECIDED
 from comity.attestation.policy.releases import EVERYBODY
@@ -14,12 +14,12 @@ from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
 from comity.node.facts.answers import answer
 from comity.node.facts.causes_shown import with_modes
-from comity.node.facts.code import needs_told, review_helps
+from comity.node.facts.code import ASSETS_TOLD_MAX, left_unreviewed, needs_told, review_helps
 from comity.node.facts.declined import partner_told
 from comity.node.facts.entitlements import approvals_of, classes_held, credential_of, why_not_counted
 from comity.node.facts.fair_shares import fair_share
 from comity.node.facts.held_runs import HeldRun, HeldStep, held_runs
-from comity.node.facts.standings import SEEN, departed_owners, mode_of, own_vote, standing_of
+from comity.node.facts.standings import SEEN, departed_owners, is_open, mode_of, own_vote, standing_of
 from comity.node.messages.sentences import TO_RECOGNISE, deed_for
 from comity.node.messages.terms import need_form
 from comity.node.views.listings import LISTED_MAX
@@ -45,9 +45,9 @@ def waiting(core: Core) -> list[WaitingIntent]:
     """Everything that waits, with what would help. The oldest entry comes first.
 
     The list has this node's own intents, and those of partners that wait for an approval by this organization's
-    people. It also has steps of held runs that have no intent yet, and results that partners get as soon as somebody
-    agrees. Their `intent` is empty. If there are more than `LISTED_MAX` entries, each member gets an equal share, and
-    the newest entries stay.
+    people. It also has steps of held runs that have no intent yet, outputs that a permit has left out for a review, and
+    results that partners get as soon as somebody agrees. Their `intent` is empty. If there are more than `LISTED_MAX`
+    entries, each member gets an equal share, and the newest entries stay.
     """
     return shortened(core, everything(core))
 
@@ -62,6 +62,7 @@ def shortened(core: Core, found: list[WaitingSummary]) -> list[WaitingIntent]:
 def everything(core: Core) -> list[WaitingSummary]:
     """Every entry of `waiting`, in no order."""
     rows: list[WaitingSummary] = [*unasked(core, held_runs(core)), *copies_waiting(core), *_results(core)]
+    rows += _left_out(core)
     for pursuit in core.requester.under_way():
         if pursuit.standing not in UNDECIDED:
             continue
@@ -91,6 +92,33 @@ def everything(core: Core) -> list[WaitingSummary]:
             }
         )
     return rows
+
+
+def _left_out(core: Core) -> Iterator[WaitingSummary]:
+    """The outputs that permits have left out for a review, in rows like those of waiting intents."""
+    for asked in (each for each in core.asked_of_people.own() if not is_open(core, each)):
+        is_recent = core.clock.now() < asked.body.expires
+        left = left_unreviewed(core, asked) if is_recent and standing_of(core, asked) == "permitted" else {}
+        if not left:
+            core.asked_of_people.forget(asked)
+            continue
+        row, named = intent_row(core, asked), islice(left.items(), ASSETS_TOLD_MAX)
+        needs = (each for asset, need in named for each in needs_told(core, asked, [need], asset=asset))
+        told: dict[str, Any] = {
+            **row,
+            "intent": "",
+            "standing": "deferred",
+            "assets": [each for each in row["assets"] if each["asset"] in left],
+            "causes": [],
+            "needs": [
+                {**_needed(core, each, asked), "message": f"{each.message}, then run the step again"}
+                for each in needs
+            ],
+            "votes": {},
+            "asks": 0,
+            "goes_on_by_itself": False,
+        }
+        yield cast("WaitingSummary", told)
 
 
 def _results(core: Core) -> Iterator[WaitingSummary]:

@@ -376,10 +376,12 @@ def _say_told(out: Console, each: ReasonIntent, found: Reasons, *, full: bool) -
     from comity.node.messages.sentences import STANDINGS
 
     asked, decided = each["intent"], each["decision"]
-    standing = asked["standing"]
+    standing: str = asked["standing"]
     of_permit = standing == "permitted" and decided is not None and not asked["stopped"]
     words = STANDINGS.get("stopped" if asked["stopped"] else standing, "")
     meaning = came_of(each, found["now"]) if of_permit else words
+    if standing == "refused" and decided is not None and decided["outcome"] == "defer":
+        standing, meaning = "left out", "its permit covers only other outputs; run the step again later"
     # People pass on the id of an intent that still waits.
     number = f" {short(asked['intent'])}" if full or asked["open"] else ""
     out.print(f"Intent{number} of {asked['member']}: {standing}" + (f", {meaning}" if meaning else ""))

@@ -200,7 +200,9 @@ def of_asset(each: ReasonIntent, asset: str) -> ReasonIntent:
     outputs = [output for output in decided["outputs"] if output["asset"] == asset]
     modes: list[ModeForm] = [output["mode"] for output in outputs]
     part = decided.copy()
-    part["outcome"] = min(modes, key=MODES.index) if modes else "refuse"
+    is_refused = any(vote["classes"][i]["mode"] == "refuse" for vote in decided["votes"] for i in places)
+    is_waiting = decided["kind"] == "permit" and bool(decided["votes"]) and not is_refused
+    part["outcome"] = min(modes, key=MODES.index) if modes else "defer" if is_waiting else "refuse"
     part["outputs"] = outputs
     part["kind"] = decided["kind"] if outputs else "refusal"
     part["votes"] = [{**vote, "classes": [vote["classes"][i] for i in places]} for vote in decided["votes"]]

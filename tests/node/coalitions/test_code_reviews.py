@@ -124,9 +124,7 @@ def test_reviewed_code_runs_until_it_changes_or_the_review_is_gone(
     for said in (wanted(changed), north.says("waiting"), north.says("why", "letters", status=None)):
         assert f"since the review by spiffe://{NORTH}/{ann.name} at " in said
         assert ": changed wording.py)" in said
-    sources = SourcesForm(work.lists, {"letters": list(range(len(work.lists)))})
-    assert north.step([OutputForm("beds"), OutputForm("letters")], sources=sources).outcome == "restrict"
-    assert ": changed wording.py)" in north.says("why", "letters", status=None).partition("\n")[0]
+    an_output_is_left_out(north, work, ann)
     work.change("third")
     (note,) = work.sign(ann, "review", "letters")["notes"]
     assert f"{changed.intent[:16]} waits with another code digest" in note
@@ -166,6 +164,23 @@ def a_held_run_goes_on(north, work, ann) -> None:
     work.sign(ann, "review", "shop/*")
     eventually(lambda: north.bridge.standings(StandingsForm(["held"]))[0].standing == "decided")
     work.change("second")
+
+
+def an_output_is_left_out(north, work, ann) -> None:
+    def left_out(asset: str) -> list[Any]:
+        sources = SourcesForm(work.lists, {asset: list(range(len(work.lists)))})
+        assert north.step([OutputForm("beds"), OutputForm(asset)], sources=sources).outcome == "restrict"
+        return [row for row in north.comity("waiting") if not row["intent"]]
+
+    assert not left_out("letters"), "its open request is listed already"
+    assert ": changed wording.py)" in north.says("why", "letters", status=None).partition("\n")[0]
+    (row,) = left_out("ward/letters")
+    assert [each["asset"] for each in row["assets"]] == [f"{NORTH}/ward/letters"]
+    assert f"comity code review {NORTH}/ward/letters --key" in north.says("waiting")
+    said = north.says("why", "ward/letters", status=None)
+    assert ("is deferred" in said, ": left out, " in said, "refuse" in said) == (True, True, False)
+    work.sign(ann, "review", "ward/*")
+    assert all(row["intent"] for row in north.comity("waiting"))
 
 
 def an_author_withdraws(north, work, coder, person) -> None:
