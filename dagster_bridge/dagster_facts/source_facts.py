@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import dagster as dg
 
-from comity.dagster_bridge.dagster_facts.asset_facts import DBT_ID, asset_name
-from comity.dagster_bridge.dagster_facts.column_facts import DBT_MANIFEST
+from comity.dagster_bridge.dagster_facts.asset_facts import asset_name
+from comity.dagster_bridge.dagster_facts.column_facts import DBT_ID, DBT_MANIFEST
 from comity.dagster_bridge.dagster_facts.internals import assets_defs_of, function_of
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.sources import Code, Source
@@ -34,7 +34,7 @@ def sources_of(definitions: dg.Definitions, entry: Path) -> Sources:
         for assets in assets_defs_of(definitions):
             source = cache(partial(_source, code, assets))
             for spec in assets.specs:
-                own = source
+                own: Callable[[], Source] = source
                 if DBT_ID in spec.metadata:
                     used = [resources.get(key) for key in sorted(assets.required_resource_keys)]
                     own = partial(_of_model, source, spec.metadata, used, read)

@@ -134,7 +134,8 @@ def changes_between(core: Core, asset: str, old: bytes, new: bytes) -> CodeChang
 
 def changes_said(changes: CodeChanges) -> str:
     """Changes in words, such as `changed a.py; added b.py`."""
-    said = [f"{kind} {', '.join(map(named, changes[kind]))}" for kind in _CHANGES if changes[kind]]
+    paths = zip(_CHANGES, (changes["changed"], changes["added"], changes["removed"]), strict=True)
+    said = [f"{kind} {', '.join(map(named, some))}" for kind, some in paths if some]
     return "; ".join(said) + (f"; {changes['more']} more files differ" if changes["more"] else "")
 
 

@@ -67,30 +67,28 @@ def everything(core: Core) -> list[WaitingSummary]:
         if pursuit.standing not in UNDECIDED:
             continue
         standing = answer(core, pursuit.intent.id, restrictions=True)
-        rows.append(
-            {
-                **intent_row(core, pursuit.intent),
-                "causes": with_modes(core, standing.causes),
-                "needs": [_needed(core, need, pursuit.intent) for need in standing.needs],
-                "votes": standing.votes,
-                "asks": pursuit.asks,
-                # Asking again does not bring back a member that has left.
-                "goes_on_by_itself": all(need.code != "membership" for need in standing.needs)
-                and (pursuit.standing != "deferred" or pursuit.ask_next is not None),
-            }
-        )
+        row: dict[str, Any] = {
+            **intent_row(core, pursuit.intent),
+            "causes": with_modes(core, standing.causes),
+            "needs": [_needed(core, need, pursuit.intent) for need in standing.needs],
+            "votes": standing.votes,
+            "asks": pursuit.asks,
+            # Asking again does not bring back a member that has left.
+            "goes_on_by_itself": all(need.code != "membership" for need in standing.needs)
+            and (pursuit.standing != "deferred" or pursuit.ask_next is not None),
+        }
+        rows.append(cast("WaitingSummary", row))
     for asked, needs in approvals_wanted(core):
         known = partner_told(core, asked)
-        rows.append(
-            {
-                **intent_row(core, asked),
-                "causes": known["causes"],
-                "needs": [_needed(core, need, asked) for need in needs],
-                "votes": known["votes"],
-                "asks": 0,
-                "goes_on_by_itself": False,
-            }
-        )
+        row = {
+            **intent_row(core, asked),
+            "causes": known["causes"],
+            "needs": [_needed(core, need, asked) for need in needs],
+            "votes": known["votes"],
+            "asks": 0,
+            "goes_on_by_itself": False,
+        }
+        rows.append(cast("WaitingSummary", row))
     return rows
 
 

@@ -305,8 +305,10 @@ async def test_people_are_told_what_waits_and_what_came_of_it(place: Path) -> No
             held = await submit(north, step("plain/a", run="run-3", wait_s=0.2))
             said = await north_told.next()
             assert (said["event"], said["intent"]) == ("held", held.intent)
-            text = await north.ask(lambda client: client._exchange("GET", "/metrics", None), "reader")
-            assert 'comity_notifications_total{result="sent"} 5.0' in text.decode()
+            # The node counts a notification only after the receiver has answered.
+            wait, sent = Wait(DEADLINE_S), b'comity_notifications_total{result="sent"} 5.0'
+            while sent not in await north.ask(lambda c: c._exchange("GET", "/metrics", None), "reader"):
+                await wait.let_run()
         # Begun again, it says again what waits, for nobody knows whether it was told, or at once what came of it.
         async with inhabited(homes):
             again: dict[str, str] = {}
