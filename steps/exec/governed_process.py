@@ -23,6 +23,7 @@ from comity.node.client import (
     NodeError,
     OutputForm,
     PermittedOutput,
+    RefusalForm,
     SourcesForm,
     StepAnswer,
     StepForm,
@@ -32,7 +33,7 @@ from comity.node.client.version_answers import ExecReport, OutputState
 from comity.protocol.errors import ConfigError
 from comity.protocol.toml_document import TomlDocument
 from comity.protocol.value_obligations import CONDITIONS
-from comity.steps.course.asking import GOES_AHEAD, WAIT_SLICE_S, decided
+from comity.steps.course.asking import GOES_AHEAD, WAIT_SLICE_S, decided, say_refused
 from comity.steps.course.course import Course
 from comity.steps.course.errors import StepError
 from comity.steps.course.versions import NewVersion
@@ -182,12 +183,20 @@ class _Process:
             self._work(course, report)
         except UnwritableError as exc:
             report.outcome, report.causes = "refuse", [exc.cause]
+            self._tell_node(form, exc.cause.in_words(), [exc.cause.code])
         except StepError as exc:
+            if exc.is_local:
+                self._tell_node(form, str(exc), exc.codes)
             if exc.node_error is not None:
                 raise exc.node_error from exc
             # This machine does not start the command, although the members permit something.
             report.outcome, report.causes = "refuse", exc.causes
         return report
+
+    def _tell_node(self, form: StepForm, words: str, codes: list[str]) -> None:
+        """Say why a permitted command was not started, for `comity why`."""
+        assets = sorted({output.asset for output in form.outputs})
+        say_refused(PatientClient(self.client, 0.0), RefusalForm(form.run, form.step, assets, words, codes))
 
     def _work(self, course: Course, report: ProcessReport) -> None:
         """Run the command, and settle its outputs.

@@ -40,8 +40,9 @@ export async function overview(key) {
       section(
         "refused",
         `Refused in the last ${said.days} days`,
-        el("p", {}, said.refused_count ? `Your node knows ${counted(said.refused_count, "refusal")}${said.refused_count > said.refused.length ? `, and lists ${said.refused.length} of the newest` : ""}.` : "Your node knows no refusal."),
+        el("p", {}, said.refused_count ? `Your node knows ${counted(said.refused_count, "refusal")} by vote${said.refused_count > said.refused.length ? `, and lists ${said.refused.length} of the newest` : ""}.` : "Your node knows no refusal by vote."),
         list(said.refused.map(refused)),
+        el("p", { class: "quiet" }, "A step can also be stopped before or after the vote. Such steps are not counted here: look up the data set under Why."),
       ),
       section(
         "assets",

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from comity.node.client import ReadForm, SourcesForm, StartAnswer, StartForm
+from comity.node.client import ReadForm, RefusalForm, SourcesForm, StartAnswer, StartForm
 from comity.protocol.errors import ConfigError
 from comity.protocol.toml_document import TomlDocument, parse_toml
 from comity.steps.exec.measurement import is_this_python, measure_process, reviewed_source, unreviewable
@@ -233,6 +233,16 @@ def test_an_input_that_was_changed_is_not_shown_to_the_command(node: FakeNode, b
     assert (done.status, done.json["status"]) == (1, None)
     assert done.json["causes"][0]["code"] == "digest_differs"
     assert node.said("/v1/starts", object) == []
+
+    def no_start(form: StartForm) -> StartAnswer:
+        raise Refusal(409, "store_without_copies")
+
+    node.starts = [no_start]
+    bench.patients.write_text(PATIENTS)
+    assert bench.run().status != 0
+    # The node is told, for `comity why`.
+    told = [each.codes for each in node.said("/v1/refusals", RefusalForm)]
+    assert told == [["digest_differs"], ["store_without_copies"]]
 
 
 def test_who_refuses_what_the_members_permit_is_said(node: FakeNode, bench: Bench) -> None:
