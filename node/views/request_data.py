@@ -12,7 +12,7 @@ from comity.attestation.judgement.following import labels_of
 from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_by
 from comity.node.views import request_words as words
-from comity.protocol.column_classes import PLAIN, classes_withheld
+from comity.protocol.column_classes import PLAIN, classes_withheld, keys_of
 from comity.protocol.execution import Actuation, Intent, ItemClass
 from comity.protocol.governance_state import GovernanceState
 from comity.protocol.value_obligations import REPLACEMENTS, columns_of
@@ -70,6 +70,19 @@ def data_written(
     columns = dict.fromkeys(column for each in (*read, data) for column in each.columns)
     gone = classes_withheld(terms)
     return replace(data, columns=tuple(each for each in columns if each[1] not in gone))
+
+
+def columns_withheld(permits: Iterable[tuple[Core, PermittedClass]], read: Sequence[Data]) -> list[str]:
+    """The columns that the permits of some coalitions withhold from one output.
+
+    A permit for an output without declared columns has only keys. The data that are read give the names.
+    """
+    known, found = [name for data in read if data.is_known for name, _ in data.columns], list[str]()
+    for core, each in permits:
+        found += each.columns_withheld(core.holdings.get)
+        if keys := each.keys_withheld():
+            found += (name for name in known if keys & keys_of(name))
+    return list(dict.fromkeys(found))
 
 
 def data_read(core: Core, governance: Governance, intent: VerifiedRecord[Intent]) -> list[Data]:

@@ -6,7 +6,7 @@ them. For an open request, the node judges its own last vote again as if all nee
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
@@ -25,7 +25,7 @@ from comity.node.facts.standings import governance_of, is_open, newest_decision,
 from comity.node.messages.terms import obligation_form
 from comity.node.views import request_words as words
 from comity.node.views.request_changes import changes, code_lines
-from comity.node.views.request_data import Data, data_read, data_written, described
+from comity.node.views.request_data import Data, columns_withheld, data_read, data_written, described
 from comity.node.views.vote_workings import case_behind, missing_behind
 from comity.protocol.execution import Claim, ClassJudgement, Intent, ItemClass, Permit, Vote
 from comity.protocol.extracts import source_of
@@ -57,12 +57,19 @@ def request_facts(core: Core, intent_id: bytes) -> list[RequestFact]:
     limits, readers = list[tuple[str, list[str]]](), list[tuple[str, tuple[str, ...]]]()
     # Many outputs are described together, but only those that go to the same recipients.
     written: dict[tuple[str, ...], list[Data]] = {}
+    others = {each: _permits(each, own) for each, own in together(core, intent.id) if each is not core}
     for group, state, permitted in _outputs(core, governance, intent):
+        permits = [(core, permitted)] if permitted else []
+        permits += [(e, also) for e, some in others.items() if permitted and (also := some.get(group.asset))]
+        data, gone = data_written(governance, group, state, permitted, read), columns_withheld(permits, read)
+        data = replace(data, columns=tuple(each for each in data.columns if each[0] not in gone))
         to = tuple(_readers(core, governance, intent, group, state))
-        written.setdefault(to, []).append(data_written(governance, group, state, permitted, read))
-        limits.append((group.asset, _limits(core, permitted, is_waiting=is_waiting)))
+        written.setdefault(to, []).append(data)
+        limits.append((group.asset, _limits([each for _, each in permits], gone, is_waiting=is_waiting)))
         readers.append((group.asset, to))
-    beside = words.row(words.name(each.name) for each, _ in together(core, intent.id) if each is not core)
+    beside = words.row(
+        words.name(each.name) for each, some in others.items() if not some or None in some.values()
+    )
     unknown = "The request names no columns, so anything that is read may be in it."
     realm = intent.header.realm
     preview = f" It is the preview {words.name(realm.removeprefix(_PREVIEW))}, which production never uses."
@@ -120,6 +127,13 @@ def _outputs(
     ]
 
 
+def _permits(core: Core, intent_id: bytes) -> dict[str, PermittedClass | None]:
+    """By output: what another coalition of the writer's node permits, or would permit."""
+    intent, governance = core.holdings.get(intent_id, Intent), core.holdings.governance()
+    outputs = _outputs(core, governance, intent) if intent is not None and governance is not None else ()
+    return {group.asset: permitted for group, _, permitted in outputs}
+
+
 def _classed(governance: Governance, asset: str, state: GovernanceState) -> GovernanceState:
     """A state with the data classes that the policies of a coalition give to an asset, if they give any."""
     classes = {rule.data_class for bundle in governance.bundles if (rule := bundle.rule_for(asset))}
@@ -143,13 +157,14 @@ def _foreseen(core: Core, vote_id: bytes) -> tuple[ClassJudgement, ...]:
     return judged
 
 
-def _limits(core: Core, permitted: PermittedClass | None, *, is_waiting: bool) -> list[str]:
+def _limits(permits: Sequence[PermittedClass], withheld: Sequence[str], *, is_waiting: bool) -> list[str]:
     """The duties of the step for one output. Only records of the result say whether it has met them."""
-    if permitted is None:
+    if not permits:
         unknown = "Your node cannot tell, because it foresees no permit yet, even with all approvals."
         return [unknown if is_waiting else "Your node knows no permit to make it."]
-    duties = [obligation_form(each).message or words.name(each.code) for each in permitted.claim.obligations]
-    if withheld := permitted.columns_withheld(core.holdings.get):
+    terms = (term for each in permits for term in each.claim.obligations)
+    duties = [obligation_form(each).message or words.name(each.code) for each in terms]
+    if withheld:
         duties.insert(0, f"leave out {words.columns(withheld)}")
     must, nothing = ("would have to", "Nothing would be") if is_waiting else ("has to", "Nothing has to be")
     return [f"The step {must} {each}." for each in duties] or [f"{nothing} withheld or replaced."]

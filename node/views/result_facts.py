@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from comity.attestation.judgement.claims import read_version
@@ -14,13 +14,14 @@ from comity.node.core.core import Core
 from comity.node.facts.assets import governance_in
 from comity.node.facts.entitlements import author_of, credentials_for
 from comity.node.facts.looks import classes_to_look, results_of, why_ended
-from comity.node.facts.results import Made, Result
+from comity.node.facts.results import Made, Result, results_in
 from comity.node.facts.targets import target_of
 from comity.node.facts.versions import held_version
 from comity.node.messages.terms import obligation_form
+from comity.node.store.head_names import filed_as
 from comity.node.views import request_words as words
 from comity.node.views.request_changes import code_lines
-from comity.node.views.request_data import data_of, data_read, described
+from comity.node.views.request_data import Data, columns_withheld, data_of, data_read, described
 from comity.protocol.execution import Intent
 
 
@@ -36,17 +37,19 @@ def result_details(core: Core, name: str) -> ResultDetails:
     part = f", part {words.name(body.partition)}" * bool(body.partition)
     rows = f"{body.content.rows:,} rows, " * bool(body.content.columns)
     own = [data_of(governance, body.asset, state, body.content.columns)] if state else []
+    read = data_read(core, governance, intent) if intent else []
     unknown = "No record names the columns."
     facts = {
         "Result": [
-            f"Version {body.generation} of {words.assets([body.asset])}{part}: {rows}{body.content.size:,} bytes."
+            f"Version {body.generation} of {words.assets([body.asset])}{part}: {rows}{body.content.size:,} bytes.",
+            *_newer(core, made),
         ],
-        "Who gets it": list(map(_recipient, results)),
+        "Who gets it": [_recipient(core, each) for each in results],
         "Purpose": [words.name(state.purpose)] if state else [],
         "Data in it": [*described(own, unknown)],
-        "Withheld or replaced": [*_limits(core, made)]
+        "Withheld or replaced": [*dict.fromkeys(_limits(core, made, read))]
         or ["No rule asked for anything to be withheld or replaced."],
-        "Data read": [*described(data_read(core, governance, intent), unknown)] if intent else [],
+        "Data read": [*described(read, unknown)],
         "Code": code_lines(core, intent) if intent else [],
     }
     return {
@@ -57,8 +60,24 @@ def result_details(core: Core, name: str) -> ResultDetails:
     }
 
 
-def _recipient(result: Result) -> str:
-    who, lacks = "Every other member" if result.to == EVERYBODY else result.to, result.lacks
+def _newer(core: Core, made: Made) -> Iterator[str]:
+    slot = filed_as(made.body.asset, made.header.realm), made.body.partition
+    results = (
+        e for head in core.store.heads(*slot, coalition=core.coalition) for e in results_in(core, head)
+    )
+    newest = next((each.made.body.generation for each in results if each.state == "waiting"), 0)
+    if newest > made.body.generation:
+        yield f"A newer version waits: version {newest}."
+
+
+def _everybody(core: Core) -> str:
+    """The readers of a shared location. A member that joins later can read it, too."""
+    others = words.row(sorted(core.holdings.epoch.members.keys() - {core.identity.member}))
+    return f"other member (now {others or 'none'})"
+
+
+def _recipient(core: Core, result: Result) -> str:
+    who, lacks = f"Every {_everybody(core)}" if result.to == EVERYBODY else result.to, result.lacks
     missing = [*(f"an approval in the role {words.name(each)}" for each in lacks.approvals)]
     missing += (f"the agreement of {each}" for each in lacks.owners)
     return {
@@ -68,12 +87,14 @@ def _recipient(result: Result) -> str:
     }.get(result.state, f"{who} gets no copy: {result.reason}.")
 
 
-def _limits(core: Core, made: Made) -> Iterator[str]:
-    permitted = read_version(made.body, core.holdings.get)
-    own = permitted.claim.obligations if permitted else ()
-    if permitted and (withheld := permitted.columns_withheld(core.holdings.get)):
+def _limits(core: Core, made: Made, read: Sequence[Data]) -> Iterator[str]:
+    """The duties of the step in all coalitions that have decided on the version."""
+    records = [(core, made), *core.coalitions.twins(core, made)]
+    permits = [(e, found) for e, twin in records if (found := read_version(twin.body, e.holdings.get))]
+    own = [term for _, each in permits for term in each.claim.obligations]
+    if withheld := columns_withheld(permits, read):
         yield f"The step had to leave out {words.columns(withheld)}."
-    for each in made.header.governance.restrictions if made.header.governance else own:
+    for each in (e for _, twin in records if (state := twin.header.governance) for e in state.restrictions):
         yield f"{'The' if each in own else 'An earlier'} step had to {obligation_form(each).message or each.code}."
 
 
@@ -84,6 +105,7 @@ def result_for_key(core: Core, name: str, public: str) -> dict[str, Any]:
     copies = [
         {
             "to": each.to,
+            "named": f"every {_everybody(core)}" if each.to == EVERYBODY else each.to,
             "state": each.state,
             "lacks": each.lacks.approvals,
             "answers": [

@@ -9,7 +9,6 @@ import { made, row, subject } from "./sentence.js";
 import { get, post } from "./server.js";
 
 const HOLDS_DAYS = 7; // as an approval of a request at most
-const recipient = (to) => (to === "*" ? "every other member" : to);
 
 export async function result(version, key, state, again) {
   const said = await get(`/api/results/${version}`, key ? { key: key.public } : {});
@@ -43,7 +42,7 @@ export async function result(version, key, state, again) {
     content: [
       el("h1", { id: "title", tabindex: "-1", class: "sentence" }, "Result: ", made([{ asset: body.asset, items: 1, partitions: [body.partition] }], header.member)),
       labelled(said.facts),
-      el("section", { class: "card", "aria-label": "The rows" }, state.parts ? state.parts.map(part) : invitation(view, look)),
+      el("section", { class: "card", "aria-label": "The rows" }, state.parts ? [el("p", { class: "quiet narrow" }, "Scroll a wide table sideways to see all its columns."), state.parts.map(part)] : invitation(view, look)),
       outcome && el("p", { class: state.failed ? "failed" : "done", role: "status", id: "outcome", tabindex: "-1" }, outcome),
       said.copies.map((copy, number) => answers(view, copy, number)),
       el("p", { class: "quiet" }, "Digest of the content, from the signed record: ", el("code", { class: "whole", id: "digest" }, hex(body.content.digest))),
@@ -87,11 +86,11 @@ function answers(view, copy, number) {
   if (!as && !given.length) return null;
   const button = (answer, words, focus) => el("button", { id: `${answer}-${number}`, class: "answer", on: { click: () => { Object.assign(state, { answer, to: copy.to, said: "" }); again(focus); } } }, words);
   const buttons = () => [el("p", {}, "You answer as ", subject(as.subject), ", in the role ", row(as.classes.map(quoted)), "."), el("p", { class: "actions" }, button("approve", "Approve", "sign"), button("decline", "Decline", "reason"))];
-  const title = `The copy for ${recipient(copy.to)}`;
-  return el("section", { class: "card yours", "aria-label": title }, el("h2", {}, title), list(given), as && (state.answer && state.to === copy.to ? question(view, copy.to, as) : buttons()));
+  const title = `The copy for ${copy.named}`;
+  return el("section", { class: "card yours", "aria-label": title }, el("h2", {}, title), list(given), as && (state.answer && state.to === copy.to ? question(view, copy, as) : buttons()));
 }
 
-function question({ shown, state, again, submit }, member, as) {
+function question({ shown, state, again, submit }, { to: member, named }, as) {
   const approves = state.answer === "approve";
   const sign = (event) => {
     event.preventDefault();
@@ -104,7 +103,7 @@ function question({ shown, state, again, submit }, member, as) {
   return el(
     "form",
     { class: "sure", "aria-labelledby": "sure", on: { submit: sign } },
-    el("p", { id: "sure" }, `You sign that ${recipient(member)} ${approves ? "may get a" : "gets no"} copy of exactly this version.`, approves && ` The copy can be made within ${HOLDS_DAYS} days, and nobody can take it back.`, approves && !state.parts && " You have not seen its rows here."),
+    el("p", { id: "sure" }, `You sign that ${named} ${approves ? "may get a" : "gets no"} copy of exactly this version.`, approves && ` The copy can be made within ${HOLDS_DAYS} days, and nobody can take it back.`, approves && !state.parts && " You have not seen its rows here."),
     approves ? null : el("p", {}, why({ intent: shown.id })),
     el("p", { class: "actions" }, el("button", { id: "sign", class: "primary", on: { click: once } }, approves ? "Sign the approval" : "Sign that you decline"), el("button", { id: "back", type: "button", on: { click: () => { state.answer = ""; again("title"); } } }, "Not now")),
   );

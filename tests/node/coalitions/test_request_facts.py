@@ -23,9 +23,11 @@ from studies import (
 AT_HOME = policy(
     {
         "*/patients": 'personal\ncolumns = { name = "personal", id = "identifier", sex = "plain", days = "plain" }',
+        "*/released": "pooled",
         "*/**": "internal",
     },
     ("care", "study"),
+    '[column_classes.pooled]\nquasi_identifier = ["*sex"]\n',
 )
 IN_STUDY = policy(
     {"*/released": "shared", "*/pooled": "pooled"},
@@ -34,6 +36,7 @@ IN_STUDY = policy(
 )
 PSEUDONYMS = '@mode("restrict") @reason("identifier") @obliges("pseudonym(columns=id)")'
 HOME_RULES = on("letters", DEFERRED, APPROVED) + on("wide*", DEFERRED, APPROVED)
+HOME_RULES += NOTHING_PERSONAL.replace('== "personal"', '== "quasi_identifier"')
 STUDY_RULES = NOTHING_PERSONAL + on("released", DEFERRED, APPROVED) + on("released", PSEUDONYMS)
 REVIEWED = f'context.code_reviewer_members.contains("{INSTITUTE}")'
 STUDY_RULES += on(
@@ -64,7 +67,10 @@ def newest(member: Member, coalition: str, run: str) -> str:
 
 
 def facts(member: Member, coalition: str, run: str) -> dict[str, str]:
-    said = member.reader(coalition).intent(newest(member, coalition, run))["facts"]
+    return in_words(member.reader(coalition).intent(newest(member, coalition, run))["facts"])
+
+
+def in_words(said: Any) -> dict[str, str]:
     return {
         fact["label"]: " ".join(
             "".join(part if isinstance(part, str) else f"<{part['name']}>" for part in line)
@@ -81,6 +87,18 @@ def see_a_result_wait(north: Member, version: str) -> None:
     for name in ("released", "study"):
         said = north.says("why", name)
         assert said.count("comity release approve") == said.count("release approve --coalition study") == 1
+
+    # Without declared columns, too, the facts name the columns that either coalition withholds.
+    ask(north, OutputForm("released", reversible=True), run="bare")
+    assert "leave out <name> and <sex>." in facts(north, "study", "bare")["Withheld or replaced"]
+    officer(north, "study")(waits := newest(north, "study", "bare"))
+    newer = north.work(north.bridge.step(waits, 20.0))["released"].actuation
+    north.bridge.releasable(ReleaseForm(newer, "*", copying=True))
+    for each in (version, newer):
+        shown = in_words(north.reader("study").result(each)["facts"])
+        assert "had to leave out <name> and <sex>." in shown["Withheld or replaced"]
+        assert shown["Who gets it"].startswith(f"Every other member (now {INSTITUTE}) gets a copy after")
+        assert shown["Result"].endswith("A newer version waits: version 2.") == (each == version)
 
 
 def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
@@ -115,16 +133,15 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
     assert changed.endswith("Unchanged: output names, inputs, requester and coalition's rules.")
 
     # Only the clinic's own node knows the names of data that cross into the study.
-    released = OutputForm("released", columns=["name", "id", "days"], reversible=True)
+    released = OutputForm("released", columns=["name", "id", "days", "sex"], reversible=True)
     ask(north, released, run="study")
     for member in (north, institute):
         said = facts(member, "study", "study")
         assert said["Data read"].startswith(patients if member is north else "Data whose name")
         assert "<personal> data" in said["Data read"]
-        assert said["Data written"].endswith(
-            "<identifier> columns: <id> (replaced). Columns without a class: <days>."
-        )
-        assert "would have to leave out <name>." in said["Withheld or replaced"]
+        kept, gone = ("", " and <sex>") if member is north else (" and <sex>", "")
+        assert said["Data written"].endswith(f"<id> (replaced). Columns without a class: <days>{kept}.")
+        assert f"would have to leave out <name>{gone}." in said["Withheld or replaced"]
         assert "would have to replace id by a pseudonym" in said["Withheld or replaced"]
         assert f"let {INSTITUTE} get a copy, with a separate approval of each version" in said["Who gets it"]
 

@@ -181,6 +181,8 @@ async def test_an_officer_looks_and_answers_until_a_consent_is_withdrawn(
             assert parts["changes"]["rows"][0] == ["3", "south", HOSTILE]
 
             def looks(page: Page) -> str:
+                go(page, "Waiting")
+                page.locator("main h2", has_text="has made version 2 of").wait_for()
                 open_result(page, second["version"])
                 page.locator("h1 + .labelled", has_text="Version 2").wait_for()
                 page.locator("#look").click()
