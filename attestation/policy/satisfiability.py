@@ -126,6 +126,13 @@ def possible(premises: Premises, policy: Mapping[str, Any]) -> bool:
     return any(possible_from(state, premises, policy) for state in premises.states)
 
 
+def possible_for(assets: Iterable[str], policy: Mapping[str, Any]) -> bool:
+    """Whether some request to materialize one of some assets satisfies a rule."""
+    premises = Premises("materialize")
+    state = {**premises.states[0], "name": Text("asset", only=frozenset(assets))}
+    return possible_from(state, premises, policy)
+
+
 def possible_from(state: State, premises: Premises, policy: Mapping[str, Any]) -> bool:
     """Whether any request that a state admits satisfies a rule."""
     walk = _Walk(premises)

@@ -7,7 +7,7 @@ Spec: docs/spec/logs.md.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -62,12 +62,18 @@ def write_control(
 
 def controls(store: Store, claim: Control) -> list[Observation]:
     """The changes of control of one claim that this node has signed, the oldest first."""
-    found, after = list[Observation](), 0
+    return [body for _, _, body in placed_controls(store, claim)]
+
+
+def placed_controls(store: Store, claim: Control) -> Iterator[tuple[int, int, Observation]]:
+    """As `controls`, each after its place in the store and its time."""
+    after = 0
     while page := store.filed(control_subject(claim), after):
-        own = (each for each in page if (header := each.read_header()) and header.key in store.node_keys)
-        found += (body for each in own if (body := each.read(Observation)) and body.claim == claim)
+        for each in page:
+            header, body = each.read_header(), each.read(Observation)
+            if header and header.key in store.node_keys and body and body.claim == claim:
+                yield each.place, header.at, body
         after = page[-1].place
-    return found
 
 
 @dataclass(frozen=True, slots=True)

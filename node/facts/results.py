@@ -27,7 +27,7 @@ from comity.node.core.heads import standing_heads
 from comity.node.facts.assets import asset_id, governance_in, named_here
 from comity.node.facts.entitlements import credential_of
 from comity.node.facts.unnamed_runs import usual_realm
-from comity.node.facts.versions import lineage_problem
+from comity.node.facts.versions import lineage_problem, was_in_audit_mode
 from comity.node.messages.escaping import named
 from comity.node.store.head_names import filed_as
 from comity.node.store.queries import heads_by_asset
@@ -174,8 +174,10 @@ def why_outdated(core: Core, made: Made) -> str:
     for name in sorted({name for _, twin in records for name in _lists(twin)} - found):
         permit = core.holdings.get(made.body.permit, Permit)
         newest = _newest(core, asset_id(core, name), made.header.realm)
-        if any(permit is None or each.header.at >= permit.body.t for each in newest):
+        if any(permit is None or each.header.at >= permit.body.t for _, each in newest):
             return f"the list {name} has changed since it was permitted"
+        if any(was_in_audit_mode(*each) for each in newest):
+            return f"the list {name} may have changed in audit mode since it was permitted"
     return ""
 
 
@@ -239,9 +241,11 @@ def _list_changed(core: Core, made: Made, found: set[str]) -> str:
             if applied := names & {read.body.asset, read.body.asset.partition("/")[2]}:
                 names = names - applied
                 found |= applied
-                if any(_differ(read, each) for each in _newest(core, read.body.asset, made.header.realm)):
-                    name, table = named_here(core, read.body.asset), named_here(core, reader.body.asset)
+                name, table = named_here(core, read.body.asset), named_here(core, reader.body.asset)
+                if any(_differ(read, each) for _, each in _newest(core, read.body.asset, made.header.realm)):
                     return f"the list {name} has changed since {table} was permitted"
+                if was_in_audit_mode(core, read):
+                    return f"the list {name} may have changed in audit mode since {table} was permitted"
         todo += [(read, names & _lists(read)) for read in inputs if read.id not in seen]
         seen.update(read.id for read in inputs)
     return ""
@@ -252,14 +256,12 @@ def _lists(made: Made) -> set[str]:
     return {str(each.parameters.get("list")) for each in restrictions if each.code in LISTS}
 
 
-def _newest(core: Core, asset: str, realm: str) -> list[Made]:
+def _newest(core: Core, asset: str, realm: str) -> list[tuple[Core, Made]]:
     heads = (
         (each, head) for each in core.coalitions.present() for head in standing_heads(each, asset, "", realm)
     )
-    found = [
-        made for each, head in heads if (made := each.holdings.get(head.actuation, Actuation)) is not None
-    ]
-    return sorted(found, key=lambda made: made.body.generation)[-1:]
+    found = [(each, made) for each, head in heads if (made := each.holdings.get(head.actuation, Actuation))]
+    return sorted(found, key=lambda each: each[1].body.generation)[-1:]
 
 
 def _differ(one: Made, other: Made) -> bool:

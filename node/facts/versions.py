@@ -17,9 +17,12 @@ from comity.attestation.machines.aftermath import weighed
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.stricter_policies import columns_withheld
 from comity.attestation.machines.voter import adverse_to
+from comity.node.client.observed import Observed
 from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import Core
 from comity.node.core.heads import standing_heads
+from comity.node.core.own_log import placed_controls
+from comity.node.facts.audit_mode import audit_modes
 from comity.protocol.execution import Actuation, Intent, Permit, RunReference, Start, Verification
 from comity.protocol.relied import lineage_of
 from comity.protocol.spelling import column_as_written
@@ -35,6 +38,30 @@ def work_on(core: Core, intent: bytes) -> list[VerifiedRecord[Start | Actuation]
     under = (each for permit in permits for each in core.holdings.under(permit.id))
     own = (r for r in under if (is_a(r, Start) or is_a(r, Actuation)) and r.member == core.identity.member)
     return sorted(own, key=lambda each: (each.header.at, each.body.attempt))
+
+
+def was_in_audit_mode(core: Core, made: VerifiedRecord[Actuation]) -> bool:
+    """Whether the asset of an own version has been in audit mode since. Then it may have been written without a record.
+
+    Such steps also run while the node is down, so the node never knows that there was none.
+    """
+    asset = made.body.asset
+    if made.member != core.identity.member:
+        return False
+    records = {core: made, **dict(core.coalitions.twins(core, made))}
+    for each in core.coalitions:
+        signed = list(placed_controls(each.store, "audit_mode"))
+        place = each.store.place(records[each].id) if each in records else 0
+        modes = audit_modes(body.parameters for _, _, body in signed)
+        found = False
+        for (stored, at, _), mode in zip(signed, modes, strict=True):
+            covers = mode is not None and Observed(mode.patterns).covers(asset)
+            # The order in a store is exact. For a coalition that lacks the version, only the time is left.
+            is_later = stored > place if place else at > made.header.at
+            found = (found or covers) if is_later else (bool(place) and covers)
+        if found:
+            return True
+    return core.observed().covers(asset)
 
 
 def run_behind(core: Core, made: Actuation) -> RunReference:

@@ -232,6 +232,10 @@ class Store(Database):
         ((count,),) = self._rows(statements.COUNT, kind=kind, since=since, at=at, id=last, limit=limit)
         return int(count)
 
+    def place(self, record: bytes) -> int:
+        """The place of a record in the order in which they were stored; 0 if it is not held."""
+        return next((row[0] for row in self._rows(statements.RECORD_ROW, id=record)), 0)
+
     def places(self, kind: str, since: int, after: int) -> list[int]:
         """The places after a given one of the records of a kind from the time `since` on, in ascending order."""
         return sorted(row[0] for row in self._rows(statements.PLACES, kind=kind, since=since, after=after))

@@ -81,7 +81,7 @@ def submit(core: Core, form: StepForm, defaults: Defaults) -> StepAnswer:
         Refused: as `drafted`; `member_left`, `restore_unconfirmed`, `store_set_back`.
     """
     form = with_lists(core, form)
-    if core.restored.unconfirmed() is not None and not is_under_observation(core, form):
+    if not is_under_observation(core, form):
         require_lists_of_step(core, form, _obligations_foreseen(core, form, defaults))
     forms = shares_in_one_way(core, form, defaults)
     if not forms:

@@ -1,28 +1,34 @@
 """The lists by which rules leave out rows. The node makes each an input of the steps that it may apply to.
 
 Somebody may have withdrawn after a backup. So after a restore, steps and copies that rest on an older list are refused
-until the list is made again or confirmed (docs/spec/crossing.md section 6).
+until the list is made again or confirmed (docs/spec/crossing.md section 6). A list that has been in audit mode has to
+be made again, too.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from functools import lru_cache
 
 from comity.attestation.judgement.case import CompiledPolicy
 from comity.attestation.policy.obligation_lint import obligations_of
+from comity.attestation.policy.rules import Written
+from comity.attestation.policy.satisfiability import possible_for
 from comity.attestation.policy.vocabulary import PolicyNames
 from comity.node.client.forms import InputForm, StepForm, TermForm
-from comity.node.client.problems import first_of
+from comity.node.client.problems import Refused, first_of
 from comity.node.core.core import Core
 from comity.node.core.crossed import together
 from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.unconfirmed import waiting
+from comity.node.facts.versions import was_in_audit_mode
 from comity.node.intents.drafting.authorities import realm_foreseen
 from comity.node.intents.drafting.deciders import newest_version
+from comity.node.messages.escaping import word
 from comity.protocol.encoding import decode, encode
 from comity.protocol.execution import Actuation, Intent
+from comity.protocol.extracts import source_of
 from comity.protocol.governance import Policy
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.protocol.outcome import Obligation
@@ -32,13 +38,10 @@ from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 def with_lists(core: Core, form: StepForm) -> StepForm:
     """A step that also reads the lists of its outputs. So it waits for a list, and its record names the version."""
-    policies = (policy for each in core.coalitions.with_copy(core) for policy in each.policies)
-    bundles = [each for each in policies if "_listed" in each.policy.rules]
-    if not bundles:
+    names = _lists_by_output(core, form)
+    if not names:
         return form
-    made = {asset_id(core, output.asset) for output in form.outputs}
-    names = {asset: sorted({name for each in bundles for name in _lists_of(each, asset)}) for asset in made}
-    known = made | {asset_id(core, entry.asset) for entry in form.inputs}
+    known = names.keys() | {asset_id(core, entry.asset) for entry in form.inputs}
     new = sorted({name for some in names.values() for name in some if asset_id(core, name) not in known})
     outputs = [
         each
@@ -49,22 +52,30 @@ def with_lists(core: Core, form: StepForm) -> StepForm:
     return replace(form, inputs=[*form.inputs, *map(InputForm, new)], outputs=outputs)
 
 
-def _lists_of(bundle: CompiledPolicy, asset: str) -> frozenset[str]:
+def _lists_by_output(core: Core, form: StepForm) -> dict[str, list[str]]:
+    """The lists that rules can apply to each output of a step. Empty if no policy has such rules."""
+    policies = (policy for each in core.coalitions.with_copy(core) for policy in each.policies)
+    bundles = [each for each in policies if "_listed" in each.policy.rules]
+    made = {asset_id(core, output.asset) for output in form.outputs if bundles}
+    return {asset: sorted({name for each in bundles for name in _lists_of(each, asset)}) for asset in made}
+
+
+def _lists_of(bundle: CompiledPolicy, asset: str) -> set[str]:
     rule = bundle.rule_for(asset)
-    return (
-        _by_pattern(encode(bundle.policy)).get(rule.pattern, frozenset()) if rule is not None else frozenset()
-    )
+    found = _by_pattern(encode(bundle.policy)).get(rule.pattern, []) if rule is not None else []
+    return {
+        name for name, written in found if possible_for((asset, source_of(asset) or asset), written.policy)
+    }
 
 
 @lru_cache(maxsize=16)
-def _by_pattern(encoded: bytes) -> dict[str, frozenset[str]]:
-    """The lists that the rules of a policy can ask for, by the pattern of each entry."""
-    policy, found = decode(encoded, Policy, BODY_BYTES_MAX), dict[str, frozenset[str]]()
+def _by_pattern(encoded: bytes) -> dict[str, list[tuple[str, Written]]]:
+    """The lists that a policy can ask for, each with its rule, by the pattern of each entry."""
+    policy, found = decode(encoded, Policy, BODY_BYTES_MAX), dict[str, list[tuple[str, Written]]]()
     for each in obligations_of(policy.rules, PolicyNames.of(policy, None)):
         name = each.obligation.parameters.get("list")
         if each.obligation.code in LISTS and each.entry is not None and isinstance(name, str):
-            pattern = each.entry[1].pattern
-            found[pattern] = found.get(pattern, frozenset()) | {name}
+            found.setdefault(each.entry[1].pattern, []).append((name, each.written))
     return found
 
 
@@ -83,14 +94,19 @@ def require_lists_of_step(core: Core, form: StepForm, obligations: Iterable[Obli
     """Refuse a step if a list waits that its obligations name, or that was applied to its inputs.
 
     Args:
-        obligations: those that its permit would have. They are only read if a restore is not confirmed.
+        obligations: those that its permit would have. They are only read if a list may wait.
 
     Raises:
-        Refused: `restore_unconfirmed`.
+        Refused: as `require_lists`.
     """
-    if not form.outputs or core.restored.unconfirmed() is None:
+    names, is_restored = _lists_by_output(core, form), core.restored.unconfirmed() is not None
+    if not form.outputs or not (is_restored or any(names.values())):
         return
     realm = realm_foreseen(core, form.credential, form.ticket)
+    if not is_restored:
+        if _unrecorded(core, (name for some in names.values() for name in some), realm):
+            require_lists(core, _named_by(core, obligations) - names.keys(), realm)
+        return
     slots = ((asset_id(core, each.asset), each.partition) for each in form.inputs)
     versions = (newest_version(core.coalitions, *slot, realm) for slot in slots)
     applied = _applied_to(core, (made for each in versions if each for made in each.records.values()))
@@ -103,7 +119,7 @@ def require_lists_of_version(core: Core, records: Iterable[AnyRecord], realm: st
     """Refuse the copy of a version if a list waits that was applied to it.
 
     Raises:
-        Refused: `restore_unconfirmed`.
+        Refused: as `require_lists`.
     """
     require_lists(core, _named_by(core, _applied_to(core, records)), realm)
 
@@ -118,12 +134,24 @@ def _named_by(core: Core, obligations: Iterable[Obligation | TermForm]) -> set[s
     return {asset_id(core, str(each.parameters.get("list"))) for each in obligations if each.code in LISTS}
 
 
-def require_lists(core: Core, lists: Iterable[str], realm: str) -> None:
-    """Refuse if the newest version of one of some lists is from before a restore that is not confirmed.
+def _unrecorded(core: Core, lists: Iterable[str], realm: str) -> list[str]:
+    """The lists that have been in audit mode since their newest version, by their whole ids."""
+    ids = sorted({asset_id(core, name) for name in lists})
+    newest = ((name, newest_version(core.coalitions, name, "", realm)) for name in ids)
+    return [name for name, each in newest if each and was_in_audit_mode(*next(iter(each.records.items())))]
+
+
+def require_lists(core: Core, lists: Collection[str], realm: str) -> None:
+    """Refuse if the newest version of a list is from before audit mode, or before a restore that is not confirmed.
 
     Raises:
-        Refused: `restore_unconfirmed`.
+        Refused: `input_without_lineage`, `restore_unconfirmed`.
     """
+    for asset in _unrecorded(core, lists, realm)[:1]:
+        name, is_on = named_here(core, asset), core.observed().covers(asset)
+        said = f"the list {name} {'is' if is_on else 'was'} in audit mode, so it may have changed without a record"
+        first = f"run `comity observe end {word(name)}`, and " * is_on
+        raise Refused("input_without_lineage", said, 409, f"{first}materialize {name} again")
     restore = core.restored.unconfirmed()
     if restore is None:
         return

@@ -186,6 +186,13 @@ async def test_a_version_waits_and_leaves_only_as_it_was_approved(place: Path) -
         assert (await north.copied(), north.kept(), await south.reads(6)) == (6, [6], 6)
         await north.make()
         await approve("--yes")
+        await north.run("observe", "start", "plain/withdrawn")
+        assert await north.copied() == 6
+        await north.run("observe", "end", "plain/withdrawn")
+        assert "the list plain/withdrawn may have changed in audit mode" in await north.run("release", "list")
+        await north.make("plain/withdrawn")
+        await north.make()
+        await approve("--yes")
         await north.run("owner-policy", "publish", "--consent", "*=live")
         assert (await north.copied(), north.kept()) == (6, [6])
         assert f"the rules of the owner {NORTH} have changed" in await north.run("why", "pooled")

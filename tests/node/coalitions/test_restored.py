@@ -126,6 +126,37 @@ def test_a_list_waits_until_it_is_made_again_or_confirmed(here: Studies) -> None
     waits(lambda: north.step(released))
 
 
+def test_a_list_waits_in_audit_mode_and_until_it_is_made_again(here: Studies) -> None:
+    north, _ = clinic_and_institute(here, WITHDRAWN)
+    # The rule cannot apply to an asset of another name, so this one needs no list.
+    north.make("beds")
+    north.make("withdrawals")
+    made = north.make("released", columns=["id"])
+    released = [OutputForm("released", columns=["id"])]
+    permitted = north.step(released)
+
+    def see_all_wait(advice: str) -> None:
+        for request in (lambda: north.step(released), lambda: permit_values(north.bridge, permitted.intent)):
+            with pytest.raises(NodeError, match="in audit mode") as raised:
+                request()
+            assert raised.value.hint == advice
+        assert north.bridge.explain(north.form(released)).outcome == "defer"
+        copy = north.bridge.releasable(ReleaseForm(made.actuation, INSTITUTE, copying=True))
+        assert (copy.allowed, copy.causes[0].code) == (False, "input_without_lineage")
+
+    north.comity("observe", "start", "withdrawals")
+    see_all_wait("run `comity observe end withdrawals`, and materialize withdrawals again")
+    north.comity("observe", "start", "*/**")
+    assert north.step(released).outcome == "ungoverned"
+    north.comity("observe", "end", "*/**")
+    here.restart(north)
+    see_all_wait("materialize withdrawals again")
+    north.make("beds")
+    north.make("withdrawals")
+    north.comity("observe", "start", "beds")
+    assert north.step(released).outcome == "restrict"
+
+
 def in_both(holder: Holder, *options: object) -> Holder:
     return holder.issue(*options, "--coalition", "study").issue(*options, "--coalition", "home")
 
