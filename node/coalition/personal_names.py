@@ -8,7 +8,7 @@ name has to end with a word that is clear in itself (`contact_email`, but not `e
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 from unicodedata import combining, normalize
 
@@ -132,6 +132,12 @@ def personal_columns(table: str, columns: Iterable[str]) -> dict[str, str]:
             column: found[column] or _holds(said, _PATTERNS_OF_PERSONS) for column, said in words.items()
         }
     return {column: what for column, what in found.items() if what}
+
+
+def looking_personal(table: str, columns: Collection[str]) -> list[str]:
+    """The columns to point out to a reader. A wrong hint costs little, so `name` counts in any table."""
+    found = personal_columns(table, columns)
+    return [each for each in columns if each in found or _words(each) == ["name"]]
 
 
 def _folded(text: str) -> str:

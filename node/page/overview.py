@@ -14,7 +14,7 @@ import trio
 
 from comity.attestation.judgement.following import labels_of, listing, packed
 from comity.node.api.context import in_turns
-from comity.node.coalition.personal_names import personal_columns
+from comity.node.coalition.personal_names import looking_personal
 from comity.node.coalition.proposing import proposals
 from comity.node.core.core import Core
 from comity.node.core.heads import standing
@@ -118,7 +118,7 @@ def _add_assets(core: Core, rows: dict[str, Any]) -> Generator[None, None, None]
             for name in filter(names.get, names):
                 row["classed"][name] = sorted({*row["classed"].get(name, ()), *names[name]})
             row["guessed"] = [
-                each for each in personal_columns(made.asset, names) if each not in row["classed"]
+                each for each in looking_personal(made.asset, names) if each not in row["classed"]
             ]
             row["columns"] = len(names)
         if number % ASSETS_AT_ONCE == 0 or len(heads) > LISTED_MAX:

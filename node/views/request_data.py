@@ -9,12 +9,14 @@ from dataclasses import dataclass, replace
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.claims import PermittedClass, read_version
 from comity.attestation.judgement.following import labels_of
+from comity.node.coalition.personal_names import looking_personal
 from comity.node.core.core import Core
 from comity.node.core.crossed import crossed_by
 from comity.node.views import request_words as words
 from comity.protocol.column_classes import PLAIN, classes_withheld, keys_of
 from comity.protocol.execution import Actuation, Intent, ItemClass
 from comity.protocol.governance_state import GovernanceState
+from comity.protocol.spelling import column_as_written
 from comity.protocol.value_obligations import REPLACEMENTS, columns_of
 from comity.protocol.verified import VerifiedRecord
 
@@ -134,8 +136,10 @@ def described(found: Sequence[Data], unknown: str) -> Iterator[str]:
 def _columns(some: Iterable[Data], perhaps: str) -> Iterator[str]:
     """A line for each class of columns, so that many columns without a class push no classed one out of the row."""
     of_class: defaultdict[str, list[str]] = defaultdict(list)
-    replaced: dict[str, bool] = {}
+    replaced, guessed = dict[str, bool](), list[str]()
     for data in some:
+        unclassed = {column_as_written(column): column for column, name in data.columns if not name}
+        guessed += (unclassed[each] for each in looking_personal(data.asset, unclassed))
         for column, name in data.columns:
             of_class[name] += [column] if column else []
             replaced[column] = replaced.get(column, True) and column in data.replaced
@@ -145,3 +149,5 @@ def _columns(some: Iterable[Data], perhaps: str) -> Iterator[str]:
             words.columns([column]) + " (replaced)" * replaced[column] for column in of_class[name]
         )
         yield f"{f'{words.name(name)} columns' if name else others}{perhaps}: {shown or 'the names are not known'}."
+    if guessed := [each for each in guessed if not replaced[each]]:
+        yield f"These columns have no class, but their names look personal: {words.columns(guessed)}."

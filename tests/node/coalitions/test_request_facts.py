@@ -158,7 +158,8 @@ def test_a_request_says_which_data_go_to_whom(here: Studies) -> None:
 
     # A classed column is not lost among many others.
     wide = [OutputForm(f"wide{n}", columns=[f"c{n}_{c}" for c in range(20)]) for n in range(8)]
-    ask(north, *wide, OutputForm("wide_last", columns=["days", "name"]), run="wide")
+    ask(north, *wide, OutputForm("wide_last", columns=["days", "name", "email"]), run="wide")
     said = facts(north, "home", "wide")
     assert "<personal> columns: <name>." in said["Data written"]
+    assert "no class, but their names look personal: <email>." in said["Data written"]
     assert max(map(len, said.values())) < 400

@@ -46,7 +46,7 @@ def test_the_first_page_says_what_records_show(monkeypatch: pytest.MonkeyPatch) 
         return sorted((each["how"], each["asset"].partition("/")[2], each["to"]) for each in said["left"])
 
     table = released(world, NORTH)
-    letters = group("plain/letters", columns=("email", "text"), external_effect=True)
+    letters = group("plain/letters", columns=("email", "name", "text"), external_effect=True)
     begin(letters, group("plain/unsent", external_effect=True))
     begin(group("plain/in", crossings=(crossing(NORTH),)))
     core.admit([release(north.node, table, INSTITUTE, START - 31 * DAY_S)])
@@ -57,7 +57,7 @@ def test_the_first_page_says_what_records_show(monkeypatch: pytest.MonkeyPatch) 
     assert [
         (e["asset"].partition("/")[2], e["classes"], e["guessed"], e["columns"]) for e in said["assets"]
     ] == [
-        ("plain/letters", ["plain"], ["email"], 2),
+        ("plain/letters", ["plain"], ["email", "name"], 3),
         ("patients", ["health"], [], 0),
         ("plain/in", ["plain"], [], 0),
         ("released", ["released"], [], 5),
