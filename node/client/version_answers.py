@@ -411,6 +411,8 @@ class PartnerCopy(TypedDict):
     """The generation of the version."""
     actuation: str
     """The id of the version's materialization record."""
+    approved_by: list[str]
+    """The SPIFFE ids of the people who approved this version. Approvals of all versions are not listed."""
 
 
 class ResultLook(TypedDict):

@@ -115,12 +115,19 @@ def in_portions(query: Callable[[int, int], list[Filed]]) -> Iterator[list[Filed
         after = page[-1].place
 
 
-def _copies(core: Core, version: bytes) -> Iterator[tuple[int, str]]:
-    """The copies that partners got of a version, each with its time and the partner."""
+def _copies(core: Core, version: bytes) -> Iterator[tuple[int, str, Observation]]:
+    """The copies that partners got of a version, each with its time, the partner, and its record."""
     for row in chain.from_iterable(in_portions(partial(core.store.filed, version))):
         body = row.read(Observation) if row.kind == "observation" else None
         if body is not None and body.claim == RELEASED_TO and row.has_outcome("observed"):
-            yield row.at, str(body.parameters.get(MEMBER, ""))
+            yield row.at, str(body.parameters.get(MEMBER, "")), body
+
+
+def _approvers(core: Core, version: bytes, copy: Observation) -> list[str]:
+    """The people whose approvals of a version the record of its copy names."""
+    named = {value for name, value in copy.parameters.items() if name.startswith("approval_")}
+    said = (each for each in (core.holdings.about(version) if named else ()) if each.id.hex() in named)
+    return sorted({getattr(credential_of(core, each), "subject", each.member) for each in said})
 
 
 def _looks(core: Core, version: bytes) -> Iterator[tuple[int, str]]:
@@ -204,7 +211,7 @@ class _Found:
             return
         self._versions.add(row.id)
         self._unbound += made.content.bound_by == "nothing"
-        for at, member in _copies(self._core, row.id) if self._named.has([row.id]) else ():
+        for at, member, copy in _copies(self._core, row.id) if self._named.has([row.id]) else ():
             if at in self._period:
                 self.copies.append(
                     {
@@ -213,6 +220,7 @@ class _Found:
                         "partition": made.partition,
                         "generation": made.generation,
                         "actuation": row.id.hex(),
+                        "approved_by": _approvers(self._core, row.id, copy),
                     }
                 )
         for at, who in _looks(self._core, row.id) if self._named.has([row.id]) else ():
@@ -364,7 +372,7 @@ def made_from(core: Core, name: str, period: Period) -> Iterator[AssetsMade | No
     for portion in _descendants(core, dict.fromkeys(versions, named.asset)):
         for each in portion:
             if each.made.asset != named.asset and each.row.at in period:
-                _add_made(rows, each, (member for _, member in _copies(each.holder, each.row.id)))
+                _add_made(rows, each, (member for _, member, _ in _copies(each.holder, each.row.id)))
         yield None
     yield {
         "asset": named.asset,

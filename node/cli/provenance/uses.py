@@ -90,7 +90,7 @@ def _say_uses(out: Console, said: AssetUses, own: str) -> None:
         out.print(
             "Without a result: an own step has written nothing, or a partner's result has not reached this node."
         )
-    _say_copies(out, said)
+    _say_copies(out, said, own)
     for look in said.get("looks", ()):
         who, seen = (
             own_name(look["who"].removeprefix("spiffe://"), own),
@@ -113,7 +113,7 @@ def _steps(use: AssetUse) -> str:
     return f"{use['steps']}, {without} without a result" if without else str(use["steps"])
 
 
-def _say_copies(out: Console, said: AssetUses) -> None:
+def _say_copies(out: Console, said: AssetUses, own: str) -> None:
     """Print for each partner how many versions it got, and the newest one."""
     copies: defaultdict[str, list[PartnerCopy]] = defaultdict(list)
     for each in said["copies"]:
@@ -121,9 +121,10 @@ def _say_copies(out: Console, said: AssetUses) -> None:
     for member, got in copies.items():
         last, versions = got[0], counted(len(got), "version")
         slot = slot_of(said["asset"], last["partition"])
+        by = ", ".join(own_name(each.removeprefix("spiffe://"), own) for each in last.get("approved_by", ()))
         out.print(
             f"{EVERY.get(member, member)} got copies of {versions}, the last at {when(last['at'])}: {slot}, generation"
-            f" {last['generation']}."
+            f" {last['generation']}{f', approved by {by}' * bool(by)}."
         )
     if said["copies_more"]:
         out.print(f"{said['copies_more']} older copies are left out.")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -13,7 +13,7 @@ from comity.node.cli.rules.release_versions import chosen, confirm, in_words, wh
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.listing import page_of, show_listed
-from comity.node.cli.terminal.options import DaysOption, Lister, OutOption, Signer, argument, flag, option
+from comity.node.cli.terminal.options import Lister, OutOption, Signer, argument, flag, number, option
 from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.words import minute, short
 from comity.node.clock import DAY_S
@@ -33,6 +33,20 @@ if TYPE_CHECKING:
 
 app = new_app("release", "Agree to share an asset: partners then get copies of it.")
 
+VERSION_DAYS: Final = 7
+"""Days for which the approval of one version holds by default, as in the page. The copy follows within a minute."""
+ASSET_DAYS: Final = 90
+"""Days for which an agreement to all versions holds by default, as a credential does."""
+
+DaysOption = Annotated[
+    int | None,
+    number(
+        1,
+        3_650,
+        f"Days for which it holds. Without it, {ASSET_DAYS}, or {VERSION_DAYS} for one version.",
+        "--days",
+    ),
+]
 KeyOption = Annotated[
     Path | None,
     option(
@@ -81,7 +95,7 @@ def approve(
     ] = "",
     key: KeyOption = None,
     credential: CredentialOption = "",
-    days: DaysOption = 90,
+    days: DaysOption = None,
     out: OutOption = None,
     version: VersionOption = "",
     partition: PartitionOption = None,
@@ -105,14 +119,16 @@ def approve(
     whole, is_named = _one_asset(hand, author, asset), bool(version) or partition is not None
     # An organization agrees to all versions, as an owner.
     if not is_named and (key is None or not _needs_version(hand, whole, to)):
-        _agree_to_all(at, hand, author, credential, whole, to, days, out)
+        _agree_to_all(at, hand, author, credential, whole, to, days or ASSET_DAYS, out)
         return
     rows = chosen(_versions(hand, whole), version, to, partition, ("waiting",))
     confirm(at, rows, "Approve these copies?", yes=yes or bool(version))
 
     def sign(row: ReleaseEntry) -> SignedRecord:
         made, digest = bytes.fromhex(row.get("version", "")), bytes.fromhex(row.get("digest", ""))
-        return version_agreement(author, made, digest, row["to"], now() + days * DAY_S, now())
+        return version_agreement(
+            author, made, digest, row["to"], now() + (days or VERSION_DAYS) * DAY_S, now()
+        )
 
     _deliver_each(at, hand, credential, rows, map(sign, rows), out, "Approved")
 

@@ -58,5 +58,5 @@ function copied([member, copies]) {
   const [last] = copies;
   const part = last.partition ? [" of the part ", quoted(last.partition)] : null;
   const count = copies.length === 1 ? "a copy of" : `${copies.length} copies, the last of`;
-  return [`${member === "*" ? "Every organization" : member} got ${count} version ${last.generation}`, part, ", ", time(last.at)];
+  return [`${member === "*" ? "Every organization" : member} got ${count} version ${last.generation}`, part, ", ", time(last.at), last.approved_by.length ? [", approved by ", row(last.approved_by.map((each) => subject(each)))] : null];
 }

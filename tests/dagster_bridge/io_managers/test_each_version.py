@@ -155,12 +155,15 @@ async def test_a_version_waits_and_leaves_only_as_it_was_approved(place: Path) -
         # An approval that is withdrawn in time lets nothing out.
         record = json.loads(await approve("--yes", "--json"))["record"]
         assert "sensor comity_copies makes the copy" in await north.run("why", "pooled")
+        approved = (await north.listed_versions())[4]
+        assert 6 * 86_400 < approved["until"] - now() <= 7 * 86_400
         await north.run("release", "withdraw", record, *officer)
         record = json.loads(await approve("--version", rows[2]["version"][:8], "--json"))["record"]
         assert (await north.copied(), north.kept(), await south.reads(2)) == (2, [2, 3, 4], 2)
         asked = await north.house.ask(lambda client: client.releasable(ReleaseForm(rows[2]["version"], "*")))
         copy = await trio.to_thread.run_sync(hand_of(homes[NORTH]).record, asked.record)
         assert decode_body(copy).parameters == {"member": "*", "approval_1": record}
+        assert "generation 2, approved by person/" in await north.run("uses", "pooled")
         older = await north.house.ask(lambda client: client.releasable(ReleaseForm(rows[1]["version"], "*")))
         assert "a newer version was copied" in older.causes[0].message
 
