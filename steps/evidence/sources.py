@@ -303,8 +303,8 @@ class Code:
         bases, above = list(self._upwards(os.path.dirname(path))), os.path.dirname(self._home)
         climbs = "parent" in text.code or "dirname" in text.code
         further = [above] if climbs and not self._is_alone and _CLIMBS.search(text.code) else []
-        modules = filter(None, (self._module(bases[0], name) for name in text.runs))
-        exact, loose = set(filter(None, map(self._file, modules))), set[str]()
+        modules = (self._find_module(bases[0], name) for name in text.runs)
+        exact, loose = {self._file(each) for each in modules if each} - {""}, set[str]()
         near = {name for base in bases + further for name in text.paths & entries(base)}
         for named in near.union(each for each in text.paths if "." in each or "/" in each):
             is_file, fixed = named.endswith(SUFFIXES), re.sub(r"[^/]*[{}*%?\]].*", "", named).lstrip("/")

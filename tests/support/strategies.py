@@ -68,6 +68,10 @@ def of_form(form: type[Form]) -> st.SearchStrategy[Any]:
         else:
             absent = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
             fields[field.name] = st.just(absent) | _of_type(field.type)
+    if form.__name__ == "Release":
+        return st.fixed_dictionaries(fields).map(
+            lambda given: form(**given | {"each_version": given["each_version"] and bool(given["approvals"])})
+        )
     return st.builds(form, **fields)
 
 

@@ -416,7 +416,8 @@ def test_a_bundle_is_the_meet_of_its_forbids(
 EVERYTHING = frozenset(
     {"member", "kind", "depth", "delegators", "writer", "realm", "name", "column_class", "named", "asset"}
 )
-FACTS = tuple(sorted(ContextFacts.__dataclass_fields__.keys() | {"items", "columns"}))
+OF_CODE = {f"code_{name}" for name in CodeFacts.__dataclass_fields__}
+FACTS = tuple(sorted(ContextFacts.__dataclass_fields__.keys() - {"code"} | OF_CODE | {"items", "columns"}))
 
 
 @given(permits, forbids, requests)

@@ -68,6 +68,7 @@ NEVER_SOUND = {
         "policy-trials/decisions",
         "policy-trials/explanations",
         "invitations",
+        "looks",
         "proposals",
         "proposals/withdrawals",
         "publications",
@@ -76,7 +77,7 @@ NEVER_SOUND = {
         "verifications",
         "verifications/withdrawals",
     )
-}
+} | {"GET /v1/results/{name}"}
 """What is made at random names no asset, start or record that is there."""
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
+import pytest
+
 from api_calls import equip, make, step, submit, submit_record
 from audited import Month, rows_of, run, signed_again
 from comity.attestation.authority.authoring import NO_SALT
@@ -35,6 +37,12 @@ async def holder(house, place: Path, kind: str, name: str):
     record, _ = issued(hand_of(house.home), wish)
     await submit_record(house, record)
     return hand_of(house.home).holder(key, record)
+
+
+@pytest.fixture(autouse=True)
+def looks_without_rows(monkeypatch) -> None:
+    """These nodes have no runner to show rows, so they take a look as any other record."""
+    monkeypatch.setattr("comity.node.intents.submissions.LOOKED", "no claim")
 
 
 async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: Path) -> None:

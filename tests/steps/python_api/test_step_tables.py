@@ -318,6 +318,7 @@ def test_a_script_and_dagster_share_a_store_and_a_lineage(clinic, store, partiti
 
 OF_THE_RUN = re.compile(
     r"\.(actuation|ask|decision|intent|permit|previous|record|vote|generations?|run|job|orchestrator|code|code_files"
+    r"|sources?"
     r"|code\.digest|intent\.digest|at|\w+_at|expires|t|time|until|\w+_ms)(\.\d+)?$"
 )
 """Fields that name the ids of records, times, the code or the orchestrator."""
