@@ -18,6 +18,7 @@ from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.credentials import Chain, bound_problem, read_chain
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.lineage import transitions_for, was_member
+from comity.attestation.judgement.reviews import is_person
 from comity.attestation.machines.aftermath import taken_back, versions_before
 from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.holdings import Holdings
@@ -102,6 +103,11 @@ def release(
     return author.write("observation", body, at, subject=(made.id,), outcome="observed")
 
 
+def approvals_named(copy: Observation) -> list[str]:
+    """The ids (hex) of the approvals that the record of a copy names."""
+    return [str(value) for name, value in copy.parameters.items() if name.startswith("approval_")]
+
+
 def released(holdings: Holdings, made: AnyRecord, member: str) -> bytes | None:
     """The id of the record by which the writer says that a member gets a copy of a version; None if there is none."""
     for each in holdings.about(made.id):
@@ -162,8 +168,8 @@ def classes_for_version(
     t: int,
 ) -> tuple[str, ...]:
     """The classes in which a credential may approve one version. Only people of the writer's organization may."""
-    links = chain_of(credential, holdings)
-    is_own = all((link.member, link.body.subject_kind) == (made.member, "person") for link in links)
+    held = Chain(tuple(chain_of(credential, holdings)))
+    is_own = is_person(held) and all(link.member == made.member for link in held.links)
     return _classes(holdings, governance, credential, made, t) if is_own else ()
 
 

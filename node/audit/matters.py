@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from comity.attestation.judgement.approvals import DECLINED
-from comity.attestation.machines.releasing import RELEASED_TO, subject_of
+from comity.attestation.machines.releasing import COPY_WAITS, RELEASED_TO, approvals_named, subject_of
 from comity.node.audit.findings import ADVERSE, About
 from comity.node.audit.past import Find
 from comity.node.audit.requests import ABOUT_COPIES, Matter
+from comity.node.client.look_forms import LOOKED
 from comity.node.store.history import History, Stored
 from comity.protocol.execution import Actuation, Ask
+from comity.protocol.governance import Credential
 from comity.protocol.limits import ASK_AGE_S_MAX
 
 READ_MAX = 20_000
@@ -88,9 +90,7 @@ def copy(said: Stored, version: Stored | None, against: About, find: Find) -> Ma
         and _is_version(version)
         and said.header.subject[:1] in ((version.id,), (subject_of(version.body.asset),))
     )
-    named = (
-        find(id_of(str(text))) for name, text in said.body.parameters.items() if name.startswith("approval_")
-    )
+    named = (find(id_of(text)) for text in approvals_named(said.body))
     wanted = (RELEASED_TO, "approved", said.header.subject)
     approvals = (
         e
@@ -116,6 +116,20 @@ def is_about_copies(record: Stored) -> bool:
     return is_claimed and bool(record.header.subject)
 
 
+def can_know(said: Stored, version: Stored | None, find: Find) -> bool:
+    """False for a look or a kept copy by somebody who cannot have seen it. Any member can sign such words."""
+    if said.body.claim not in (LOOKED, COPY_WAITS):
+        return True
+    if version is None or not _is_version(version):
+        return False
+    is_own = (said.header.subject[0], said.header.member) == (version.id, version.header.member)
+    above = find(said.authority) if said.authority is not None else None
+    # A person signs a look, and the writer's node says that it has kept a version.
+    return is_own and (above is not None and isinstance(above.body, Credential)) == (
+        said.body.claim == LOOKED
+    )
+
+
 def _is_version(record: Stored) -> bool:
     return record.header.outcome == "promoted" and isinstance(record.body, Actuation)
 
@@ -134,7 +148,8 @@ def matters(
             version = (
                 _version_at(store.find, newest[subject], root) if subject in newest else store.find(subject)
             )
-            yield copy(root, version, against, store.find)
+            if can_know(root, version, store.find):
+                yield copy(root, version, against, store.find)
         elif root.header.kind == "intent":
             matter = request(root, store.about, against, store.find)
             if root.header.at >= since or any(since <= at < before for at in _times(matter, store)):

@@ -354,6 +354,8 @@ class _Checking:
             raise wrong(f"bundle {row.bundle} does not hold the request or copy {row.record[:16]}")
         wanted = found.id_of(row.versions[0]) if row.versions else b""
         version = next((each for each in self._targets if each.id == wanted), None)
+        if not found.can_know(root, version, self._held.get):
+            raise wrong(f"the record {row.record[:16]} is not by the writer of the version that it names")
         return found.copy(root, version, self._against, self._held.get)
 
     def _open(self, name: str) -> None:

@@ -20,6 +20,7 @@ from comity.node.audit.findings import Findings
 from comity.node.audit.past import Past
 from comity.node.audit.rows import UNSEEN, Row, Texts
 from comity.node.client.engine_types import enforced, not_allowed
+from comity.node.client.look_forms import LOOKED
 from comity.node.store.history import Stored
 from comity.protocol.execution import Actuation, Ask, ClassJudgement, ItemClass, Vote
 from comity.protocol.governance_state import GovernanceState
@@ -35,7 +36,7 @@ ABOUT_COPIES: Final = {
     (RELEASED_TO, "approved"): "copy_approved",
     (COPY_WAITS, "observed"): "result_waits",
     (COPY_DECLINED, "observed"): "result_declined",
-    ("looked", "observed"): "looked",
+    (LOOKED, "observed"): "looked",
 }
 """The outcome of the row of an observation, by its claim and its own outcome."""
 

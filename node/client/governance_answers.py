@@ -366,32 +366,6 @@ class ReleaseEntry(TypedDict):
     """Why the version is declined or outdated; otherwise empty."""
 
 
-class WaitingResult(TypedDict):
-    """A version of an own asset whose copy needs the approval of the version itself, and is not made yet."""
-
-    version: str
-    """The id of the version."""
-    asset: str
-    partition: str
-    generation: int
-    at: int
-    """When the version was made."""
-    digest: str
-    """The digest of its content, which an approval names."""
-    state: Literal["waiting", "approved", "declined", "outdated"]
-    """`approved` if the copy only waits for the project's sensor."""
-    recipients: list[str]
-    """The members whose copies are in this state; `*` for a location that all members share."""
-    classes: list[str]
-    """The classes of authority that still have to approve."""
-    owners: list[str]
-    """The other owners that still have to agree."""
-    reason: str
-    """Why it is declined or outdated; otherwise empty."""
-    last_approved: str
-    """The id of the last version of the partition that was copied to the first of `recipients`; empty if none was."""
-
-
 class OwnerConsent(TypedDict):
     """How an owner consents to the use of one class of its data."""
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, cast
@@ -31,7 +30,7 @@ from comity.protocol.verified import VerifiedRecord
 
 if TYPE_CHECKING:
     from comity.node.client.answers import WaitingSummary
-    from comity.node.client.governance_answers import ReleaseEntry, WaitingResult
+    from comity.node.client.governance_answers import ReleaseEntry
     from comity.node.client.reason_answers import BridgeRefusal
 
 
@@ -43,44 +42,20 @@ def releases(core: Core) -> list[ReleaseEntry]:
     return sorted(rows, key=lambda row: (row["asset"], row["to"], row["state"], row["until"]))
 
 
-def waiting_results(core: Core, enough: int = sys.maxsize) -> list[WaitingResult]:
-    """The versions whose copies wait until a person of this organization approves them, the newest of a slot first.
+def waiting_results(core: Core, enough: int) -> list[Result]:
+    """The results that wait until a person of this organization approves them, the newest of a slot first.
 
     Args:
         enough: versions of one asset after which its earlier partitions are not read. Each takes a millisecond.
     """
-    found: list[WaitingResult] = []
-    versions: defaultdict[str, set[str]] = defaultdict(set)
+    found: list[Result] = []
+    versions: defaultdict[str, set[bytes]] = defaultdict(set)
     for head in reversed(list(own_slots(core))):
-        for row in result_rows(results_in(core, head)) if len(versions[head.asset]) < enough else ():
-            if row["state"] == "waiting" and row["classes"]:
-                versions[head.asset].add(row["version"])
-                found.append(row)
+        for each in results_in(core, head) if len(versions[head.asset]) < enough else ():
+            if each.state == "waiting" and each.lacks.approvals:
+                versions[head.asset].add(each.made.id)
+                found.append(each)
     return found
-
-
-def result_rows(results: Iterable[Result]) -> list[WaitingResult]:
-    """The results that are not copied. Recipients of one version that lack the same share a row."""
-    rows: dict[object, WaitingResult] = {}
-    for each in results:
-        made, lacks = each.made, each.lacks
-        if each.state != "copied":
-            row: WaitingResult = {
-                "version": made.id.hex(),
-                "asset": made.body.asset,
-                "partition": made.body.partition,
-                "generation": made.body.generation,
-                "at": made.header.at,
-                "digest": made.body.content.digest.hex(),
-                "state": each.state,
-                "recipients": [],
-                "classes": list(lacks.approvals),
-                "owners": list(lacks.owners),
-                "reason": each.reason,
-                "last_approved": each.last_approved.id.hex() if each.last_approved is not None else "",
-            }
-            rows.setdefault((made.id, each.state, lacks), row)["recipients"].append(each.to)
-    return list(rows.values())
 
 
 def copies_waiting(core: Core) -> list[WaitingSummary]:

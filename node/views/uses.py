@@ -12,7 +12,7 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from comity.attestation.machines.releasing import MEMBER, RELEASED_TO
+from comity.attestation.machines.releasing import MEMBER, RELEASED_TO, approvals_named
 from comity.node.client.governance_forms import EVERYBODY
 from comity.node.client.look_forms import LOOKED
 from comity.node.client.problems import first_of, not_found
@@ -125,7 +125,7 @@ def _copies(core: Core, version: bytes) -> Iterator[tuple[int, str, Observation]
 
 def _approvers(core: Core, version: bytes, copy: Observation) -> list[str]:
     """The people whose approvals of a version the record of its copy names."""
-    named = {value for name, value in copy.parameters.items() if name.startswith("approval_")}
+    named = approvals_named(copy)
     said = (each for each in (core.holdings.about(version) if named else ()) if each.id.hex() in named)
     return sorted({getattr(credential_of(core, each), "subject", each.member) for each in said})
 

@@ -19,6 +19,7 @@ from comity.node.facts.declined import partner_told
 from comity.node.facts.entitlements import approvals_of, classes_held, credential_of, why_not_counted
 from comity.node.facts.fair_shares import fair_share
 from comity.node.facts.held_runs import HeldRun, HeldStep, held_runs
+from comity.node.facts.results import Result
 from comity.node.facts.standings import SEEN, departed_owners, is_open, mode_of, own_vote, standing_of
 from comity.node.messages.sentences import TO_RECOGNISE, deed_for
 from comity.node.messages.terms import need_form
@@ -33,7 +34,6 @@ from comity.protocol.verified import AnyRecord, VerifiedRecord, is_a
 
 if TYPE_CHECKING:
     from comity.node.client.answers import NamedVersion, WaitingIntent, WaitingNeed, WaitingSummary
-    from comity.node.client.governance_answers import WaitingResult
 
 INPUTS_LISTED_MAX: Final = 8
 """The number of input versions that an answer names for such a difference. One is enough to tell intents apart."""
@@ -121,25 +121,22 @@ def _left_out(core: Core) -> Iterator[WaitingSummary]:
 
 def _results(core: Core) -> Iterator[WaitingSummary]:
     """The versions whose copies wait for a person's approval, in rows like those of waiting intents."""
-    of_asset: defaultdict[str, dict[str, list[WaitingResult]]] = defaultdict(dict)
+    of_asset: defaultdict[str, dict[str, list[Result]]] = defaultdict(dict)
     for each in sorted(
         waiting_results(core, RESULTS_MAX + 1),
-        key=lambda each: (each["at"], each["generation"]),
+        key=lambda each: (each.made.header.at, each.made.body.generation),
         reverse=True,
     ):
-        of_asset[each["asset"]].setdefault(each["version"], []).append(each)
+        of_asset[each.made.body.asset].setdefault(each.made.id.hex(), []).append(each)
     for asset, versions in of_asset.items():
         more = " (more versions wait: `comity release list`)" * (len(versions) > RESULTS_MAX)
         for version, found in islice(versions.items(), RESULTS_MAX):
-            made = core.holdings.get(bytes.fromhex(version), Actuation)
-            asked = core.holdings.get(made.body.intent, Intent) if made is not None else None
-            if made is None or asked is None:
+            made = found[0].made
+            if (asked := core.holdings.get(made.body.intent, Intent)) is None:
                 continue
             slot = made.body
             needs: list[WaitingNeed] = []
-            for to, name in (
-                (to, name) for each in found for to in each["recipients"] for name in each["classes"]
-            ):
+            for to, name in ((each.to, name) for each in found for name in each.lacks.approvals):
                 whom = "every member" if to == EVERYBODY else to
                 said = f"a copy for {whom} needs the approval of this version in the role {name}{more}"
                 about = {"asset": asset, "member": to, "class": name} | ({"more": "yes"} if more else {})

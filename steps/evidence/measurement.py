@@ -28,7 +28,7 @@ from comity.node.client import ContextForm
 from comity.protocol.encoding import encode
 from comity.protocol.errors import ConfigError
 from comity.protocol.identifiers import sha256
-from comity.steps.evidence.code_files import PYTHON_SUFFIX, code_files, until_changed
+from comity.steps.evidence.code_files import PYTHON_SUFFIX, code_files, text_digest, until_changed
 
 CODE_DOMAIN: Final = "comity code v1"
 DISTRIBUTIONS_DOMAIN: Final = "comity distributions v1"
@@ -360,8 +360,7 @@ def _lock_of(root: Path) -> str:
     for path in (folder / name for folder in folders[: top + 1] for name in LOCK_FILES):
         with contextlib.suppress(OSError):
             if path.is_file():
-                # Git may change the ends of lines.
-                return sha256(path.read_bytes().replace(b"\r\n", b"\n")).hex()
+                return text_digest(path)
     return ""
 
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from api_calls import equip, make, step, submit, submit_record
-from audited import Month, rows_of, run, signed_again
+from audited import Month, rows_of, run, signed_again, until
 from comity.attestation.authority.authoring import NO_SALT
-from comity.attestation.machines.releasing import version_agreement, version_decline
+from comity.attestation.machines.releasing import subject_of, version_agreement, version_decline
 from comity.node.client import ReleaseForm
 from comity.node.client.forms import SourcesForm
 from comity.node.home.keystore import create_key
@@ -115,3 +115,31 @@ async def test_reviewers_and_answers_follow_from_the_records_of_a_report(place: 
     assert f"code of {NORTH}/plain/a: reviewed by spiffe://{NORTH}/person/anna" in why
     assert (f"reviewed by spiffe://{NORTH}/person/ben" in why, why.count("does not count now")) == (False, 1)
     assert f"Its code was reviewed by spiffe://{NORTH}/person/anna." in said
+
+
+async def test_only_the_writer_says_that_a_version_was_shown_or_kept(place: Path) -> None:
+    async with inhabited(found(place, (NORTH, SOUTH), policy=POLICY)) as houses:
+        north, south, now = houses[NORTH], houses[SOUTH], int(time.time())
+        month = Month(place, north, south)
+        await equip(north)
+        await make(north, await submit(north, step("plain/a")), b"rows", copies=True)
+        version = bytes.fromhex((await run(north, "lineage", "show", "plain/a", "--json")).json["target"])
+        anna, sam = await holder(north, place, "person", "anna"), await holder(south, place, "person", "sam")
+        said = []
+        for house, who, claim, subject in (
+            (north, anna, "looked", version),
+            (south, sam, "looked", version),
+            (north, anna, "looked", subject_of(f"{NORTH}/plain/a")),
+            (north, anna, "copy_waits", version),
+        ):
+            body = Observation(NO_SALT, claim, parameters={"member": SOUTH})
+            said.append(who.write("observation", body, now, subject=(subject,), outcome="observed"))
+            await submit_record(house, said[-1])
+
+        async def has_arrived() -> bool:
+            return (await run(north, "record", "show", said[1].id.hex(), status=None)).status == 0
+
+        await until(has_arrived)
+        report, _ = await month.audit("--names")
+    assert {each.id.hex() for each in said} & {row["record"] for row in rows_of(report)} == {said[0].id.hex()}
+    assert comity("verify", report, "--json").json["rows_unproved"] == 0
