@@ -17,11 +17,16 @@ from world import BOARD, CONTEXT, INSTITUTE, NORTH, RULES, SOUTH, START, World, 
 SOURCE, OTHER = sha256(b"the code"), sha256(b"a changed line")
 BOTH = {"actions": ("approve", "materialize")}
 AUTHOR, REVIEWER, AGENT, CI = "person/author", "person/reviewer", "agent/coder", "automation/ci"
+BY_NAME = f"""
+@id("by-name") @mode("defer") @reason("code_not_reviewed") @needs("code_review")
+forbid(principal, action == Action::"materialize", resource is Asset) when {{ resource.name like "*/plain/named" }}
+unless {{ context.code_reviewers.contains("spiffe://{INSTITUTE}/{REVIEWER}") }};
+"""
 
 
 class Story:
     def __init__(self):
-        self.world = World(policy=policy_body(RULES + OF_CODE), edition=Edition.FOURTH)
+        self.world = World(policy=policy_body(RULES + OF_CODE + BY_NAME), edition=Edition.FOURTH)
         self.writer = self.world[INSTITUTE]
         self.runs = 0
         issue = self.writer.credential
@@ -90,6 +95,8 @@ def test_a_review_covers_every_run_of_that_code_for_its_assets_until_it_ends():
     story.say(REVIEWER, REVIEWED, not_after=START)
     story.say(REVIEWER, REVIEWED, assets=f"{INSTITUTE}/plain/coded-too")
     assert story.mode() == "defer"
+    both = story.writer.intent(groups=(story.group(), story.group("coded-too")), run="both")
+    assert [each.outcome.mode for each in story.judged(both).judgements] == ["defer", "execute"]
     story.say(REVIEWER, REVIEWED, not_after=START + 20)
     assert (story.mode(), story.mode(), story.judged().expires) == ("execute", "execute", START + 20)
     assert story.mode(story.intent(source=OTHER)) == story.mode(story.intent(source=None)) == "defer"
@@ -98,7 +105,10 @@ def test_a_review_covers_every_run_of_that_code_for_its_assets_until_it_ends():
 def test_the_word_of_the_intent_counts_for_nothing():
     story = Story()
     named = (f"spiffe://{INSTITUTE}/{REVIEWER}",)
-    assert story.mode(story.intent(code=CodeReference(SOURCE, authors=named, reviewers=named))) == "defer"
+    code = CodeReference(SOURCE, authors=named, reviewers=named)
+    assert [story.mode(story.intent(asset, code=code)) for asset in ("coded", "named")] == ["defer", "defer"]
+    story.say(REVIEWER, REVIEWED)
+    assert story.mode(story.intent("named")) == "execute"
 
 
 def test_a_withdrawal_counts_although_the_requester_does_not_hold_it():
@@ -145,6 +155,8 @@ def test_each_owner_reviews_the_code_that_reads_its_data():
 
 def test_policy_decides_whether_the_word_of_ci_counts():
     story = Story()
+    story.world.tell(story.writer.credential("agent/bot", kind="agent", classes=("agent",), **BOTH))
+    story.say("agent/bot", REVIEWED)
     assert story.mode(story.intent("merged")) == "defer"
     story.say(CI, REVIEWED)
     assert story.mode(story.intent("merged")) == "execute"
