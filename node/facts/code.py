@@ -23,6 +23,7 @@ from comity.attestation.judgement.reviews import (
     review_problem,
 )
 from comity.attestation.machines.gathering import chain_of
+from comity.attestation.machines.pursuit import UNDECIDED
 from comity.node.client.code_forms import AssetCode, CodeChanges, CodeStatement
 from comity.node.client.forms import ParameterForm, TermForm
 from comity.node.client.problems import first_of
@@ -310,10 +311,14 @@ def reviews_lacking(
 
 
 def left_unreviewed(core: Core, intent: VerifiedRecord[Intent]) -> dict[str, TermForm]:
-    """The assets that a permit has left out for a review, until they have that review or a later request."""
+    """The assets that a permit has left out for a review, until they have that review or another request."""
     found: dict[str, TermForm] = {}
     at = intent.header.at
+    under_way = (each.intent for each in core.requester.under_way() if each.standing in UNDECIDED)
+    waiting = {(one.header.realm, each.asset, each.source) for one in under_way for each in one.body.classes}
     for group, need in reviews_lacking(core, intent):
+        if (intent.header.realm, group.asset, group.source) in waiting:
+            continue
         asked = core.store.asking(core.coalition, asset=group.asset, member=intent.member, since=at)
         others = (
             each for each in core.holdings.get_all(asked, Intent) if each.header.realm == intent.header.realm

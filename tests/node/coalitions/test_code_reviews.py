@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import time
 from pathlib import Path
 from typing import Any
 
@@ -172,6 +173,8 @@ def an_output_is_left_out(north, work, ann) -> None:
         assert north.step([OutputForm("beds"), OutputForm(asset)], sources=sources).outcome == "restrict"
         return [row for row in north.comity("waiting") if not row["intent"]]
 
+    second = int(time.time())
+    eventually(lambda: int(time.time()) > second)
     assert not left_out("letters"), "its open request is listed already"
     assert ": changed wording.py)" in north.says("why", "letters", status=None).partition("\n")[0]
     (row,) = left_out("ward/letters")
