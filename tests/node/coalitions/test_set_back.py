@@ -90,7 +90,9 @@ def test_a_node_signs_nothing_until_it_has_a_new_key(here: Studies) -> None:
     north, institute = clinic_and_institute(here, on("letters", DEFERRED, APPROVED))
     agent = Holder.new(north, "agent").issue("--read", "released", "--coalition", "home")
     version, permitted = north.make("released").actuation, north.step("beds")
-    first, waiting = now(), north.step("letters", wait_s=0.0).intent
+    waiting = north.step("letters", wait_s=0.0).intent
+    # Only the study's log has a witness, and the steps `beds` and `letters` are not in it.
+    (first,) = (each.header.at for each in north.records("study", "actuation"))
     witnessed(north)
     put_back, last = copied(here, north), now()
     here.until_all(north, "study")
