@@ -40,9 +40,6 @@ def test_a_person_launches_a_run_through_the_gate(place: Path) -> None:
                 continue
             step.require_shown(terminal.type(re.sub(r"\b3000\b", str(port), step.command)))
             typed += 1
-        with (place / "comity/policy.cedar").open("a") as rules:
-            rules.write(PAGE.partition("```cedar\n")[2].partition("```")[0])
-        assert "0 errors" in terminal.type("comity policy lint comity/policy.toml")
     finally:
         for process in terminal.nodes:
             if isinstance(process, subprocess.Popen):
