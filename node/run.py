@@ -294,6 +294,8 @@ class _Node:
         for service, house in services.items():
             await self._take_part(house, service)
         self.invitations.resume()
+        # A period may have ended while the node was down.
+        await leading.unharmed("this node", self._parts[leading].upkeep.end_periods)
         await self.nursery.start(self.serve)
         if config.metrics_listen:
             await self.nursery.start(self.serve_metrics)

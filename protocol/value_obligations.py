@@ -25,12 +25,16 @@ LISTS: Final = (WITHOUT_LISTED, ONLY_LISTED)
 CONDITIONS: Final = (*LISTS, WITHOUT_FLAGGED)
 VALUE_OBLIGATIONS: Final = (*REPLACEMENTS, *CONDITIONS)
 OWN, SHARED = "own", "shared"
+PERIOD: Final = "within_days"
+"""The parameter of a list: the days after which a change that excludes somebody puts earlier versions out of date."""
+PERIOD_DAYS_MAX: Final = 3_650
+"""The longest period. A larger number is more likely meant in seconds."""
 EXAMPLES: Final = {
     FIXED: "fixed(columns=notes), or fixed(columns=notes, value=redacted)",
     PSEUDONYM: "pseudonym(columns=patient_id|case_id), perhaps with key=shared",
     COARSER: "coarser(columns=birthday, to=year), or with to=month, first=2 or step=100",
-    WITHOUT_LISTED: "without_listed(column=patient_id, list=withdrawals)",
-    ONLY_LISTED: "only_listed(column=patient_id, list=consents)",
+    WITHOUT_LISTED: "without_listed(column=patient_id, list=withdrawals), perhaps with within_days=30",
+    ONLY_LISTED: "only_listed(column=patient_id, list=consents), perhaps with within_days=30",
     WITHOUT_FLAGGED: "without_flagged(class=opt_out)",
 }
 _NAMING: Final = ("column", "columns", "class")
@@ -60,6 +64,8 @@ def manner_of(code: str, parameters: Parameters) -> tuple[str, Parameter]:
     """
     naming = [parameters[name] for name in _NAMING if name in parameters]
     others = [(name, value) for name, value in parameters.items() if name not in _NAMING]
+    if period_of(code, parameters) is not None:
+        others = [each for each in others if each[0] != PERIOD]
     if len(naming) == 1 and isinstance(naming[0], str) and all(naming[0].split("|")):
         match code, others:
             case "pseudonym", []:
@@ -78,6 +84,12 @@ def manner_of(code: str, parameters: Parameters) -> tuple[str, Parameter]:
             case _:
                 pass
     raise DecodeError(f"{code} has other parameters: write {EXAMPLES[code]}")
+
+
+def period_of(code: str, parameters: Parameters) -> int | None:
+    """The period of an obligation with a list, in days; None if it names no valid one."""
+    days = parameters.get(PERIOD)
+    return days if code in LISTS and isinstance(days, int) and 0 <= days <= PERIOD_DAYS_MAX else None
 
 
 def columns_of(parameters: Parameters) -> list[str]:
@@ -150,6 +162,10 @@ def in_words(code: str, parameters: Parameters) -> str:
     except DecodeError:
         return ""
     named = ", ".join(columns_of(parameters)) or f"the columns of the class {parameters['class']}"
+    days = period_of(code, parameters)
+    period = (
+        "" if days is None else f"; a withdrawal reaches this version within {days} day{'s' * (days != 1)}"
+    )
     return {
         FIXED: f"replace {named} by {amount}" if how else f"empty {named}",
         PSEUDONYM: f"replace {named} by a pseudonym for this purpose"
@@ -159,7 +175,7 @@ def in_words(code: str, parameters: Parameters) -> str:
             "first": f"cut {named} after character {amount}",
             "step": f"round {named} down to a multiple of {amount}",
         }.get(how, ""),
-        WITHOUT_LISTED: f"leave out rows whose {named} is missing or in the list {amount}",
-        ONLY_LISTED: f"leave out rows whose {named} is not in the list {amount}",
+        WITHOUT_LISTED: f"leave out rows whose {named} is missing or in the list {amount}{period}",
+        ONLY_LISTED: f"leave out rows whose {named} is not in the list {amount}{period}",
         WITHOUT_FLAGGED: f"leave out rows that are marked in {named}",
     }[code]

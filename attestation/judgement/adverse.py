@@ -29,6 +29,7 @@ from comity.attestation.judgement.reporting_rights import (
 )
 from comity.protocol.accountability import Misbehaviour
 from comity.protocol.contradictions import slot_of
+from comity.protocol.editions import Edition
 from comity.protocol.execution import Actuation, Ask, Intent, Observation, Verification
 from comity.protocol.governance import Credential, OwnerPolicy, Suspension
 from comity.protocol.kinds import kinds_with
@@ -43,6 +44,8 @@ _REVOCABLE: Final = kinds_with("revocable")
 
 ANCESTOR_FAILED: Final = "ancestor_failed"
 """Claim of a report that marks an actuation, because an input of it was found wrong later."""
+OUT_OF_DATE: Final = "out_of_date"
+"""A withdrawal has reached a version: the check of its failed verification, the `cause` of a mark, and the finding."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +74,18 @@ class Adverse:
 
 
 NOTHING = Adverse()
+
+
+def is_out_of_date(adverse: Adverse, version: bytes) -> bool:
+    """Whether a version was made under a list that has since excluded somebody, or from such a version."""
+    return any(finding.cause.code == OUT_OF_DATE for finding in adverse.against.get(version, ()))
+
+
+def says_out_of_date(body: object) -> bool:
+    """Whether the body of a report names a withdrawal as its cause."""
+    if isinstance(body, Observation):
+        return body.claim == ANCESTOR_FAILED and body.parameters.get("cause") == OUT_OF_DATE
+    return isinstance(body, Verification) and [check.code for check in body.checks] == [OUT_OF_DATE]
 
 
 def concerned_ids(records: Iterable[AnyRecord], intent: AnyRecord, ask: AnyRecord | None) -> frozenset[bytes]:
@@ -288,6 +303,13 @@ def _count(
             if isinstance(target.body, Observation):
                 hit = hit or subject not in effects.struck
                 effects.struck.setdefault(subject, record.header.outcome)
+                continue
+            is_version = isinstance(target.body, Actuation)
+            if is_version and speakers.edition >= Edition.FOURTH and says_out_of_date(record.body):
+                told = effects.against.get(subject, ())
+                if all(finding.cause.code != OUT_OF_DATE for finding in told):
+                    finding = refuse("out_of_date", member=record.member, **version_named(target))
+                    effects.against[subject], hit = (*told, finding), True
                 continue
             if is_mark(record, target):
                 hit = hit or subject not in effects.marked

@@ -129,7 +129,9 @@ class Case:
     def speakers(self) -> Speakers:
         """The facts that decide whether a report counts."""
         governance = self.governance
-        return Speakers(governance.epoch, governance.taxonomy, governance.observers, self.links)
+        return Speakers(
+            governance.epoch, governance.taxonomy, governance.observers, self.links, governance.edition
+        )
 
 
 class BundleWorking(Form, frozen=True):

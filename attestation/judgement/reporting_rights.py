@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from comity.attestation.authority.credentials import read_chain
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.authority.findings import Finding
+from comity.protocol.editions import Edition
 from comity.protocol.execution import Actuation, Intent
 from comity.protocol.governance import Credential, Taxonomy
 from comity.protocol.identifiers import pattern_matches
@@ -29,12 +30,14 @@ class Speakers:
     Attributes:
         observers: members whose reports policy admits for assets that are not theirs.
         links: the credentials above the keys of persons and agents that report, by id.
+        edition: that of a judgement. A node's own checks follow the newest.
     """
 
     epoch: EpochState
     taxonomy: Taxonomy
     observers: frozenset[str] = frozenset()
     links: Mapping[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
+    edition: Edition = Edition.FOURTH
 
 
 def is_report(record: AnyRecord) -> bool:

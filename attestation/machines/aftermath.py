@@ -9,7 +9,8 @@ Spec: docs/spec/lineage.md section 5.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import enum
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
@@ -17,7 +18,14 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, Author
 from comity.attestation.authority.findings import short
-from comity.attestation.judgement.adverse import ANCESTOR_FAILED, Adverse, weigh_adverse
+from comity.attestation.judgement.adverse import (
+    ANCESTOR_FAILED,
+    OUT_OF_DATE,
+    Adverse,
+    is_out_of_date,
+    says_out_of_date,
+    weigh_adverse,
+)
 from comity.attestation.judgement.claims import read_version
 from comity.attestation.judgement.reporting_rights import Speakers
 from comity.attestation.machines.holdings import Holdings
@@ -26,7 +34,7 @@ from comity.protocol.envelope import SignedRecord
 from comity.protocol.errors import DecodeError
 from comity.protocol.execution import Actuation, Intent, Metering, Observation
 from comity.protocol.governance import Revocation
-from comity.protocol.outcome import Obligation
+from comity.protocol.outcome import Obligation, Parameter
 from comity.protocol.value_obligations import LISTS, VALUE_OBLIGATIONS
 from comity.protocol.verified import AnyRecord, VerifiedRecord, only
 from comity.protocol.ways import APART
@@ -42,6 +50,14 @@ MARKS_MAX: Final = 8
 
 A member may report an input and withdraw the report again and again. Without this limit, others would have to write as
 many records for each version that was made from the input."""
+
+
+class Soundness(enum.IntEnum):
+    """The state of a version, as it bears on the versions that were made from it. The worst input counts."""
+
+    SOUND = 0
+    WRONG = 1
+    OUT_OF_DATE = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,9 +94,21 @@ def against(holdings: Holdings, made: Made, now: int) -> SpokenAgainst | None:
 
 def weighed(holdings: Holdings, made: Made, now: int) -> Adverse | None:
     """The adverse records that count against a version now; None if they cannot be weighed yet."""
-    governance = holdings.governance()
     intent = holdings.get(made.body.intent, Intent)
-    if governance is None or intent is None:
+    return _weighed(holdings, made, intent, now) if intent is not None else None
+
+
+def out_of_date(holdings: Holdings, version: bytes, now: int) -> bool:
+    """Whether a withdrawal has reached a version. Its intent may have been pruned."""
+    is_said = any(says_out_of_date(each.body) for each in holdings.adverse_about({version}))
+    made = holdings.get(version, Actuation) if is_said else None
+    found = _weighed(holdings, made, made, now) if made is not None else None
+    return found is not None and is_out_of_date(found, version)
+
+
+def _weighed(holdings: Holdings, made: Made, intent: AnyRecord, now: int) -> Adverse | None:
+    governance = holdings.governance()
+    if governance is None:
         return None
     candidates, links = adverse_to({made.id}, holdings)
     speakers = Speakers(governance.epoch, governance.taxonomy, governance.observers, links)
@@ -218,18 +246,19 @@ def _is_as_strict(one: Obligation, other: Obligation) -> bool:
 
 
 def mark(
-    holdings: Holdings, author: Author, made: Made, now: int, origin: bytes | None = None
+    holdings: Holdings, author: Author, made: Made, now: int, origins: Iterable[tuple[Soundness, bytes]] = ()
 ) -> tuple[SignedRecord, ...]:
     """Mark a version because of its inputs, or take this node's marks back.
 
     An organization marks versions that it made or owns in part.
 
     - If an input was found wrong and no member's mark counts yet, the node writes a mark.
-    - If every input is held and no input is wrong, the node takes its own marks back. After `MARKS_MAX` marks the last
-      mark stays.
+    - If an input is out of date and the version is not yet, the node writes a mark with that cause.
+    - If every input is held, the node takes back those of its marks whose cause has ended. After `MARKS_MAX` marks the
+      last mark stays.
 
     Args:
-        origin: the origin of a crossing into the version, if the writer knows that the data behind it are wrong.
+        origins: the origins of the crossings into the version, with what the writer knows of the data behind them.
     """
     state = made.header.governance
     if made.header.outcome != "promoted" or state is None:
@@ -238,18 +267,38 @@ def mark(
         return ()
     marks = _marks_by(holdings, author, made.id)
     own = [r for r in marks if not any(b.header.kind == "revocation" for b in holdings.adverse_about({r.id}))]
-    wrong = next((i for i in sorted(made.body.inputs) if is_wrong(holdings, i, now)), origin)
-    if wrong is not None:
-        found = against(holdings, made, now)
-        if own or found is None or found.marked:
-            return ()
-        body = Observation(salt=NO_SALT, claim=ANCESTOR_FAILED, parameters={"input": short(wrong)})
-        realm = made.header.realm
-        return (author.write("observation", body, now, subject=(made.id,), outcome="disputed", realm=realm),)
-    if not own or len(marks) >= MARKS_MAX or any(holdings.get(i) is None for i in made.body.inputs):
+    inputs = [*((soundness(holdings, i, now), i) for i in sorted(made.body.inputs)), *origins]
+    worst, wrong = max(inputs, key=lambda each: each[0], default=(Soundness.SOUND, b""))
+    ended = [each for each in own if _cause_of(each) > worst]
+    if ended and (len(marks) >= MARKS_MAX or any(holdings.get(i) is None for i in made.body.inputs)):
         return ()
     back = Revocation(salt=NO_SALT, reason="inputs_stand_again")
-    return tuple(author.write("revocation", back, now, subject=(each.id,)) for each in own)
+    said = [author.write("revocation", back, now, subject=(each.id,)) for each in ended]
+    if worst and worst not in map(_cause_of, own) and (found := against(holdings, made, now)) is not None:
+        # Without a number, the mark could be the same record as one that was taken back in the same second.
+        cause: dict[str, Parameter] = (
+            {"cause": OUT_OF_DATE, "number": len(marks)} if worst is Soundness.OUT_OF_DATE else {}
+        )
+        if not (OUT_OF_DATE in found.codes if cause else found.marked):
+            body = Observation(NO_SALT, ANCESTOR_FAILED, parameters={"input": short(wrong), **cause})
+            realm = made.header.realm
+            said.append(
+                author.write("observation", body, now, subject=(made.id,), outcome="disputed", realm=realm)
+            )
+    return tuple(said)
+
+
+def _cause_of(said: AnyRecord) -> Soundness:
+    return Soundness.OUT_OF_DATE if says_out_of_date(said.body) else Soundness.WRONG
+
+
+def soundness(holdings: Holdings, made: bytes, now: int) -> Soundness:
+    """The state of a version now."""
+    return (
+        Soundness.OUT_OF_DATE
+        if out_of_date(holdings, made, now)
+        else Soundness(is_wrong(holdings, made, now))
+    )
 
 
 def is_wrong(holdings: Holdings, made: bytes, now: int) -> bool:

@@ -19,7 +19,7 @@ from comity.attestation.authority.credentials import Chain, bound_problem, read_
 from comity.attestation.judgement.case import Governance
 from comity.attestation.judgement.lineage import transitions_for, was_member
 from comity.attestation.judgement.reviews import is_person
-from comity.attestation.machines.aftermath import taken_back, versions_before
+from comity.attestation.machines.aftermath import out_of_date, taken_back, versions_before
 from comity.attestation.machines.gathering import chain_of
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.policy.releases import EVERYBODY, checks_versions, releasable
@@ -51,6 +51,7 @@ class Lacking:
         owners: the other owners of the data that have neither agreed nor released their say.
         needed: the classes of authority whose approvals policy asks for, given or not.
         each_version: those of `needed` that have to approve the version itself.
+        out_of_date: the asset, if a withdrawal has reached the version.
     """
 
     withheld: tuple[str, ...] = ()
@@ -58,9 +59,10 @@ class Lacking:
     owners: tuple[str, ...] = ()
     needed: tuple[str, ...] = ()
     each_version: tuple[str, ...] = ()
+    out_of_date: tuple[str, ...] = ()
 
     def __bool__(self) -> bool:
-        return bool(self.withheld or self.approvals or self.owners)
+        return bool(self.withheld or self.approvals or self.owners or self.out_of_date)
 
 
 def subject_of(asset: str) -> bytes:
@@ -177,6 +179,8 @@ def lacking(
     holdings: Holdings, governance: Governance, made: VerifiedRecord[Actuation], member: str, t: int
 ) -> Lacking:
     """Find what a copy of a version for one member lacks at t. For `EVERYBODY`, only agreements for everybody count."""
+    if out_of_date(holdings, made.id, t):
+        return Lacking(out_of_date=(made.body.asset,))
     policies = [bundle.policy for bundle in governance.bundles]
     state = made.header.governance
     if state is None or not any(policy.releases for policy in policies):

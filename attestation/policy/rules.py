@@ -31,6 +31,7 @@ from comity.attestation.policy.guard import (
 )
 from comity.protocol.editions import Edition
 from comity.protocol.errors import DecodeError
+from comity.protocol.value_obligations import LISTS, PERIOD
 
 _cedarpy: Any = cedarpy
 """cedarpy without types: some of its annotations are dicts without type arguments, which a strict check refuses."""
@@ -151,6 +152,8 @@ def rule_beyond(text: str, edition: Edition) -> str:
             each.code == "min_group_rows" and "distinct" in each.parameters for each in rule.effects.obliges
         ):
             return f"the rule {rule.id} uses `distinct`"
+        if any(PERIOD in each.parameters for each in rule.effects.obliges if each.code in LISTS):
+            return f"the rule {rule.id} uses `{PERIOD}`"
     return ""
 
 

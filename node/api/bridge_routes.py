@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated, Final
 
 import msgspec
@@ -33,10 +34,10 @@ from comity.node.client.problems import id_in_form
 from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX
 from comity.node.client.value_forms import ValuesForm
 from comity.node.facts import published_assets
-from comity.node.home.subject_indexes import require_kept, salt_of
+from comity.node.home.subject_indexes import require_kept
 from comity.node.intents.deciding.explanations import explain_step, perhaps_read
 from comity.node.intents.drafting.shares import is_under_observation, observed_shares
-from comity.node.intents.work import actuations, copies, reported_refusals, reports, starts
+from comity.node.intents.work import actuations, copies, periods, reported_refusals, reports, starts
 from comity.node.intents.work.permit_values import values_of
 from comity.node.maintenance.audit_mode import follow_audit_mode
 from comity.node.notify import lineage_outbox
@@ -110,17 +111,26 @@ async def start(at: At, form: StartForm) -> Response:
 async def actuate(at: At, form: ActuationForm) -> Response:
     """Record a result."""
     await at.admit(form)
-    for each in (form, *form.also):
-        if each.subjects:
-            require_kept(at.surroundings.home, each.subjects, salt_of(each.start, each.partition))
+    home = at.surroundings.home
 
     def recorded() -> ActuationAnswer:
+        for each in (form, *form.also):
+            if each.subjects:
+                require_kept(
+                    home, each.subjects, periods.index_salts(at.core, home, each.start, each.partition)
+                )
         answer = actuations.actuate(at.core, form, repeats=at.repeats_s is not None)
         # Also without an endpoint: an input that was once reported without its place stays a second dataset.
         lineage_outbox.note_places(at.core, form, answer)
         return answer
 
-    return await at.answer(recorded)
+    answer = await at.answer(recorded)
+    if form.subjects and not form.partition:
+        # It may be a list, and the period may be 0.
+        await at.service.unharmed(
+            "this node", partial(in_turns, at.service, periods.end_periods(at.core, home))
+        )
+    return answer
 
 
 @routes.post("/failures", answer_named("FailureAnswer"))

@@ -14,6 +14,7 @@ from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.subject_forms import IndexKeyAnswer, IndexKeyForm, IndexPartAnswer, IndexPartForm
 from comity.node.core.core import Core
 from comity.node.home import data_keys, subject_indexes
+from comity.node.intents.work.periods import index_salts
 from comity.node.views.indexed_versions import indexed_page
 from comity.protocol.execution import Start
 from comity.protocol.limits import INT_MAX
@@ -26,10 +27,11 @@ reader_routes = routes_for("reader")
 async def key(at: At, form: IndexKeyForm) -> Response:
     """The key for the index of subjects of one version."""
     await at.admit(await at.service.call(_intent_of, at.core, form.start))
-    home, salt = at.surroundings.home, subject_indexes.salt_of(form.start, form.partition)
+    home = at.surroundings.home
 
     def derived() -> IndexKeyAnswer:
         data_keys.make_secret(home)
+        salt = index_salts(at.core, home, form.start, form.partition)[0]
         return IndexKeyAnswer(salt, data_keys.derived_key(home, salt).hex())
 
     # The worker's thread runs one call at a time, so two steps never make two secrets.

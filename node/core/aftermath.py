@@ -5,22 +5,33 @@ The node's other coalitions are told, too. Spec: docs/spec/crossing.md section 5
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 import structlog
 
 from comity.attestation.authority.authoring import NO_SALT
+from comity.attestation.judgement.adverse import OUT_OF_DATE, says_out_of_date
 from comity.attestation.judgement.passed_checks import ASSET_CHECK
-from comity.attestation.machines.aftermath import FAILED, against, is_wrong, mark, take_back
+from comity.attestation.machines.aftermath import (
+    FAILED,
+    Soundness,
+    against,
+    mark,
+    out_of_date,
+    soundness,
+    take_back,
+)
 from comity.node.core.coalitions import BaseCore
-from comity.node.core.crossed import crossed_into, key_of
+from comity.node.core.crossed import crossed_into, key_of, rows_kept_from
 from comity.node.core.heads import standing_heads
 from comity.protocol.contradictions import slot_of
 from comity.protocol.envelope import SignedRecord
 from comity.protocol.execution import Actuation, Observation, Verification
 from comity.protocol.outcome import Cause
-from comity.protocol.verified import VerifiedRecord, is_a
+from comity.protocol.records import B
+from comity.protocol.verified import VerifiedRecord, is_a, only
 
 log = structlog.get_logger("comity.node")
 ELSEWHERE: Final = Cause(code="found_wrong_elsewhere")
@@ -52,10 +63,10 @@ def aftermath_to_publish(core: BaseCore) -> list[SignedRecord]:
                 outcome=answer.header.outcome,
             )
             said.append(answer)
-        unsettled.add_used(version.id, wrong=is_wrong(holdings, version.id, now))
+        unsettled.add_used(version.id, wrong=soundness(holdings, version.id, now))
         pass_on(core, version)
     for version in made:
-        for each in mark(holdings, author, version, now, _wrong_origin(core, version)):
+        for each in mark(holdings, author, version, now, _origins(core, version)):
             if each.header.kind == "observation":
                 log.warning("version_marked", asset=version.body.asset, actuation=version.id.hex())
             else:
@@ -64,17 +75,18 @@ def aftermath_to_publish(core: BaseCore) -> list[SignedRecord]:
     return said
 
 
-def _wrong_origin(core: BaseCore, made: VerifiedRecord[Actuation]) -> bytes | None:
-    """The origin of a version that was found wrong in another coalition, and that a version is made from."""
+def _origins(core: BaseCore, made: VerifiedRecord[Actuation]) -> Iterator[tuple[Soundness, bytes]]:
+    """The origins of the versions of other coalitions that a version is made from, each with its state there.
+
+    A table that may have kept its earlier rows is also made from its version before, if that is out of date.
+    """
     now, others = core.clock.now(), core.coalitions.beside(core)
-    return next(
-        (
-            origin
-            for origin, slot in crossed_into(core, made)
-            if any(is_wrong(c.holdings, i, now) for c in others for i in c.holdings.promoted_in(slot))
-        ),
-        None,
-    )
+    if (before := rows_kept_from(core, made)) is not None and out_of_date(core.holdings, before, now):
+        yield Soundness.OUT_OF_DATE, before
+    for origin, slot in crossed_into(core, made):
+        yield from (
+            (soundness(c.holdings, i, now), origin) for c in others for i in c.holdings.promoted_in(slot)
+        )
 
 
 def pass_on(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
@@ -84,18 +96,32 @@ def pass_on(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
         return
     for other in core.coalitions.beside(core):
         other.unsettled.add_used(
-            key_of(other.coalition, slot), wrong=is_wrong(core.holdings, version.id, now)
+            key_of(other.coalition, slot), wrong=soundness(core.holdings, version.id, now)
         )
     _pass_on_checks(core, version)
-    if not _has_failed(core, version):
-        return
+    # A mark does not go to the twins: they have the same inputs, and get marks of their own.
+    reports = _standing(core, only(Verification, core.holdings.adverse_about({version.id})))
+    is_old = any(says_out_of_date(each.body) for each in reports) and out_of_date(
+        core.holdings, version.id, now
+    )
     for other, twin in core.coalitions.twins(core, version):
-        if not _has_failed(other, twin):
-            body, realm = Verification(salt=NO_SALT, checks=(ELSEWHERE,)), twin.header.realm
-            said = other.identity.author.write(
-                "verification", body, now, subject=(twin.id,), outcome="failed", realm=realm
-            )
-            other.publish([said])
+        if _has_failed(core, version) and not _has_failed(other, twin):
+            other.publish([_failure(other, twin, ELSEWHERE)])
+        if is_old and not out_of_date(other.holdings, twin.id, now):
+            other.publish([report_out_of_date(other, twin)])
+
+
+def report_out_of_date(core: BaseCore, version: VerifiedRecord[Actuation]) -> SignedRecord:
+    """Sign that a withdrawal has reached a version. The number tells it from a report that was just taken back."""
+    number = len(core.holdings.adverse_about({version.id}))
+    return _failure(core, version, Cause(code=OUT_OF_DATE, parameters={"number": number} if number else {}))
+
+
+def _failure(core: BaseCore, version: VerifiedRecord[Actuation], check: Cause) -> SignedRecord:
+    body, realm = Verification(salt=NO_SALT, checks=(check,)), version.header.realm
+    return core.identity.author.write(
+        "verification", body, core.clock.now(), subject=(version.id,), outcome="failed", realm=realm
+    )
 
 
 def checks_of(
@@ -125,9 +151,7 @@ def _pass_on_checks(core: BaseCore, version: VerifiedRecord[Actuation]) -> None:
                 other.publish([said])
 
 
-def _standing(
-    core: BaseCore, reports: list[VerifiedRecord[Observation]]
-) -> list[VerifiedRecord[Observation]]:
+def _standing(core: BaseCore, reports: list[VerifiedRecord[B]]) -> list[VerifiedRecord[B]]:
     """The reports that were not withdrawn."""
     against = core.holdings.adverse_about
     return [r for r in reports if all(each.header.kind != "revocation" for each in against({r.id}))]

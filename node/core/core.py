@@ -44,7 +44,7 @@ from comity.node.core.batches import admit_unharmed
 from comity.node.core.choosing import Choosing
 from comity.node.core.coalitions import BaseCore
 from comity.node.core.code_notes import file_statement, offer_statements, statements_for
-from comity.node.core.crossed import crossed_into, key_of
+from comity.node.core.crossed import crossed_into, key_of, rows_kept_from
 from comity.node.core.heads import heads_among
 from comity.node.core.identity import Identity
 from comity.node.core.intent_state import decode_state
@@ -423,6 +423,8 @@ class Core(BaseCore):
                 self.store.file_under(slot_subject(self.coalition, *slot), record.id)
                 for _, crossed in crossed_into(self, record):
                     self.store.add_input(key_of(self.coalition, crossed), record.id)
+                if (before := rows_kept_from(self, record)) is not None:
+                    self.store.add_input(before, record.id)
             ticket = self.holdings.launches.add(record)
             if ticket is not None:
                 self.store.file_under(launch_subject(self.coalition, *ticket), record.id)

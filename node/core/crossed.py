@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from comity.node.client.earlier_values import OLDER_ROWS
 from comity.node.core.coalitions import BaseCore, C
 from comity.node.core.intent_state import IntentState, decode_state
 from comity.protocol.contradictions import Slot
 from comity.protocol.encoding import encode
 from comity.protocol.execution import Actuation, Intent
 from comity.protocol.identifiers import sha256
+from comity.protocol.value_obligations import LISTS
 from comity.protocol.verified import VerifiedRecord
 
 
@@ -47,6 +49,13 @@ def crossed_into(core: BaseCore, made: VerifiedRecord[Actuation]) -> Iterator[tu
     origins = {crossing.origin for group in groups for crossing in group.crossings}
     for origin, slots in crossed_by(core, made.body.intent).items() if origins else ():
         yield from ((origin, slot) for slot in slots if origin in origins)
+
+
+def rows_kept_from(core: BaseCore, made: VerifiedRecord[Actuation]) -> bytes | None:
+    """The version before an own version of a table that may have kept its rows, if a list was applied to its data."""
+    may_keep = made.member == core.identity.member and made.body.content.media_type.endswith(OLDER_ROWS)
+    state = made.header.governance if may_keep else None
+    return made.body.previous if state and any(each.code in LISTS for each in state.restrictions) else None
 
 
 def key_of(coalition: bytes, slot: Slot) -> bytes:

@@ -29,7 +29,7 @@ class Unsettled:
         self._made: OrderedDict[bytes, None] = OrderedDict()
         self._authors: OrderedDict[str, None] = OrderedDict()
         self._used: OrderedDict[bytes, int] = OrderedDict()
-        self._told: OrderedDict[bytes, bool] = OrderedDict()
+        self._told: OrderedDict[bytes, int] = OrderedDict()
 
     def __bool__(self) -> bool:
         return bool(self._wrong or self._made or self._authors or self._used)
@@ -48,13 +48,13 @@ class Unsettled:
         elif isinstance(record.body, Actuation) and record.header.outcome == "promoted":
             self._wrong[record.id] = self._made[record.id] = None
 
-    def add_used(self, version: bytes, *, wrong: bool) -> None:
+    def add_used(self, version: bytes, *, wrong: int) -> None:
         """Note that the descendants of a version have to be looked at, unless that was done for the same reason.
 
-        The reason is that the version was found wrong, or sound. One version may have very many descendants, and
+        The reason is the version's `Soundness`. One version may have very many descendants, and
         members without any right over it may write reports about it without end.
         """
-        if self._told.pop(version, None) is not wrong:
+        if self._told.pop(version, None) != wrong:
             self._used[version] = 0
         self._told[version] = wrong
         if len(self._told) > TOLD_MAX:

@@ -9,6 +9,7 @@ import contextlib
 import hashlib
 import mmap
 import os
+from collections.abc import Collection
 from typing import Literal
 
 from comity.node.client.problems import Refused, id_in_form
@@ -18,6 +19,7 @@ from comity.node.client.subject_index import (
     HEADING_BYTES_MAX,
     INDEX_BYTES_MAX,
     SPELLING,
+    Heading,
     has_subject,
     heading_of,
     keyed,
@@ -31,7 +33,7 @@ from comity.protocol.identifiers import sha256
 
 
 def salt_of(start: str, partition: str) -> str:
-    """The salt of the version that is made under a start. No other version has it."""
+    """The salt of the version that is made under a start. Only later versions of a list have it, too."""
     return sha256(id_in_form(start, "start") + partition.encode()).hex()
 
 
@@ -68,16 +70,14 @@ def keep_part(home: Home, form: IndexPartForm) -> bool:
     return True
 
 
-def require_kept(home: Home, digest: str, salt: str) -> None:
+def require_kept(home: Home, digest: str, salts: Collection[str]) -> None:
     """Check that the home has the index of a version, before a record names it.
 
     Raises:
         Refused: `form_invalid`: it has not, or the index is that of another version.
     """
-    heading = None
-    with contextlib.suppress(OSError), home.subject_index(id_in_form(digest, "subjects")).open("rb") as file:
-        heading = heading_of(file.read(HEADING_BYTES_MAX))
-    if heading is None or heading.salt != salt:
+    heading = heading_in(home, id_in_form(digest, "subjects"))
+    if heading is None or heading.salt not in salts:
         raise Refused("form_invalid", "subjects: the node has no such index of this version", 422)
 
 
@@ -108,11 +108,14 @@ def search(
 
 def column_of(home: Home, digest: bytes) -> str:
     """The column whose subjects an index has; empty if the index cannot be read."""
-    try:
-        with home.subject_index(digest).open("rb") as file:
-            return getattr(heading_of(file.read(HEADING_BYTES_MAX)), "column", "")
-    except OSError:
-        return ""
+    return getattr(heading_in(home, digest), "column", "")
+
+
+def heading_in(home: Home, digest: bytes) -> Heading | None:
+    """The heading of an index; None if the index cannot be read."""
+    with contextlib.suppress(OSError), home.subject_index(digest).open("rb") as file:
+        return heading_of(file.read(HEADING_BYTES_MAX))
+    return None
 
 
 def listed(home: Home, digest: bytes, *, in_any_spelling: bool) -> ListedValues:

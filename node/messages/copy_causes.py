@@ -15,13 +15,13 @@ UNTIL_COPIED: Final = (
     "the project's sensor comity_copies makes the copy within a minute. If it does not, check that Dagster's daemon and"
     " the sensor run. Without Dagster, call Files.copy_approved"
 )
+OUT_OF_DATE_WORDS: Final = "it is out of date, because somebody has withdrawn since it was made"
 
 
 def copy_ended(made: Actuation, member: str, state: str, reason: str) -> TermForm:
-    """Why a version that needs an approval of its own will not be copied: it is `declined` or `outdated`."""
-    said = (
-        f"{_version(made)} is not copied: {reason}. Make the asset again, and have the new version approved"
-    )
+    """Why a version will not be copied: it is `declined` or `outdated`."""
+    approved = ", and have the new version approved" * (reason != OUT_OF_DATE_WORDS)
+    said = f"{_version(made)} is not copied: {reason}. Make the asset again{approved}"
     code = "copy_declined" if state == "declined" else "copy_outdated"
     return TermForm(code, {"asset": made.asset, "member": member}, message=said)
 
@@ -34,6 +34,8 @@ def copy_lacks(made: Actuation, member: str, lacks: Lacking) -> Iterator[TermFor
     """The permissions that a copy for a member lacks, and what would help."""
     asset, to = made.asset, "every member" if member == EVERYBODY else member
     about: dict[str, int | str] = {"asset": asset, "member": member}
+    if lacks.out_of_date:
+        yield copy_ended(made, member, "outdated", OUT_OF_DATE_WORDS)
     for name in lacks.withheld:
         data = f"data of class {name}" if name else "data without a class"
         said = f"no release of the policy gives {data} to {to}: the members can add one to `[[releases]]`"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
@@ -93,6 +93,16 @@ class Filed:
     def has_outcome(self, outcome: str) -> bool:
         header = self.read_header()
         return header is not None and header.outcome == outcome
+
+
+def in_pages(query: Callable[[int, int], list[Filed]], size: int) -> Iterator[list[Filed]]:
+    """All answers to a query of the store that takes a place and a limit."""
+    after = 0
+    while page := query(after, size):
+        yield page
+        if len(page) < size:
+            return
+        after = page[-1].place
 
 
 def _read(data: bytes, form: type[FormT]) -> FormT | None:

@@ -290,6 +290,18 @@ EVENTS: Final[Mapping[str, tuple[LogEvent, ...]]] = {
             "A version is tainted, because one of its inputs was invalidated. Policies can forbid its use.",
         ),
         LogEvent(
+            "version_out_of_date",
+            "warning",
+            "asset actuation",
+            "A list has excluded somebody since a version was made, and the period of the rule has ended.",
+        ),
+        LogEvent(
+            "lists_not_compared",
+            "warning",
+            "asset generation",
+            "The node cannot compare a version of a list with a later one, so it counts the change as a withdrawal.",
+        ),
+        LogEvent(
             "version_unmarked",
             "info",
             "asset actuation",

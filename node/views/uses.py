@@ -22,7 +22,7 @@ from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.entitlements import credential_of
 from comity.node.facts.observations import seen_in
 from comity.node.facts.targets import target_of
-from comity.node.store.rows import Filed
+from comity.node.store.rows import Filed, in_pages
 from comity.protocol.contradictions import slot_of
 from comity.protocol.execution import Actuation, Intent, ItemClass, Observation, Vote
 from comity.protocol.governance import Credential
@@ -106,13 +106,7 @@ def _versions(core: Core, asset: str) -> Iterator[list[Filed]]:
 
 
 def in_portions(query: Callable[[int, int], list[Filed]]) -> Iterator[list[Filed]]:
-    """All answers to a query of the store that takes a place and a limit."""
-    after = 0
-    while page := query(after, PORTION):
-        yield page
-        if len(page) < PORTION:
-            return
-        after = page[-1].place
+    return in_pages(query, PORTION)
 
 
 def _copies(core: Core, version: bytes) -> Iterator[tuple[int, str, Observation]]:

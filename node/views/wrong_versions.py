@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from comity.attestation.authority.findings import short
-from comity.attestation.judgement.adverse import ANCESTOR_FAILED
-from comity.attestation.machines.aftermath import against, taken_back
+from comity.attestation.judgement.adverse import ANCESTOR_FAILED, OUT_OF_DATE, says_out_of_date
+from comity.attestation.machines.aftermath import against, out_of_date, taken_back
 from comity.node.client.forms import TermForm
 from comity.node.client.plain_values import plain_term
 from comity.node.core.core import Core
@@ -100,7 +100,8 @@ def wrong_version(core: Core, made: AnyRecord) -> WrongVersionDetails | None:
     failed = [row for row in said if row["claim"] != ANCESTOR_FAILED]
     if not states and not said:
         return None
-    state = cast("WrongState", min(states)) if states else "barred" if failed else "marked"
+    is_old = out_of_date(core.holdings, made.id, core.clock.now())
+    state = cast("WrongState", min(states)) if states else "barred" if failed or is_old else "marked"
     told = failed or said
     back = [r.header.at for r in core.holdings.adverse_about({made.id}) if r.header.kind == "actuation"]
     stands = _in_its_place(core, made)
@@ -115,7 +116,7 @@ def wrong_version(core: Core, made: AnyRecord) -> WrongVersionDetails | None:
         "causes": [plain_term(_cause(core, made, row)) for row in told],
         "stands": stands,
         "message": _message(made, state, stands),
-        "deed": _deed(core, made, state, stands),
+        "deed": _deed(core, made, state, stands, is_old=is_old),
         "commands": [
             f"comity verification list {made.id.hex()[:16]}",
             f"comity lineage show {made.id.hex()[:16]}",
@@ -137,7 +138,8 @@ def _is_barred(core: Core, version: bytes) -> bool:
     if not core.holdings.adverse_about({version}):
         return False
     said = said_of(core, version)["said"]
-    return any(row["counts"] and row["claim"] != ANCESTOR_FAILED for row in said)
+    is_failed = any(row["counts"] and row["claim"] != ANCESTOR_FAILED for row in said)
+    return is_failed or out_of_date(core.holdings, version, core.clock.now())
 
 
 def _cause(core: Core, made: Made, row: VersionReport) -> TermForm:
@@ -145,6 +147,14 @@ def _cause(core: Core, made: Made, row: VersionReport) -> TermForm:
     record = core.holdings.get(bytes.fromhex(row["record"]))
     parameters: dict[str, Any] = dict(getattr(record.body, "parameters", {})) if record is not None else {}
     member = row["member"]
+    if record is not None and says_out_of_date(record.body):
+        named = str(parameters.get("input", ""))
+        why = (
+            f"it was made from {_input_named(core, made, named)}" if named else "somebody has withdrawn since"
+        )
+        return TermForm(
+            OUT_OF_DATE, {"member": member}, message=f"{member} reports that it is out of date: {why}"
+        )
     if row["claim"] == ANCESTOR_FAILED:
         source = _input_named(core, made, str(parameters.get("input", "")))
         return TermForm(
@@ -200,11 +210,13 @@ def _message(made: Made, state: WrongState, stands: StandingVersion | None) -> s
             return f"it may be used if the rules allow tainted data{instead}"
 
 
-def _deed(core: Core, made: Made, state: WrongState, stands: StandingVersion | None) -> str:
+def _deed(core: Core, made: Made, state: WrongState, stands: StandingVersion | None, *, is_old: bool) -> str:
     if stands is not None and stands["generation"] > made.body.generation:
         return "A newer version replaces it. Nothing is left to do."
     if made.member != core.identity.member:
         return f"Wait until {made.member} has materialized it again. Then run the steps that read it here."
+    if is_old:
+        return "Materialize it again, after those of its inputs that are out of date."
     if state == "marked":
         return "Wait until the input has been materialized again. Then run the step again."
     if state == "barred":

@@ -12,7 +12,7 @@ import msgspec
 from attested import recognising, tell_devices
 from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.bundles.exporting import export_bundle
-from comity.attestation.judgement.adverse import ANCESTOR_FAILED
+from comity.attestation.judgement.adverse import ANCESTOR_FAILED, OUT_OF_DATE
 from comity.attestation.machines.holdings import Holdings
 from comity.attestation.machines.voter import AskArrived, SendVote
 from comity.protocol.bundle import Bundle
@@ -20,7 +20,7 @@ from comity.protocol.column_classes import ClassedColumns, column_key
 from comity.protocol.contradictions import proof_of
 from comity.protocol.editions import BOUNDS, Edition
 from comity.protocol.envelope import SignedRecord
-from comity.protocol.execution import ColumnNote, Content, Item, ItemClass
+from comity.protocol.execution import ColumnNote, Content, Item, ItemClass, Observation
 from comity.protocol.extracts import extract_of
 from comity.protocol.governance import AssetRule, ColumnClass
 from comity.protocol.identifiers import sha256
@@ -482,10 +482,26 @@ def _descendants(telling: _Telling) -> None:
     ):
         world.tell(*said)
         telling.ask(institute.intent("plain/below", inputs=(telling.made,), run=run))
+    if telling.edition >= Edition.FOURTH:
+        _out_of_date(telling)
     # Of what was not made it says what every report does.
     intent = institute.intent("plain/beside", run="intended")
     world.tell(institute.observe(intent.id, "disputed", claim=ANCESTOR_FAILED))
     telling.ask(intent)
+
+
+def _out_of_date(telling: _Telling) -> None:
+    """A withdrawal has reached an input: by a mark of a stranger, by a mark of the writer, and by its verification."""
+    world, north = telling.world, telling.world[NORTH]
+    made = north.actuate(telling.ask(north.intent("plain/listed", run="listed")).permit.record).id
+    body = Observation(salt=NO_SALT, claim=ANCESTOR_FAILED, parameters={"cause": OUT_OF_DATE})
+    marks = [
+        world[each].node.write("observation", body, START, subject=(made,), outcome="disputed")
+        for each in (BOARD, NORTH)
+    ]
+    for number, said in enumerate((*marks, north.verified(made, OUT_OF_DATE, outcome="failed"))):
+        world.tell(said)
+        telling.ask(north.intent("plain/from_listed", inputs=(made,), run=f"withdrawn-{number}"))
 
 
 def _unbound(telling: _Telling) -> None:

@@ -6,6 +6,7 @@ Each coalition has a network in memory. `Organization` in `organizations` has re
 from __future__ import annotations
 
 import itertools
+import shutil
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Generator, Mapping, Sequence
@@ -283,6 +284,23 @@ def studies(expected: Sequence[str] = ()) -> Generator[Studies]:
             defects = [line for line in defects if line["event"] not in expected]
             assert not failures, failures
             assert not defects, defects
+
+
+def backup(member: Member) -> Path:
+    file = member.home.with_name("backup")
+    member.comity("node", "backup", file, "--force")
+    return file
+
+
+def restore(here: Studies, member: Member, file: Path) -> dict:
+    """Lose a home, and make it again. The organization's key is put back, so that commands find it."""
+    member.stop()
+    key = (member.home / "keys/organization.pem").replace(here.place / "organization.pem")
+    shutil.rmtree(member.home)
+    said = comity("node", "restore", file, member.home, "--organization-key", key, "--json", status=0).json
+    key.replace(member.home / "keys/organization.pem")
+    here.start(member)
+    return said
 
 
 # A clinic with rules of its own, in a study with an institute

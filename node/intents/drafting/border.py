@@ -31,6 +31,7 @@ from comity.node.facts.versions import lineage_problem, require_up_to_date
 from comity.node.intents.drafting.authorities import Defaults, defaults_in
 from comity.node.intents.drafting.deciders import Division, Version
 from comity.node.intents.drafting.drafts import Share, case_of, columns_made, draft
+from comity.node.intents.drafting.lists import require_periods_known
 from comity.node.intents.drafting.purposes import common_purpose
 from comity.node.messages.escaping import word
 from comity.node.messages.terms import cause_form
@@ -44,6 +45,7 @@ from comity.protocol.limits import OWNERS_MAX, TERMS_MAX
 from comity.protocol.outcome import union
 from comity.protocol.relied import lineage_of
 from comity.protocol.spelling import column_spelled
+from comity.protocol.value_obligations import PERIOD
 
 ROUNDS_MAX: Final = 16
 """Borders that the data of one step cross in a row, from one of its outputs to the next."""
@@ -258,7 +260,7 @@ def _crossed(core: Core, origin: bytes, data: _Data, forms: Sequence[OutputForm]
     return Crossing(origin=origin, state=state, asset=asset if is_named else None, marked=data.marked)
 
 
-def _require_agreed(core: Core, asset: str, purpose: str, data: Iterable[_Data]) -> None:
+def _require_agreed(core: Core, asset: str, purpose: str, data: Sequence[_Data]) -> None:
     """Check that a coalition can read crossings, and that each owner outside of it has agreed to this one."""
     if core.holdings.edition < Edition.THIRD:
         raise Refused(
@@ -267,6 +269,8 @@ def _require_agreed(core: Core, asset: str, purpose: str, data: Iterable[_Data])
             409,
             f"when all of its nodes run this release: comity coalition upgrade --coalition {word(core.name)}",
         )
+    if any(PERIOD in term.parameters for each in data for term in each.state.restrictions):
+        require_periods_known(core)
     outside = {owner for each in data for owner in each.state.owners} - core.holdings.epoch.members.keys()
     for owner in sorted(outside) if not core.is_alone else ():
         now = core.clock.now()

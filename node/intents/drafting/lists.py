@@ -26,13 +26,14 @@ from comity.node.facts.versions import was_in_audit_mode
 from comity.node.intents.drafting.authorities import realm_foreseen
 from comity.node.intents.drafting.deciders import newest_version
 from comity.node.messages.escaping import word
+from comity.protocol.editions import Edition
 from comity.protocol.encoding import decode, encode
 from comity.protocol.execution import Actuation, Intent
 from comity.protocol.extracts import source_of
 from comity.protocol.governance import Policy
 from comity.protocol.limits import BODY_BYTES_MAX
 from comity.protocol.outcome import Obligation
-from comity.protocol.value_obligations import LISTS
+from comity.protocol.value_obligations import LISTS, PERIOD
 from comity.protocol.verified import AnyRecord, VerifiedRecord
 
 
@@ -61,21 +62,26 @@ def _lists_by_output(core: Core, form: StepForm) -> dict[str, list[str]]:
 
 
 def _lists_of(bundle: CompiledPolicy, asset: str) -> set[str]:
+    return {str(each.parameters["list"]) for each in list_obligations(bundle, asset)}
+
+
+def list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obligation]:
+    """The obligations with a list that the rules of a policy can put on an asset."""
     rule = bundle.rule_for(asset)
     found = _by_pattern(encode(bundle.policy)).get(rule.pattern, []) if rule is not None else []
-    return {
-        name for name, written in found if possible_for((asset, source_of(asset) or asset), written.policy)
-    }
+    return [
+        each for each, written in found if possible_for((asset, source_of(asset) or asset), written.policy)
+    ]
 
 
 @lru_cache(maxsize=16)
-def _by_pattern(encoded: bytes) -> dict[str, list[tuple[str, Written]]]:
+def _by_pattern(encoded: bytes) -> dict[str, list[tuple[Obligation, Written]]]:
     """The lists that a policy can ask for, each with its rule, by the pattern of each entry."""
-    policy, found = decode(encoded, Policy, BODY_BYTES_MAX), dict[str, list[tuple[str, Written]]]()
+    policy, found = decode(encoded, Policy, BODY_BYTES_MAX), dict[str, list[tuple[Obligation, Written]]]()
     for each in obligations_of(policy.rules, PolicyNames.of(policy, None)):
         name = each.obligation.parameters.get("list")
         if each.obligation.code in LISTS and each.entry is not None and isinstance(name, str):
-            found.setdefault(each.entry[1].pattern, []).append((name, each.written))
+            found.setdefault(each.entry[1].pattern, []).append((each.obligation, each.written))
     return found
 
 
@@ -88,6 +94,20 @@ def list_read(core: Core, intent: bytes, name: str) -> tuple[Core, VerifiedRecor
             if made.body.asset == asset:
                 found[made.body.partition] = holder, made
     return found.get("") if len(found) == 1 else None
+
+
+def require_periods_known(core: Core) -> None:
+    """Refuse data under a list with a period in a coalition whose voters would admit what is made from them for ever.
+
+    Raises:
+        Refused: `crossing_not_possible`.
+    """
+    if core.holdings.edition < Edition.FOURTH:
+        said = f"a rule with `{PERIOD}` applies to these data, and the rules of {core.name} cannot put them out of date"
+        hint = (
+            f"when all of its nodes run this release: comity coalition upgrade --coalition {word(core.name)}"
+        )
+        raise Refused("crossing_not_possible", said, 409, hint)
 
 
 def require_lists_of_step(core: Core, form: StepForm, obligations: Iterable[Obligation | TermForm]) -> None:

@@ -12,6 +12,7 @@ from dataclasses import replace
 import msgspec
 
 from comity.attestation.judgement.claims import permitted_items
+from comity.attestation.machines.aftermath import out_of_date
 from comity.attestation.machines.releasing import (
     COPY_WAITS,
     has_results,
@@ -160,7 +161,7 @@ def _kept(core: Core, asset: str, partition: str, realm: str) -> KeptResults:
         for each in core.coalitions.present()
         for head in each.store.heads(filed_as(asset, realm), partition, coalition=each.coalition)
         for result in results_in(each, head)
-        if not result.reason
+        if not result.reason and not out_of_date(each.holdings, result.made.id, core.clock.now())
     ]
     results.sort(key=lambda each: -each.made.body.generation)
     digests = {each.made.id: each.made.body.content.digest.hex() for each in results}

@@ -20,13 +20,13 @@ from comity.node.facts.permit_use import require_nothing_adverse
 from comity.node.home import data_keys, subject_indexes
 from comity.node.home.home import Home
 from comity.node.intents.deciding import decisions
-from comity.node.intents.drafting.lists import list_read, require_lists
+from comity.node.intents.drafting.lists import list_read, require_lists, require_periods_known
 from comity.node.intents.work.earlier import StepValues, realm_of_keys
 from comity.node.messages.escaping import word
 from comity.protocol.errors import ConfigError
 from comity.protocol.execution import Actuation, Intent, Start
 from comity.protocol.extracts import source_of
-from comity.protocol.value_obligations import LISTS, OWN, PSEUDONYM, SHARED, WITHOUT_LISTED
+from comity.protocol.value_obligations import LISTS, OWN, PSEUDONYM, SHARED, WITHOUT_LISTED, period_of
 from comity.protocol.verified import VerifiedRecord
 
 _SHARES: Final = re.compile(r"key\s*=\s*\W{0,2}shared")
@@ -42,6 +42,9 @@ def values_of(core: Core, home: Home, intent: bytes) -> PermitValues:
     kinds = {str(term.parameters.get("key", OWN)) for term in terms if term.code == PSEUDONYM}
     lists = {str(term.parameters.get("list")) for term in terms if term.code in LISTS}
     require_lists(core, lists, asked.header.realm)
+    if any(period_of(term.code, term.parameters) is not None for term in terms):
+        for each, _ in together(core, intent):
+            require_periods_known(each)
     if kinds or lists:
         _require_in_force(core, intent)
     if OWN in kinds:

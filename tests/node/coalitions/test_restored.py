@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import shlex
-import shutil
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import pytest
 
@@ -32,9 +30,11 @@ from studies import (
     NORTH,
     Member,
     Studies,
+    backup,
     clinic_and_institute,
     eventually,
     on,
+    restore,
     studies,
 )
 
@@ -49,23 +49,6 @@ def here(monkeypatch: pytest.MonkeyPatch) -> Iterator[Studies]:
     monkeypatch.setattr(service, "MAINTAIN_EVERY_S", 0.05)
     with studies(expected=("coalition_out",)) as running:
         yield running
-
-
-def backup(member: Member) -> Path:
-    file = member.home.with_name("backup")
-    member.comity("node", "backup", file, "--force")
-    return file
-
-
-def restore(here: Studies, member: Member, file: Path) -> dict:
-    """Lose a home, and make it again. The organization's key is put back, so that commands find it."""
-    member.stop()
-    key = (member.home / "keys/organization.pem").replace(here.place / "organization.pem")
-    shutil.rmtree(member.home)
-    said = comity("node", "restore", file, member.home, "--organization-key", key, "--json", status=0).json
-    key.replace(member.home / "keys/organization.pem")
-    here.start(member)
-    return said
 
 
 def waits(request: Callable[[], object]) -> str:

@@ -1,0 +1,196 @@
+"""A change of a list that excludes somebody puts earlier versions, and all that was made from them, out of date."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+import pytest
+
+from comity.node.client import ActuationForm, OutputForm, StartForm
+from comity.node.client.earlier_values import OLDER_ROWS
+from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.subject_client import send_index
+from comity.node.client.subject_index import Subjects
+from comity.node.clock import DAY_S, SystemClock
+from comity.protocol.identifiers import sha256
+from command_line import comity
+from houses import EarlierClock
+from studies import (
+    INSTITUTE,
+    NORTH,
+    Member,
+    Studies,
+    backup,
+    clinic_and_institute,
+    eventually,
+    on,
+    policy,
+    restore,
+    studies,
+)
+
+RELEASED, POOLED = f"{NORTH}/released", f"{INSTITUTE}/pooled"
+
+
+def rule(code: str = "without_listed", days: int | None = 0, asset: str = "released") -> str:
+    period = "" if days is None else f", within_days={days}"
+    return on(
+        asset, f'@mode("restrict") @reason("consent") @obliges("{code}(column=id, list=people{period})")'
+    )
+
+
+@pytest.fixture
+def here() -> Iterator[Studies]:
+    with studies() as running:
+        yield running
+
+
+def record(
+    member: Member, asset: str, *inputs: str, people: str | None = None, media_type: str = "text/csv"
+) -> str:
+    """Make a version. Each letter of `people` is one entry of a list."""
+    answer = member.step([OutputForm(asset, columns=["id"], reversible=True)], *inputs)
+    whole = answer.outputs[0].asset
+    start = member.bridge.start(StartForm(answer.intent, whole, "", copies=True)).start
+    content = b"rows" if people is None else people.encode()
+    form = ActuationForm(
+        answer.intent, start, whole, sha256(content).hex(), len(content), media_type, columns=["id"]
+    )
+    if people is not None:
+        form = replace(form, subjects=send_index(member.bridge, start, "", Subjects("id", list(people))))
+    return member.bridge.actuate(form).actuation
+
+
+def why_not(member: Member, asset: str) -> list[str]:
+    return [cause.code for cause in member.read(asset).causes]
+
+
+def is_old(member: Member, version: str, coalition: str = "") -> bool:
+    said = member.reader(coalition).said_of_version(version)["said"]
+    return any(row["counts"] and "out_of_date" in str(row["checks"]) for row in said)
+
+
+def alone(here: Studies, rules: str) -> Member:
+    north = here.member(NORTH)
+    here.found("home", [north], policy({"*/**": "internal"}), rules)
+    return north
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_nobody_admits_old_versions_or_what_was_made_from_them(here: Studies, *, is_shared: bool) -> None:
+    """The rule is for the shared table itself, which has a twin; or for an internal one, which crosses."""
+    north, institute = clinic_and_institute(here, rule(asset="released" if is_shared else "cohort"))
+    record(north, "people", people="a")
+    record(north, "cohort")
+    old = record(north, "released", "cohort")
+    eventually(institute.bridge.partner_assets)
+    record(institute, "pooled", RELEASED)
+    record(north, "summary", POOLED)
+    bundle = north.home.with_name("old.bundle")
+
+    record(north, "people", people="ab")
+    for member, asset in (
+        (north, "released"),
+        (institute, RELEASED),
+        (institute, "pooled"),
+        (north, "summary"),
+    ):
+        eventually(lambda member=member, asset=asset: why_not(member, asset) == ["out_of_date"])
+    refused = institute.step("pooled", RELEASED)
+    assert (refused.outcome, {cause.code for cause in refused.causes}) == ("refuse", {"out_of_date"})
+    refused = north.step("released", POOLED)
+    assert (refused.outcome, {cause.code for cause in refused.causes}) == ("refuse", {"out_of_date"})
+    copy = north.bridge.releasable(ReleaseForm(old, INSTITUTE, copying=True))
+    assert (copy.allowed, [cause.code for cause in copy.causes]) == (False, ["copy_outdated"])
+    assert institute.bridge.partner_assets() == []
+    assert "out of date" in institute.says("why", "pooled", status=None)
+
+    institute.comity("lineage", "export", "pooled", "--out", bundle)
+    institute.comity("coalition", "roots", "--out", roots := bundle.with_name("roots"))
+    assert comity("verify", bundle, "--roots", roots, "--json", status=0).json["level"] == "re-judged"
+
+    # The new version has the same bytes.
+    record(north, "cohort")
+    new = record(north, "released", "cohort")
+    assert [each.actuation for each in eventually(institute.bridge.partner_assets)] == [new]
+    record(institute, "pooled", RELEASED)
+    assert why_not(institute, "pooled") == []
+
+
+@pytest.mark.parametrize(
+    ("code", "lists", "old"),
+    [
+        ("without_listed", ["ab", "a", "", "a", "ba"], [False, True, True, True]),
+        ("only_listed", ["a", "ab", "abc", "ac"], [False, True, True]),
+    ],
+)
+def test_only_a_change_that_excludes_somebody_counts(
+    here: Studies, code: str, lists: list[str], old: list[bool]
+) -> None:
+    north, made = alone(here, rule(code) + rule(code, None, "internal")), []
+    for people in lists[:-1]:
+        record(north, "people", people=people)
+        made.append(record(north, "released"))
+    internal = record(north, "internal")
+    record(north, "people", people=lists[-1])
+    assert [is_old(north, each) for each in made] == old
+    assert not is_old(north, internal)
+
+
+def test_the_period_ends_while_the_node_is_down(here: Studies, monkeypatch: pytest.MonkeyPatch) -> None:
+    def restart_after(days: float) -> None:
+        north.stop()
+        now = SystemClock.seconds
+        monkeypatch.setattr(EarlierClock, "seconds", lambda self: now(self) + days * DAY_S)
+        monkeypatch.setattr(EarlierClock, "now", lambda self: int(self.seconds()))
+        here.start(north)
+
+    north = alone(here, rule("only_listed", 3))
+    record(north, "people", people="ab")
+    first = record(north, "released")
+    # A mistake that is mended within the period has no effect.
+    record(north, "people", people="")
+    record(north, "people", people="abc")
+    second = record(north, "released")
+    record(north, "people", people="ab")
+    restart_after(2.9)
+    assert not is_old(north, second)
+    restart_after(3.1)
+    assert (is_old(north, first), is_old(north, second)) == (False, True)
+
+
+def test_no_rollback_leads_to_an_old_version_and_a_mistake_can_be_undone(here: Studies) -> None:
+    north = alone(here, rule("only_listed"))
+    record(north, "people", people="a")
+    old = record(north, "released")
+    record(north, "summary", "released")
+    record(north, "appended", "released")
+    record(north, "people", people="")
+    eventually(lambda: why_not(north, "summary"))
+    (report,) = (row["record"] for row in north.reader().said_of_version(old)["said"] if row["counts"])
+    record(north, "people", people="a")
+    north.comity("verification", "withdraw", report)
+    eventually(lambda: not why_not(north, "summary"))
+
+    record(north, "people", people="b")
+    record(north, "released")
+    wrong = record(north, "summary", "released")
+    north.comity("verification", "publish", wrong, "--failed")
+    eventually(lambda: north.reader().said_of_version(wrong)["state"] == "quarantined")
+    record(north, "appended", "released", media_type=f"text/csv{OLDER_ROWS}")
+    eventually(lambda: why_not(north, "appended") == ["out_of_date"])
+
+
+def test_a_restored_node_fails_the_versions_that_its_backup_lacks(here: Studies) -> None:
+    north, institute = clinic_and_institute(here, rule())
+    record(north, "people", people="a")
+    file = backup(north)
+    record(north, "people", people="")
+    lost = record(north, "released")
+    eventually(institute.bridge.partner_assets)
+    record(institute, "pooled", RELEASED)
+    restore(here, north, file)
+    eventually(lambda: north.reader("study").ids(lost))
+    record(north, "people", people="ab")
+    eventually(lambda: why_not(institute, "pooled") == ["out_of_date"])
