@@ -1,6 +1,6 @@
-"""The sensor that copies a version to partners when people have approved it. `govern` adds it, so nobody forgets it.
+"""The sensor that copies approved versions to partners, and deletes copies that are out of date. `govern` adds it.
 
-The node never touches data, and no step runs at the time of an approval. So the code location makes the copy.
+The node never touches data, and no step runs at an approval or at the end of a period. So the code location acts.
 """
 
 from __future__ import annotations
@@ -50,5 +50,6 @@ def _sensor(key: str, manager: Any, gate: Gate) -> dg.SensorDefinition:
         name=NAME if key == "io_manager" else f"{NAME}_{key}",
         evaluation_fn=look,
         default_status=dg.DefaultSensorStatus.RUNNING,
-        description="Copies versions to partners when they are approved (`each_version`). It starts no runs.",
+        description="Copies versions to partners when they are approved (`each_version`), and deletes copies"
+        " that are out of date. It starts no runs.",
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 import structlog
@@ -29,15 +29,23 @@ from comity.node.client.forms import (
     StepAnswer,
     StepForm,
 )
-from comity.node.client.governance_forms import ReleaseForm
-from comity.node.client.problems import id_in_form
+from comity.node.client.governance_forms import DeletionForm, ReleaseForm
+from comity.node.client.problems import Refused, id_in_form
 from comity.node.client.selections import LEFT_OUT, LEFT_OUT_MAX
 from comity.node.client.value_forms import ValuesForm
 from comity.node.facts import published_assets
 from comity.node.home.subject_indexes import require_kept
 from comity.node.intents.deciding.explanations import explain_step, perhaps_read
 from comity.node.intents.drafting.shares import is_under_observation, observed_shares
-from comity.node.intents.work import actuations, copies, periods, reported_refusals, reports, starts
+from comity.node.intents.work import (
+    actuations,
+    copies,
+    old_versions,
+    periods,
+    reported_refusals,
+    reports,
+    starts,
+)
 from comity.node.intents.work.permit_values import values_of
 from comity.node.maintenance.audit_mode import follow_audit_mode
 from comity.node.notify import lineage_outbox
@@ -175,6 +183,25 @@ async def kept_results(at: At) -> Response:
     """The versions that stores keep for an approval of each version. A worker gets those of its assets."""
     found = await in_turns(at.service, copies.all_kept(at.core))
     return json_answer([each for each in found if at.worker is None or at.worker.covers(each.asset)])
+
+
+@routes.get("/out-of-date", list_named("OldVersion"))
+async def out_of_date(at: At, place: Literal["exchange", "store"] = "store", after: str = "") -> Response:
+    """A page of the own versions that are out of date, after an id. A worker gets those of its assets."""
+    while page := await in_turns(at.service, old_versions.old_versions(at.core, place, after)):
+        if own := [each for each in page if at.worker is None or at.worker.covers(each.asset)]:
+            return json_answer(own)
+        after = page[-1].actuation
+    return json_answer([])
+
+
+@routes.post("/deletions", answer_named("DeletionAnswer"))
+async def deletion(at: At, form: DeletionForm) -> Response:
+    """Record that a store has no file left of a version that is out of date."""
+    if at.worker is not None and form.place == "store":
+        raise Refused("outside_of_token", "only the operator confirms the deletion of own files")
+    await at.admit(form)
+    return await at.answer(old_versions.record_deletion, at.core, form)
 
 
 @routes.post("/explanations", answer_named("ExplainAnswer"))

@@ -20,7 +20,7 @@ from comity.node.client.forms import (
     StartForm,
     StepForm,
 )
-from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.governance_forms import DeletionForm, ReleaseForm
 from comity.node.client.launch_forms import EndedRunForm, LaunchForm
 from comity.node.client.problems import Refused, id_in_form
 from comity.node.core.core import Core
@@ -59,7 +59,7 @@ def require_within(core: Core, worker: WorkerToken, asked: object) -> None:
         case ReadForm() | FailureForm():
             # The node admits only the inputs that the intent names.
             _require_intent(core, worker, id_in_form(asked.intent, "intent"))
-        case CheckForm() | PublishedForm() | ReleaseForm():
+        case CheckForm() | PublishedForm() | ReleaseForm() | DeletionForm():
             _require_version(core, worker, id_in_form(asked.actuation, "actuation"))
         case RefusalForm():
             _require_refusal(core, worker, asked)

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from comity.attestation.authority.verification import KeyDirectory, verify
 from comity.attestation.bundles.offline import case_of, counted_by
-from comity.attestation.judgement.adverse import is_mark, takes_back
+from comity.attestation.judgement.adverse import OUT_OF_DATE, is_mark, says_out_of_date, takes_back
 from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.judgement.reporting_rights import Speakers, is_report, may_report, way_up
 from comity.attestation.judgement.reviews import Counted
@@ -38,6 +38,7 @@ _WORDS: Final = {
     "contradicted": "was shown to contradict another record of its author",
     "failed": "was found wrong",
     "marked": "was marked, because it was made from something that was found wrong,",
+    OUT_OF_DATE: "was put out of date by a withdrawal",
     "rolled_back": "was rolled back",
 }
 
@@ -196,6 +197,9 @@ class Findings:
             elif is_report(adverse) and target.header.kind in _REPORTED:
                 rules = self._rules_that_count(adverse, target)
                 what = "marked" if is_mark(adverse, target) else str(said.header.outcome)
+                what = (
+                    OUT_OF_DATE if target.header.kind == "actuation" and says_out_of_date(said.body) else what
+                )
                 if rules:
                     yield Finding(said, record, what, (said.id, *(each.id for each in rules)))
 

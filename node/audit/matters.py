@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from comity.attestation.judgement.approvals import DECLINED
+from comity.attestation.machines.deletions import DELETED
 from comity.attestation.machines.releasing import COPY_WAITS, RELEASED_TO, approvals_named, subject_of
 from comity.node.audit.findings import ADVERSE, About
 from comity.node.audit.past import Find
-from comity.node.audit.requests import ABOUT_COPIES, Matter
+from comity.node.audit.requests import ABOUT_COPIES, Matter, named_by
 from comity.node.client.look_forms import LOOKED
 from comity.node.store.history import History, Stored
 from comity.protocol.execution import Actuation, Ask
@@ -88,7 +89,7 @@ def copy(said: Stored, version: Stored | None, against: About, find: Find) -> Ma
     fits = (
         version is not None
         and _is_version(version)
-        and said.header.subject[:1] in ((version.id,), (subject_of(version.body.asset),))
+        and named_by(said) in (version.id, subject_of(version.body.asset))
     )
     named = (find(id_of(text)) for text in approvals_named(said.body))
     wanted = (RELEASED_TO, "approved", said.header.subject)
@@ -117,14 +118,14 @@ def is_about_copies(record: Stored) -> bool:
 
 
 def can_know(said: Stored, version: Stored | None, find: Find) -> bool:
-    """False for a look or a kept copy by somebody who cannot have seen it. Any member can sign such words."""
-    if said.body.claim not in (LOOKED, COPY_WAITS):
+    """False for a look, a kept copy or a deletion by somebody who cannot have seen it. Anybody can sign that."""
+    if said.body.claim not in (LOOKED, COPY_WAITS, DELETED):
         return True
     if version is None or not _is_version(version):
         return False
-    is_own = (said.header.subject[0], said.header.member) == (version.id, version.header.member)
+    is_own = (named_by(said), said.header.member) == (version.id, version.header.member)
     above = find(said.authority) if said.authority is not None else None
-    # A person signs a look, and the writer's node says that it has kept a version.
+    # A person signs a look, and the writer's node says that it has kept or deleted a version.
     return is_own and (above is not None and isinstance(above.body, Credential)) == (
         said.body.claim == LOOKED
     )
@@ -144,7 +145,7 @@ def matters(
             store.read.clear()
         store.read[root.id] = root
         if is_about_copies(root):
-            subject = root.header.subject[0]
+            subject = named_by(root)
             version = (
                 _version_at(store.find, newest[subject], root) if subject in newest else store.find(subject)
             )

@@ -12,12 +12,14 @@ from typing import Final
 from comity.node.audit.coverage import Coverage
 from comity.node.audit.folder import Statement
 from comity.node.audit.log_files import Stated
+from comity.node.audit.old_versions import OldVersions
 from comity.node.audit.question import Question
 from comity.node.audit.rows import OUTCOMES, Row
 from comity.node.audit.sheets import cell_of
 from comity.node.audit.templates import Demand, templates
 from comity.node.audit.verdict import Verdict
 from comity.node.messages.escaping import visible
+from comity.node.messages.version_states import NOT_REACHED
 from comity.protocol.toml_values import date_of
 
 SHOWN_MAX: Final = 1_000
@@ -28,6 +30,7 @@ DAYS_MAX: Final = 93
 _USUAL: Final = ("execute", "voted")
 _COLOURS: Final = {
     "result_waits": "defer",
+    "deleted": "withdrawn",
     "looked": "voted",
     "result_approved": "approved",
     "result_declined": "declined",
@@ -73,6 +76,7 @@ class Tally:
         self.days = Counter[tuple[str, str]]()
         self.epochs: set[int | None] = set()
         self.rows = self.unproved = self.with_findings = 0
+        self.old = OldVersions()
         self._kept: dict[bool, list[Row]] = {True: [], False: []}
 
     def add(self, row: Row) -> None:
@@ -80,6 +84,7 @@ class Tally:
         self.unproved += not row.bundle
         self.days[row.at[:10], row.outcome] += 1
         self.epochs.add(row.epoch)
+        self.old.add(row)
         for (by, outcomes), counts in self.groups.items():
             if not outcomes or row.outcome in outcomes:
                 counts[tuple(_value(row, name) for name in by)] += 1
@@ -182,6 +187,11 @@ def _totals(audit: Audit, tally: Tally) -> Iterator[str]:
         yield '<p class="verdict open">'
         yield f"Rows with a finding on a key, an approval or a version: {tally.with_findings:,}."
         yield "Their text says “Found since”, and the field <code>found_since</code> has the records.</p>"
+    if old := tally.old.lines():
+        heads = ("asset", "versions", "who had them", "copies deleted", "own files deleted")
+        yield "<h2>Out of date</h2><p>A withdrawal has reached these versions in the report's rows."
+        yield f"A deletion is the word of the version's writer. {NOT_REACHED}</p>"
+        yield _table(heads, ([_text(cell) for cell in line] for line in old))
     yield "<h2>Outcomes over time</h2>"
     yield from _chart(tally)
     yield "<h2>Purposes and requesters</h2>"

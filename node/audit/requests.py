@@ -7,6 +7,7 @@ the findings on them are the targets of a bundle. Every other record that a row 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -15,7 +16,9 @@ import msgspec
 from comity.attestation.judgement.approvals import DECLINED
 from comity.attestation.judgement.claims import PermittedClass, mode_without_claim
 from comity.attestation.judgement.reviews import Counted
+from comity.attestation.machines.deletions import DELETED, STORE, deletion_subject
 from comity.attestation.machines.releasing import COPY_DECLINED, COPY_WAITS, MEMBER, RELEASED_TO
+from comity.attestation.policy.releases import EVERYBODY
 from comity.node.audit.findings import Findings
 from comity.node.audit.past import Past
 from comity.node.audit.rows import UNSEEN, Row, Texts
@@ -37,6 +40,7 @@ ABOUT_COPIES: Final = {
     (COPY_WAITS, "observed"): "result_waits",
     (COPY_DECLINED, "observed"): "result_declined",
     (LOOKED, "observed"): "looked",
+    (DELETED, "withdrawn"): "deleted",
 }
 """The outcome of the row of an observation, by its claim and its own outcome."""
 
@@ -61,7 +65,7 @@ class Matter:
             self, past, [f.said for f in said if (f.what, f.target.id) == ("revoked", self.root.id)]
         )
         # The version beside an agreement only names the asset.
-        copied = [each for each in self.about if each.id in self.root.header.subject]
+        copied = [each for each in self.about if each.id == named_by(self.root)]
         rests_on = [self.root, *_with_makers(past, copied), *self.approvals()]
         self.add_findings(row, rests_on, self.root.header.at, past, findings)
         return [row]
@@ -80,6 +84,15 @@ class Matter:
             more = [f"Further findings: {len(found) - len(said)}."] if len(found) > len(said) else []
             _add_text(row, *said, *more)
             self.proofs.setdefault(row.asset, set()).update(i for each in found for i in each.proof)
+
+
+def named_by(said: Stored) -> bytes:
+    """The id of the version that a statement is about, or else its subject."""
+    if said.body.claim == DELETED:
+        with suppress(ValueError):
+            version = bytes.fromhex(str(said.body.parameters.get("version")))
+            return version if said.header.subject == (deletion_subject(version),) else b""
+    return said.header.subject[0]
 
 
 def in_order(texts: Iterable[str]) -> Texts:
@@ -443,6 +456,11 @@ def copy_row(matter: Matter, past: Past, revocations: Iterable[Stored]) -> Row:
     if outcome == "copied":
         row.own_word = f"Only {header.member} says that the copy was made."
         row.approved_by = in_order(map(past.approver, matter.approvals()))
+    elif outcome == "deleted":
+        is_own, files = said.body.parameters.get("place") == STORE, said.body.parameters.get("files")
+        did = f"deleted its files ({files})" if files else "found no file of it left"
+        row.recipient, row.own_word = "" if is_own else EVERYBODY, f"Only {header.member} says so."
+        row.text = f"{header.member} has {did} in {'its own store' if is_own else 'the exchange'}."
     elif outcome == "looked":
         row.looked_by = (who,)
     elif outcome != "result_waits":

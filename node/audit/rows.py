@@ -25,6 +25,7 @@ OUTCOMES: Final = {
     "looked": "rows of a result shown to a person",
     "result_approved": "result approved by a person",
     "result_declined": "result declined by a person",
+    "deleted": "no file of a version that is out of date is left in a place",
 }
 """The outcomes of rows, each in plain words."""
 UNSEEN: Final = "A version names no columns, so no record shows that its step kept to the permit."
@@ -40,7 +41,7 @@ _OF_RESULTS: Final = {
 class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
     """A row is a decision or an answer on one asset of a request, or a copy for a partner.
 
-    A result that waits for approval has a row, and so has each look at it and each answer.
+    A result that waits for approval has a row, and so has each look at it and each answer. So has each deletion.
 
     A request has a row for each decision, because the members can be asked again. It has a row for each answer of a
     person, also if that answer was withdrawn. If no decision followed its newest votes, these have a row, too.
@@ -130,7 +131,8 @@ class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
     """Findings up to the time of the report, also after the period. They do not change the outcome. `revoked` and
     `suspended` are about keys, credentials, tickets and approvals. `failed`, `disputed` and `withdrawn` are reports
     that count. `rolled_back` and `quarantined` say what the writer did with a result or an input. `marked` means
-    tainted. `contradicted` means that an author signed two contradicting records."""
+    tainted, and `out_of_date` that a withdrawal has reached it.
+    `contradicted` means that an author signed two contradicting records."""
     orchestrator: str = ""
     """The program that asked, such as `dagster` or `comity-exec`. Programs can share a credential, whatever its
     name."""
@@ -150,7 +152,9 @@ class Row(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=True):
 def in_words(row: Row) -> str:
     """A row in plain words. Its `text` has the reasons so far."""
     to = "every member" if row.recipient == "*" else row.recipient
-    if row.outcome in _OF_RESULTS:
+    if row.outcome == "deleted":
+        said = [f"Version {''.join(row.versions)[:16]} of {row.asset} is out of date.", row.text]
+    elif row.outcome in _OF_RESULTS:
         version = " of ".join((*(f"version {each[:16]}" for each in row.versions), row.asset))
         who = ", ".join((*row.approved_by, *row.declined_by, *row.looked_by)) or row.member
         said = [_OF_RESULTS[row.outcome].format(who=who, version=version, to=to), row.text]

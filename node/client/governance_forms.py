@@ -7,8 +7,12 @@ and propose the next epoch. `governance_answers` has the answers for people who 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Annotated, Literal
+
+import msgspec
 
 from comity.node.client.forms import StepForm, TermForm
+from comity.protocol.limits import INT_MAX
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,13 +68,47 @@ class KeptResults:
 
 
 @dataclass(frozen=True, slots=True)
+class OldVersion:
+    """An own version that a withdrawal has put out of date.
+
+    `is_deleted`: its deletion in the place that was asked for is on record. `may_be_replaced`: its asset may have been
+    written since without a record.
+    """
+
+    asset: str
+    partition: str
+    generation: int
+    actuation: str
+    digest: str
+    is_deleted: bool = False
+    may_be_replaced: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class DeletionForm:
+    """A store has deleted `files` files of a version that is out of date, and has none left in a place."""
+
+    actuation: str
+    place: Literal["exchange", "store"]
+    files: Annotated[int, msgspec.Meta(ge=0, le=INT_MAX)]
+
+
+@dataclass(frozen=True, slots=True)
+class DeletionAnswer:
+    """The ids of the new records, one for each coalition. There are none if they would say nothing new."""
+
+    records: list[str]
+
+
+@dataclass(frozen=True, slots=True)
 class ReleaseAnswer:
     """Whether the member may get the copy now.
 
     `approvals` are the classes of authority whose approvals policy asks for, given or not. `withheld` are the data
     classes of the version that policy does not release to the member. `causes` says what is missing, and what helps.
     `record` is the id of the record of the release, if there is one. `sidecar` belongs beside a copy that is made
-    now, in base64. `kept` is as `digests` of `KeptResults`; if it is null, the store changes nothing.
+    now, in base64. `kept` is as `digests` of `KeptResults`; if it is null, the store changes nothing. `old` is the
+    version before, if the store is to delete its copy.
     """
 
     allowed: bool
@@ -82,6 +120,7 @@ class ReleaseAnswer:
     kept: list[str] | None = None
     each_version: bool = False
     """Whether the copy needs an approval of the version itself."""
+    old: OldVersion | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -99,10 +99,13 @@ if TYPE_CHECKING:
         DecisionTrialAnswer,
         DecisionTrialForm,
         DeclineForm,
+        DeletionAnswer,
+        DeletionForm,
         DraftForm,
         GovernedForm,
         InvitationForm,
         KeptResults,
+        OldVersion,
         ProposalForm,
         ReleaseAnswer,
         ReleaseForm,
@@ -315,6 +318,23 @@ class NodeClient:
         from comity.node.client.governance_forms import KeptResults
 
         return self._get("/v1/kept-results", list[KeptResults])
+
+    def out_of_date(self, place: Literal["exchange", "store"]) -> list[OldVersion]:
+        """The own versions that are out of date. For the exchange, only those whose copies are to be deleted."""
+        from comity.node.client.governance_forms import OldVersion
+
+        found: list[OldVersion] = []
+        while page := self._get(
+            f"/v1/out-of-date?place={place}&after={found[-1].actuation if found else ''}", list[OldVersion]
+        ):
+            found += page
+        return found
+
+    def deleted(self, form: DeletionForm) -> DeletionAnswer:
+        """Have the node sign that a store has no file left of a version that is out of date."""
+        from comity.node.client.governance_forms import DeletionAnswer
+
+        return self._post("/v1/deletions", form, DeletionAnswer)
 
     def explain(self, form: StepForm, tier: int | None = None) -> ExplainAnswer:
         """What would be decided of a step. Nothing is submitted.

@@ -472,6 +472,25 @@ class MadeFrom(TypedDict):
     """The members that got copies of these versions; `*` stands for every member."""
 
 
+class OutOfDate(TypedDict):
+    """The versions of one asset that a withdrawal has put out of date."""
+
+    asset: str
+    """The whole asset id."""
+    member: str
+    """The organization that made them. Only it can confirm their deletion."""
+    versions: int
+    """Their number."""
+    had: list[str]
+    """The members that made them, got copies, or could read them in a step; `*` stands for every member."""
+    copied: int
+    """The number of these versions with a copy on record."""
+    copies_deleted: int
+    """The number of those of which the writer has signed that the exchange has no copy left."""
+    deleted: int
+    """The number of versions of which the writer has signed that its store has no file left."""
+
+
 class AssetsMade(TypedDict):
     """The assets that were made from an asset."""
 
@@ -481,6 +500,8 @@ class AssetsMade(TypedDict):
     """The partition that was asked for; empty for all."""
     made: list[MadeFrom]
     """The assets, the nearest first."""
+    out_of_date: list[OutOfDate]
+    """Those of them, and the asset itself, that have versions which are out of date."""
     unknown: list[str]
     """Sentences about assets that this node cannot know."""
 

@@ -10,6 +10,9 @@ _WORDS: Final = {
     "barred": "invalidated",
     "rolled_back": "rolled back",
 }
+NOT_REACHED: Final = (
+    "Comity cannot reach other stores, backups, and whatever a reader kept. These may still hold the data."
+)
 
 
 def version_state(name: str) -> str:

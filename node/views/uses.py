@@ -10,8 +10,10 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
+from comity.attestation.machines.aftermath import out_of_date
+from comity.attestation.machines.deletions import EXCHANGE, STORE, deletions
 from comity.attestation.machines.releasing import MEMBER, RELEASED_TO, approvals_named
 from comity.node.client.governance_forms import EVERYBODY
 from comity.node.client.look_forms import LOOKED
@@ -22,6 +24,7 @@ from comity.node.facts.assets import asset_id, named_here
 from comity.node.facts.entitlements import credential_of
 from comity.node.facts.observations import seen_in
 from comity.node.facts.targets import target_of
+from comity.node.messages.version_states import NOT_REACHED
 from comity.node.store.rows import Filed, in_pages
 from comity.protocol.contradictions import slot_of
 from comity.protocol.execution import Actuation, Intent, ItemClass, Observation, Vote
@@ -35,6 +38,7 @@ if TYPE_CHECKING:
         AssetUse,
         AssetUses,
         MadeFrom,
+        OutOfDate,
         PartnerCopy,
         ResultLook,
     )
@@ -43,6 +47,8 @@ LISTED_MAX: Final = 1_000
 """Uses in one answer, and copies: more than people look through, and a few hundred kilobytes."""
 PORTION: Final = 1_000
 """The number of records to read before other work gets its turn: some hundredths of a second of the worker's thread."""
+WEIGHED_TOGETHER: Final = 32
+"""The same for versions with reports. Their records are verified again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -363,7 +369,10 @@ def made_from(core: Core, name: str, period: Period) -> Iterator[AssetsMade | No
             versions |= {row.id for row in page}
             yield None
     rows: dict[str, MadeFrom] = {}
+    old: dict[str, OutOfDate] = {}
+    yield from _add_all_old(old, ((core, version) for version in sorted(versions)), period)
     for portion in _descendants(core, dict.fromkeys(versions, named.asset)):
+        yield from _add_all_old(old, ((each.holder, each.row.id) for each in portion if each.is_new), period)
         for each in portion:
             if each.made.asset != named.asset and each.row.at in period:
                 _add_made(rows, each, (member for _, member, _ in _copies(each.holder, each.row.id)))
@@ -372,8 +381,52 @@ def made_from(core: Core, name: str, period: Period) -> Iterator[AssetsMade | No
         "asset": named.asset,
         "partition": named.partition,
         "made": list(rows.values()),
-        "unknown": [*_unrecorded(core, named.asset, period), *_beyond(rows.values())],
+        "out_of_date": list(old.values()),
+        "unknown": [
+            *_unrecorded(core, named.asset, period),
+            *_beyond(rows.values()),
+            *[NOT_REACHED] * bool(old),
+        ],
     }
+
+
+def _add_all_old(
+    rows: dict[str, OutOfDate], versions: Iterable[tuple[Core, bytes]], period: Period
+) -> Iterator[None]:
+    reported = (each for each in versions if each[0].holdings.adverse_about({each[1]}))
+    for number, (core, version) in enumerate(reported, 1):
+        _add_old(rows, core, version, period)
+        if number % WEIGHED_TOGETHER == 0:
+            yield
+
+
+def _add_old(rows: dict[str, OutOfDate], core: Core, version: bytes, period: Period) -> None:
+    """Add a version if it is out of date, with all that any coalition knows of it."""
+    made = (
+        core.holdings.get(version, Actuation)
+        if out_of_date(core.holdings, version, core.clock.now())
+        else None
+    )
+    if made is None or made.header.at not in period:
+        return
+    records = [(core, version), *((each, twin.id) for each, twin in core.coalitions.twins(core, made))]
+    copied = {member for each, i in records for _, member, _ in _copies(each, i)}
+    readers = ((each, row) for each, i in records for row in each.store.at_places(each.store.readers([i])))
+    had = {row.member for each, row in readers if row.kind != "intent" or may_have_run(each, row)}
+    gone = {
+        p
+        for p in (EXCHANGE, STORE)
+        if any(deletions(each.holdings, i, made.member, p) for each, i in records)
+    }
+    asset, none = made.body.asset, {"versions": 0, "copied": 0, "copies_deleted": 0, "deleted": 0}
+    found = rows.setdefault(
+        asset, cast("OutOfDate", {"asset": asset, "member": made.member, "had": [], **none})
+    )
+    found["had"] = sorted({*found["had"], made.member, *copied, *had})
+    found["versions"] += 1
+    found["copied"] += bool(copied) or EXCHANGE in gone
+    found["copies_deleted"] += EXCHANGE in gone
+    found["deleted"] += STORE in gone
 
 
 @dataclass(frozen=True, slots=True)

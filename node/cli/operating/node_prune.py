@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Annotated, Any, Final
+
+import typer
 
 from comity.node.cli.terminal.commands import command, new_app
 from comity.node.cli.terminal.errors import require_yes
-from comity.node.cli.terminal.options import Here, flag, number
+from comity.node.cli.terminal.options import Here, flag, number, option
 from comity.node.cli.terminal.output import Console, show, show_lines
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, when
@@ -22,15 +25,26 @@ ASSETS_SHOWN: Final = 5
 
 
 @command(
-    app, "prune", "comity node prune --older-than 365", "comity node prune --older-than 365 --yes --json"
+    app,
+    "prune",
+    "comity node prune --older-than 365",
+    "comity node prune --older-than 365 --yes --json",
+    "comity node prune --out-of-date data",
 )
 def prune(
     at: Here,
     older_than: Annotated[
-        int,
+        int | None,
         number(DAYS_MIN, 36_500, "Only decisions that are older than this.", "--older-than", metavar="DAYS"),
-    ],
-    yes: Annotated[bool, flag("--yes", "Remove the records without asking.")] = False,
+    ] = None,
+    out_of_date: Annotated[
+        Path | None,
+        option(
+            "FOLDER",
+            "Delete the files in your store of files that a withdrawal has put out of date, instead.",
+        ),
+    ] = None,
+    yes: Annotated[bool, flag("--yes", "Remove the records or files without asking.")] = False,
 ) -> None:
     """Remove the records of old decisions from the store of a stopped node.
 
@@ -38,7 +52,20 @@ def prune(
     add --yes. While the node runs, the command only says what it could remove. Current versions, their ancestors and
     every proof of them stay, and so do all records that count against others. Assets that read their own past keep
     all of it. The node signs a record of the pruning first, which `comity audit` shows.
+
+    With --out-of-date the node has to run. No record is removed, and the node signs each deletion for the partners.
     """
+    if (older_than is None) == (out_of_date is None):
+        raise typer.BadParameter("give either --older-than or --out-of-date")
+    if out_of_date is not None:
+        from comity.node.cli.operating.old_files import delete_old_files
+
+        delete_old_files(at, out_of_date, yes=yes)
+    elif older_than is not None:
+        _prune_records(at, older_than, yes=yes)
+
+
+def _prune_records(at: Here, older_than: int, *, yes: bool) -> None:
     from comity.node.home.config import read_config
     from comity.node.maintenance.pruning import open_store, plan
     from comity.node.signing.hand import now

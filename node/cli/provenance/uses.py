@@ -43,7 +43,10 @@ def uses(
     before: Annotated[str, option("TIME", "Only uses before this time, in UTC.")] = "",
     made: Annotated[
         bool,
-        flag("--made", "List the assets that were made from it instead, directly or through several steps."),
+        flag(
+            "--made",
+            "List the assets that were made from it instead, also indirectly, and those that are out of date.",
+        ),
     ] = False,
 ) -> None:
     """Show the uses of an asset, the copies that partners got, and the looks of officers at results.
@@ -147,6 +150,24 @@ def _say_made(out: Console, said: AssetsMade, own: str) -> None:
         ),
         f"Nothing that was made from {slot_of(said['asset'], said['partition'])} is known here.",
     )
+    if old := said.get("out_of_date"):
+        out.print("")
+        table(
+            out,
+            ("OUT OF DATE", "VERSIONS", "WHO HAD THEM", "COPIES DELETED", "OWN FILES DELETED"),
+            (
+                (
+                    own_name(each["asset"], own),
+                    each["versions"],
+                    ", ".join(EVERY.get(member, member) for member in each["had"]),
+                    f"{each['copies_deleted']} of {each['copied']}" if each["copied"] else "-",
+                    f"{each['deleted']} of {each['versions']}"
+                    + f", says {each['member']}" * bool(each["deleted"]),
+                )
+                for each in old
+            ),
+            "",
+        )
     _say_unknown(out, said["unknown"])
 
 

@@ -13,6 +13,7 @@ import msgspec
 
 from comity.attestation.judgement.claims import permitted_items
 from comity.attestation.machines.aftermath import out_of_date
+from comity.attestation.machines.deletions import EXCHANGE
 from comity.attestation.machines.releasing import (
     COPY_WAITS,
     has_results,
@@ -48,6 +49,7 @@ from comity.node.home.copy_notes import Note
 from comity.node.home.home import Home
 from comity.node.home.owner_files import write_file
 from comity.node.intents.drafting.lists import require_lists_of_version
+from comity.node.intents.work.old_versions import old_version
 from comity.node.intents.work.reported_refusals import forget_copies
 from comity.node.intents.work.sidecars import sidecar_for
 from comity.node.messages.copy_causes import copy_ended, copy_lacks
@@ -122,6 +124,7 @@ def releasable_to(core: Core, actuation: bytes, form: ReleaseForm) -> ReleaseAns
         if any(has_results(each.holdings) for each in core.coalitions)
         else None,
         bool(results),
+        old_version(core, made.body.previous, EXCHANGE) if form.copying and made.body.previous else None,
     )
 
 

@@ -17,7 +17,7 @@ import contextlib
 import hashlib
 import io
 import re
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Collection, Generator, Iterator, Mapping
 from dataclasses import dataclass, field
 from importlib import import_module
 from pathlib import Path
@@ -75,6 +75,21 @@ class BucketExchange:
             with contextlib.suppress(Exception):
                 for each in filter(_DIGEST.fullmatch, sorted(old)):
                     files.rm_file(f"{folder}/{each}")
+
+    def delete(self, name: str, digests: Collection[str], *, with_sidecar: bool) -> list[str]:
+        """Delete the bytes of some versions of a copy, and then perhaps its sidecar. Returns those that it had."""
+        with self._translated(f"{self.where(name)} is out of date, and cannot be deleted"):
+            files, root = self._opened()
+            folder = f"{root}/{name}{_VERSIONS}"
+            listed = [each.rpartition("/")[2] for each, _ in _listed(files, folder)]
+            if not listed and not _has_bucket(files, root):
+                raise FileError(f"{self.address} cannot be listed: there is no such bucket")
+            found = [each for each in listed if each in digests]
+            for each in found:
+                files.rm_file(f"{folder}/{each}")
+            if with_sidecar:
+                files.rm_file(f"{root}/{name}{SIDECAR_ENDING}")
+            return found
 
     def sidecar(self, name: str) -> bytes | None:
         with self._translated(f"{self.where(name)} cannot be read"):

@@ -33,7 +33,7 @@ from comity.node.client import (
     ReleaseForm,
     TermForm,
 )
-from comity.node.client.governance_forms import KeptResults
+from comity.node.client.governance_forms import KeptResults, OldVersion
 from comity.protocol.errors import DecodeError
 from comity.protocol.identifiers import pattern_matches
 from comity.protocol.sidecar import decode_sidecar
@@ -46,6 +46,7 @@ from comity.steps.storage.disk.asset_folder import (
     version_with,
 )
 from comity.steps.storage.disk.large_files import LargeFile, Written, copy_of
+from comity.steps.storage.exchange.deleting import delete_copies
 from comity.steps.storage.exchange.location import EVERYBODY, Exchange, FolderExchange, copying_alone, in_turn
 from comity.steps.storage.exchange.shared_locations import Shared
 from comity.steps.storage.input_asset import decoded_sidecar
@@ -131,8 +132,9 @@ class PartnerCopies:
             self._note(b"")
         given: GivenAway | None = None
         refused: list[TermForm] = []
+        old: set[OldVersion] = set()
         for member, exchange in self.shared.locations.items():
-            beside, lacking = self._released(client, actuation, member)
+            beside, lacking = self._released(client, actuation, member, old=old)
             if lacking:
                 refused += lacking
                 continue
@@ -142,7 +144,16 @@ class PartnerCopies:
                     self._write(exchange, content, beside or sidecar)
                     self._note_result(member, actuation)
         self._note(b"" if refused else None if local else _digest(sidecar))
+        try:
+            if old:
+                delete_copies(client, self.shared, [self.name], self.own, list(old))
+        except (FileError, NodeError) as exc:
+            log.warning("a copy of %s that is out of date may be left: %s", self.asset, exc)
         return Copied(given, refused)
+
+    def note_due(self) -> None:
+        """Have the next read of the asset make its copies again."""
+        self._note(b"")
 
     def make_approved(self, client: NodeClient, kept: KeptResults) -> tuple[bool, list[TermForm]]:
         """Give each recipient the newest approved version. Returns whether a copy was made, and why others were not.
@@ -178,11 +189,23 @@ class PartnerCopies:
         return made, refused
 
     def _released(
-        self, client: NodeClient, actuation: str, member: str, *, copying: bool = True
+        self,
+        client: NodeClient,
+        actuation: str,
+        member: str,
+        *,
+        copying: bool = True,
+        old: set[OldVersion] | None = None,
     ) -> tuple[bytes, Sequence[TermForm]]:
-        """The sidecar for a member's copy of a version, or why the member may not get one. Keeps the results."""
+        """The sidecar for a member's copy of a version, or why the member may not get one. Keeps the results.
+
+        Args:
+            old: gets the version before, if its copy is to be deleted.
+        """
         before = self._results()
         said = _answer(client, ReleaseForm(actuation, member, copying))
+        if said.old is not None and old is not None:
+            old.add(said.old)
         if said.kept is not None:
             for digest in set(said.kept) - before:
                 self._folder().keep_result(self.own, digest)

@@ -5,19 +5,21 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
-from itertools import takewhile
+from itertools import product, takewhile
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from comity.node.client import NodeClient
+from comity.node.client import NodeClient, NotFoundError
+from comity.node.client.governance_forms import OldVersion
 from comity.protocol.errors import ConfigError
 from comity.protocol.spelling import assets_as_written
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.disk.file_names import PARTITION_PREFIX
 from comity.steps.storage.disk.large_files import LargeFile, opened_large
 from comity.steps.storage.disk.local_paths import local_path
+from comity.steps.storage.exchange.deleting import delete_copies
 from comity.steps.storage.exchange.location import Exchange, name_of
 from comity.steps.storage.exchange.partner_copies import NOT_PUBLISHED, Copied, PartnerCopies, published_by
 from comity.steps.storage.exchange.shared_locations import Locations, Shared, shared_locations
@@ -187,6 +189,7 @@ class Files(Store):
     def copy_approved(self, client: NodeClient, within_s: float = math.inf) -> tuple[list[str], list[str]]:
         """Copy the versions that people have approved one by one, and delete kept versions that wait no longer.
 
+        It first deletes the copies that a withdrawal has put out of date.
         In Dagster, the sensor `comity_copies` calls it.
 
         Args:
@@ -199,8 +202,9 @@ class Files(Store):
         Raises:
             NodeError: the node does not answer.
         """
-        copied, problems, results = list[str](), list[str](), client.kept_results()
         deadline = time.monotonic() + within_s
+        problems = list(self._delete_old_copies(client, deadline))
+        copied, results = list[str](), client.kept_results()
         for kept in takewhile(lambda _: time.monotonic() < deadline, results):
             member, *path = assets_as_written(kept.asset).split("/")
             slot = Slot(tuple(path), kept.partition)
@@ -213,6 +217,27 @@ class Files(Store):
             except FileError as exc:
                 problems.append(str(exc))
         return copied, problems
+
+    def _delete_old_copies(self, client: NodeClient, deadline: float) -> Iterator[str]:
+        """Delete the copies that are out of date, also of assets that are no longer published. Yields the problems."""
+        shared, slots = self._locations(self.exchange), dict[tuple[str, str], dict[int, OldVersion]]()
+        # A node of an earlier release has no such versions.
+        with contextlib.suppress(NotFoundError):
+            for each in client.out_of_date("exchange") if shared.locations else ():
+                slots.setdefault((each.asset, each.partition), {})[each.generation] = each
+        for (asset, partition), old in takewhile(lambda _: time.monotonic() < deadline, slots.items()):
+            member, *path = assets_as_written(asset).split("/")
+            slot = Slot(tuple(path), partition)
+            try:
+                names = [name_of([member, *path], partition, form) for form in FORMATS.values()]
+                own, places = self.in_place.path(slot), product(shared.locations.values(), names)
+                # Otherwise another store has made the copies, and only that one can say that they are gone.
+                if own.exists() or any(exchange.sidecar(name) for exchange, name in places):
+                    deleted = delete_copies(client, shared, names, own, list(old.values()))
+                    if deleted and (copies := self.copies(member, slot)) is not None:
+                        copies.note_due()
+            except (FileError, ConfigError) as exc:
+                yield str(exc)
 
     def _locations(self, value: Locations) -> Shared:
         return shared_locations(value, self.exchange_options, folder=self._shared_folder)

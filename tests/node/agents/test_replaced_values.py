@@ -152,6 +152,20 @@ def test_a_list_counts_only_in_its_newest_version(clinic: Member, asking: Holder
 
 
 @pytest.mark.slow
+def test_a_withdrawal_reaches_what_an_agent_has_made_from_an_extract() -> None:
+    with studies() as here:
+        member, listed = serving(here), LIST.replace(")", ", within_days=0)")
+        here.found("own", [member], POLICY, rule("read", listed, 'resource.name like "*/_extracts/*"'))
+        withdraw(member, 12)
+        made(member, "read/patients", PATIENTS)
+        asking = agent(member, "--asset", "**", "--purpose", "study")
+        make(asking, "SELECT days FROM read.patients", "draft")
+        withdraw(member, 12, 13)
+        assert "out_of_date" in str(asking.call("query", sql="FROM draft"))
+        assert asking.rows("SELECT days FROM read.patients") == [(3,)]
+
+
+@pytest.mark.slow
 def test_an_agent_undoes_pseudonyms_or_probes_a_list_with_values_of_its_own(
     clinic: Member, asking: Holder
 ) -> None:

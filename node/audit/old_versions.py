@@ -1,0 +1,50 @@
+"""The versions in a report that a withdrawal has put out of date: who had them, and who confirmed their deletion."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from typing import Final
+
+from comity.attestation.judgement.adverse import OUT_OF_DATE
+from comity.node.audit.rows import Row
+
+_FINDING: Final = re.compile(rf"\S+ {OUT_OF_DATE} actuation ([0-9a-f]{{16}})")
+"""An entry of `found_since`, with the beginning of the version's id."""
+_HAD: Final = ("execute", "restrict", "voted", "copied", "deleted")
+"""The outcomes of rows whose member may have had the versions that they name."""
+
+
+class OldVersions:
+    """Collects them from rows, so that a stranger gets the same table."""
+
+    def __init__(self) -> None:
+        self._made: dict[str, tuple[str, str]] = {}
+        self._had = defaultdict[str, set[str]](set)
+        self._did = defaultdict[str, set[str]](set)
+
+    def add(self, row: Row) -> None:
+        for version in (found[1] for each in row.found_since if (found := _FINDING.match(each))):
+            if row.outcome in _HAD and (row.outcome != "voted" or "refuse" not in " ".join(row.votes)):
+                self._had[version].add(row.member)
+            if row.outcome in _HAD and any(each.startswith(version) for each in row.versions):
+                self._made[version] = row.asset, row.member
+                self._did[row.outcome + "_copy" * bool(row.recipient)].add(version)
+                self._had[version].update([row.recipient] * (row.outcome == "copied"))
+
+    def lines(self) -> list[tuple[str, str, str, str, str]]:
+        """For each asset: its name, the number of versions, who had them, and the deletions of copies and own files."""
+        of_asset = defaultdict[tuple[str, str], set[str]](set)
+        for version in self._had:
+            of_asset[self._made.get(version, ("versions that no row has made", ""))].add(version)
+        found: list[tuple[str, str, str, str, str]] = []
+        for (asset, writer), versions in sorted(of_asset.items()):
+            had = sorted(
+                {"every member" if each == "*" else each for one in versions for each in self._had[one]}
+            )
+            gone, own = versions & self._did["deleted_copy"], len(versions & self._did["deleted"])
+            copied = versions & self._did["copied_copy"] | gone
+            copies = f"{len(gone)} of {len(copied)}" if copied else "-"
+            files = f"{own} of {len(versions)}" + f", says {writer}" * bool(own)
+            found.append((asset, str(len(versions)), ", ".join(had), copies, files))
+        return found

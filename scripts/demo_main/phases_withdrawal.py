@@ -1,0 +1,50 @@
+"""A withdrawal ends the pooled result: nobody admits it any more, and the institute deletes it."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from demo_main.nodes import MEET_S, until
+from demo_main.phases_values import WITHDRAWS
+from demo_main.phases_work import require_made
+from demo_main.stage import Stage
+
+ALSO_WITHDRAWS: Final = 4714
+
+
+def withdraw(stage: Stage) -> None:
+    cast, story = stage.cast, stage.story
+    with story.phase("withdrawal", "Another patient withdraws, and that ends the pooled result"):
+        south, institute = cast.south, cast.institute
+        linked, file = f"{institute.member}/linked", institute.assets / "linked.parquet"
+        at_south, at_institute = stage.node(south).client(), stage.node(institute).client()
+        pooled = at_institute.said_of_version(linked)["actuation"]
+        listed = {"DEMO_WITHDRAWN": f"{WITHDRAWS} {ALSO_WITHDRAWS}"}
+        require_made(stage.worker(south).run("withdraw", listed), "withdrawals")
+
+        def is_refused() -> bool:
+            return "out_of_date" in at_institute.lineage(pooled)["actuations"][0].get("against", ())
+
+        until(is_refused, MEET_S, "the pooled result to be out of date")
+        story.say(f"patient {ALSO_WITHDRAWS} withdraws at Clinic South, and the rule's period is 0 days")
+        again = stage.make("make_linked", DEMO_LINKS="1")
+        story.say(f"the institute cannot pool the old referrals again: {', '.join(again.codes('comity/causes'))}")
+        was_kept = file.exists()
+        stage.comity(institute, "node", "prune", "--out-of-date", institute.assets, "--yes", "--home", institute.home)
+
+        def told() -> dict[str, Any]:
+            old = at_south.made_from("referrals")["out_of_date"]
+            return next((dict(each) for each in old if each["asset"] == linked), {"versions": 0, "deleted": -1})
+
+        until(lambda: told()["deleted"] == told()["versions"], MEET_S, "Clinic South to learn of the deletion")
+        story.say(f"its operator deletes the {told()['deleted']} old versions, and Clinic South has its signed word")
+        story.claim(
+            "withdrawal_reached",
+            {
+                "the old referrals are refused": again.codes("comity/causes") == ["out_of_date"] and not again.made,
+                "the result stays until the operator confirms": was_kept,
+                "then it is gone": not file.exists(),
+            },
+            records={"pooled_actuation": pooled},
+            runs={"refused": again.id},
+        )

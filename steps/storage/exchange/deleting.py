@@ -1,0 +1,83 @@
+"""Deletes the copies of versions that are out of date. Sidecars say which version a copy is, so no table is opened."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import product
+from pathlib import Path
+
+from comity.node.client import NodeClient
+from comity.node.client.governance_forms import DeletionForm, OldVersion
+from comity.steps.storage.disk.asset_folder import sidecar_of
+from comity.steps.storage.disk.file_system import flush_folder
+from comity.steps.storage.exchange.bucket import BucketExchange
+from comity.steps.storage.exchange.location import Exchange, FolderExchange, copying_alone
+from comity.steps.storage.exchange.shared_locations import Shared
+from comity.steps.storage.generations import made_in
+from comity.steps.storage.port import FileError
+
+
+def delete_copies(
+    client: NodeClient, shared: Shared, names: Sequence[str], own: Path, old: Sequence[OldVersion]
+) -> int:
+    """Delete the copies of old versions of one partition in all locations, and tell the node. Returns their number.
+
+    Args:
+        names: the names that the copy can have.
+        own: the own file, whose lock keeps writers of copies away.
+
+    Raises:
+        FileError: a location refuses, or has a copy of which no sidecar tells the version.
+        NodeError: the node does not answer.
+    """
+    # A store that has lost its folder writes no copy of it.
+    with copying_alone(own) if own.parent.is_dir() else contextlib.nullcontext():
+        places = product(shared.locations.values(), names)
+        deleted = Counter(each for place in places for each in _delete(*place, old))
+    for each in old:
+        client.deleted(DeletionForm(each.actuation, "exchange", deleted[each]))
+    return deleted.total()
+
+
+def _delete(exchange: Exchange, name: str, old: Sequence[OldVersion]) -> Iterator[OldVersion]:
+    """Delete the copy under one name if it is old, and the old bytes that a bucket has kept. Yields their versions."""
+    made = made_in(exchange.sidecar(name) or b"")
+    slot = (made[1].asset, made[1].partition, made[1].generation) if made is not None else None
+    current = next((each for each in old if (each.asset, each.partition, each.generation) == slot), None)
+    if isinstance(exchange, BucketExchange):
+        # A new version may have the same bytes.
+        kept = made[1].content.digest.hex() if made is not None and current is None else ""
+        versions = {each.digest: each for each in (*old, *filter(None, [current])) if each.digest != kept}
+        yield from map(
+            versions.__getitem__, exchange.delete(name, versions, with_sidecar=current is not None)
+        )
+    elif isinstance(exchange, FolderExchange):
+        if made is None and exchange.has(name):
+            raise FileError(
+                f"{exchange.where(name)} may be out of date, and has no sidecar that tells: delete it"
+            )
+        if not exchange.root.is_dir():
+            raise FileError(
+                f"{exchange.address} is missing, so its copies that are out of date are not deleted"
+            )
+        if current is not None and _unlink(exchange.root, exchange.root / name):
+            yield current
+
+
+def _unlink(root: Path, path: Path) -> bool:
+    """Delete a copy, and then its sidecar. Returns whether the copy was there."""
+    was_there = False
+    # A link in a shared folder could lead to the organization's own files.
+    if not path.parent.resolve().is_relative_to(root.resolve()):
+        raise FileError(f"{path} is out of date, and is not deleted: a link leads out of {root}")
+    try:
+        with contextlib.suppress(FileNotFoundError):
+            path.unlink()
+            was_there = True
+        sidecar_of(path).unlink(missing_ok=True)
+        flush_folder(path.parent)
+    except OSError as exc:
+        raise FileError(f"{path} is out of date, and cannot be deleted: {exc.strerror}") from exc
+    return was_there

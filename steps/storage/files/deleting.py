@@ -1,0 +1,131 @@
+"""Finds and deletes an organization's own files of versions that are out of date. Only sidecars are opened."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from comity.node.client.governance_forms import OldVersion
+from comity.steps.storage.disk.asset_folder import (
+    NEXT_FOLDER,
+    SIDECAR_ENDING,
+    VERSIONS_FOLDER,
+    actuation_beside,
+    results_folder,
+    sidecar_of,
+    unfinished,
+)
+from comity.steps.storage.disk.file_system import flush_folder
+from comity.steps.storage.disk.locks import alone_in
+from comity.steps.storage.port import FileError
+
+Key = tuple[str, str, int]
+"""Asset, partition and generation. The records of a version in several coalitions have the same."""
+
+
+@dataclass(slots=True)
+class OldFiles:
+    """The files of one version in a folder.
+
+    Attributes:
+        paths: those with a sidecar.
+        results: those that were kept for an approval.
+        doubt: why the sidecars may not tell which files are old. Then nothing of the version is deleted.
+    """
+
+    version: OldVersion
+    paths: list[Path] = field(default_factory=list[Path])
+    results: list[Path] = field(default_factory=list[Path])
+    doubt: str = ""
+
+    def places(self) -> list[str]:
+        return [str(each) for each in (*self.paths, *self.results)]
+
+    def delete(self, record: Callable[[int], object]) -> int:
+        """Delete the files, and have their number recorded. The sidecars go last, so that a second try finds them.
+
+        Raises:
+            FileError: the disk refuses.
+        """
+        files = 0
+        try:
+            for path in (*self.results, *self.paths):
+                files += self._unlink(path, path)
+            record(files)
+            for path in self.paths:
+                self._unlink(path, sidecar_of(path))
+        except OSError as exc:
+            raise FileError(f"{exc.filename} cannot be deleted: {exc.strerror}") from exc
+        return files
+
+    def _unlink(self, path: Path, file: Path) -> bool:
+        """Delete one file, unless a writer has put another version at `path` since the list was made."""
+        with alone_in(path.parent if _is_in_place(path) else path.parent.parent):
+            is_same = path in self.results or _key_at(path) == key_of(self.version)
+            if not is_same or not file.is_file():
+                return False
+            if path not in self.results and (doubt := _doubt(path, self)):
+                raise FileError(doubt)
+            file.unlink()
+            flush_folder(file.parent)
+            return True
+
+
+def key_of(version: OldVersion) -> Key:
+    return version.asset, version.partition, version.generation
+
+
+def old_files(
+    root: Path, old: Mapping[Key, OldVersion], waiting: Collection[tuple[str, str, str]]
+) -> list[OldFiles]:
+    """The old versions of those partitions that a folder has files of. A version may have no file left.
+
+    Args:
+        waiting: asset, partition and digest of the results that are still kept. They may have the bytes of an old one.
+
+    Raises:
+        FileError: a folder cannot be listed.
+    """
+    of_slot: dict[tuple[str, str], list[OldFiles]] = {}
+    for key in sorted(old):
+        of_slot.setdefault(key[:2], []).append(OldFiles(old[key]))
+    seen: set[tuple[str, str]] = set()
+    for path in _beside_sidecars(root):
+        key = _key_at(path)
+        for each in of_slot.get(key[:2], ()) if key is not None else ():
+            seen.add(key_of(each.version)[:2])
+            if key == key_of(each.version):
+                each.paths.append(path)
+            each.doubt = each.doubt or _doubt(path, each)
+            result = results_folder(path) / each.version.digest
+            if result.is_file() and (*key_of(each.version)[:2], each.version.digest) not in waiting:
+                each.results.append(result)
+    return [each for slot in sorted(seen) for each in of_slot[slot]]
+
+
+def _beside_sidecars(root: Path) -> Iterator[Path]:
+    def refuse(exc: OSError) -> None:
+        raise FileError(f"{exc.filename} cannot be listed: {exc.strerror}") from exc
+
+    for folder, _, names in os.walk(root, onerror=refuse):
+        sidecars = sorted(name for name in names if name.endswith(SIDECAR_ENDING))
+        yield from (Path(folder, name.removesuffix(SIDECAR_ENDING)) for name in sidecars)
+
+
+def _key_at(path: Path) -> Key | None:
+    made = actuation_beside(path)
+    return (made.asset, made.partition, made.generation) if made is not None else None
+
+
+def _is_in_place(path: Path) -> bool:
+    return path.parent.name not in (NEXT_FOLDER, VERSIONS_FOLDER)
+
+
+def _doubt(path: Path, old: OldFiles) -> str:
+    if path in old.paths and _is_in_place(path) and old.version.may_be_replaced:
+        return f"{path} may have been written again without a record, in audit mode or without a policy"
+    for staged in (*unfinished(path), *unfinished(path, sidecars=True)) if _is_in_place(path) else ():
+        return f"{staged} is staged: wait for its step, or else read the asset in a step, which finishes the write"
+    return ""

@@ -1,0 +1,155 @@
+"""The files of versions that a withdrawal has reached: copies go by themselves, own files when confirmed."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import dagster as dg
+import fsspec
+import pandas as pd
+import pytest
+
+import comity
+import command_line
+from comity.dagster_bridge import partner_sensor
+from comity.node.client import NodeError
+from comity.node.client.governance_forms import DeletionForm
+from s3_server import bucket, s3_server
+from scripted import copy, files, make
+from studies import INSTITUTE, NORTH, Member, clinic_and_institute, eventually, on, policy, studies
+
+RELEASED, GONE = f"{NORTH}/released", b"Bo_zq"
+RULE = on(
+    "released",
+    '@mode("restrict") @reason("consent") @obliges("without_listed(column=name, list=people, within_days=0)")',
+)
+
+
+def withdraw(place: dict, *names: str) -> None:
+    table = pd.DataFrame({"name": pd.Series(names, dtype="string")})
+    make(comity.Asset("people", subject="name"), table, **place)
+
+
+def holding(folder: str | Path) -> list[str]:
+    return sorted(path for path, data in files(folder).items() if GONE in data)
+
+
+def old(member: Member, asset: str, *more: str) -> dict[str, tuple]:
+    said = member.comity("uses", asset, "--made", "--coalition", "study", *more)
+    fields = ("versions", "had", "copied", "copies_deleted", "deleted")
+    return {each["asset"]: tuple(map(each.get, fields)) for each in said.get("out_of_date", ())}
+
+
+def test_copies_are_deleted_and_own_files_wait_for_the_operator(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with studies() as here:
+        north, institute = clinic_and_institute(here, RULE)
+        store = comity.Files("north", format="csv", exchange="shared", publish=["released"])
+        pool = comity.Files("institute", format="csv", exchange="shared", publish=["pooled"])
+        ours, theirs = {"home": north.home, "store": store}, {"home": institute.home, "store": pool}
+        sensor = partner_sensor(
+            "again", watch=[RELEASED], target=[dg.asset(name="a")(lambda: 1)], home=institute.home
+        )
+        withdraw(ours)
+        make("released", **ours)
+        make("released", **ours)
+        copy(RELEASED, "pooled", **theirs)
+        cursor = sensor.evaluate_tick(dg.build_sensor_context()).cursor
+        with pytest.raises(NodeError, match="not an own version that is out of date"):
+            north.bridge.deleted(DeletionForm(north.version("released", "study")["actuation"], "store", 1))
+
+        withdraw(ours, GONE.decode())
+        eventually(lambda: institute.bridge.out_of_date("exchange"))
+        assert store.copy_approved(north.bridge) == pool.copy_approved(institute.bridge) == ([], [])
+        assert (holding("shared"), north.bridge.out_of_date("exchange")) == ([], [])
+        kept = holding("north")
+        assert len(kept) == 3
+        listed = north.comity("node", "prune", "--out-of-date", "north")
+        assert (listed["removed"], holding("north")) == (False, kept)
+        assert [len(each["files"]) for each in listed["versions"]] == [1, 1]
+        Path("empty").mkdir()
+        assert north.comity("node", "prune", "--out-of-date", "empty", "--yes")["elsewhere"] == [RELEASED]
+
+        make("released", **ours)
+        eventually(lambda: sensor.evaluate_tick(dg.build_sensor_context(cursor=cursor)).run_requests)
+        assert "Deleted 2 files" in north.says("node", "prune", "--out-of-date", "north", "--yes")
+        assert holding("north") == ["north/people.csv"]
+        assert north.comity("node", "prune", "--out-of-date", "north", "--yes")["versions"] == []
+        # The clinic learns of this deletion although it was down.
+        north.stop()
+        institute.comity("node", "prune", "--out-of-date", "institute", "--yes")
+        here.start(north)
+        assert holding("institute") == []
+        assert copy(RELEASED, "pooled", **theirs).versions[0].rows == 2
+
+        had = [INSTITUTE, NORTH]
+        expected = {RELEASED: (2, had, 2, 2, 2), f"{INSTITUTE}/pooled": (1, ["*", INSTITUTE], 1, 1, 1)}
+        assert old(institute, RELEASED) == expected
+            institute.says("uses", RELEASED, "--made"),
+            old(north, RELEASED),
+            north.says("uses", "people", "--made"),
+        )
+        eventually(lambda: old(north, RELEASED).get(f"{INSTITUTE}/pooled", [0])[-1])
+        assert "backups, and whatever a reader kept" in north.says("uses", "released", "--made")
+
+        north.comity("audit", "--out", "report", "--coalition", "study")
+        command_line.comity("verify", "report", "--roots", "report/roots.toml", status=0)
+        page = re.sub(r"<[^>]+>", " ", Path("report/report.html").read_text())
+        assert re.search(rf"{RELEASED} +2 +every member, .* +2 of 2 +2 of 2, says {NORTH}", page)
+        rows = [json.loads(line) for line in Path("report/decisions.jsonl").read_text().splitlines()]
+        assert sum(row["outcome"] == "deleted" for row in rows) == 6
+        assert holding("report") == holding(north.home) == []
+
+
+def test_a_bucket_loses_old_partitions_and_keeps_equal_bytes_of_a_new_version(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with s3_server() as options, studies() as here:
+        north, shared = here.member(NORTH), bucket(options, "old")
+        here.found("home", [north], policy({"*/**": "internal"}), RULE)
+        store = comity.Files(
+            "north", format="csv", exchange=shared.address, exchange_options=options, publish=["released"]
+        )
+        ours, objects = (
+            {"home": north.home, "store": store},
+            fsspec.filesystem("s3", use_listings_cache=False, **options),
+        )
+        rows = {"same": ["Ada_zq"], "again": ["Ada_zq", "Bo_zq"], "left": ["Bo_zq"]}
+
+        def release(*partitions: str) -> dict[str, list[bytes]]:
+            for key in partitions:
+                make(comity.Asset("released", partition=key), pd.DataFrame({"name": rows[key]}), **ours)
+            paths = {key: objects.glob(f"old/study/*/released/partition={key}.*versions/*") for key in rows}
+            return {key: [GONE in objects.cat(path) for path in some] for key, some in paths.items()}
+
+        withdraw(ours)
+        release(*rows)
+        withdraw(ours, GONE.decode())
+        assert release("same", "again") == {"same": [False], "again": [False], "left": [True]}
+        store.copy_approved(north.bridge)
+        assert release() == {"same": [False], "again": [False], "left": []}
+        assert len(objects.glob("old/**/*.comity")) == 2
+
+
+def test_a_result_that_waits_is_not_kept_and_doubtful_files_stay(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with studies() as here:
+        north = here.member(NORTH)
+        each = '[[releases]]\ndata_class = "internal"\nrecipients = ["*"]\napprovals = ["officer"]\n'
+        each += "each_version = true\n"
+        here.found("home", [north], policy({"*/released": "internal", "*/people": "list"}, more=each), RULE)
+        store = comity.Files("north", format="csv", exchange="shared", publish=["released"], versions=0)
+        ours = {"home": north.home, "store": store}
+        withdraw(ours)
+        make("released", **ours)
+        assert len(holding("north/.results")) == 1
+        withdraw(ours, GONE.decode())
+        store.copy_approved(north.bridge)
+        assert holding("north/.results") == []
+
+        north.comity("observe", "start", "released")
+        make("released", **ours)
+        said = north.comity("node", "prune", "--out-of-date", "north", "--yes", status=1)
+        assert "without a record" in said["left"][0]
+        assert Path("north/released.csv").exists()
