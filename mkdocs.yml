@@ -43,6 +43,7 @@ nav:
       - Any command: exec.md
   - Write rules:
       - Masking and row filters: masking.md
+      - Withdrawals: withdrawals.md
       - Policies: policies.md
       - Rule cookbook: rules.md
   - Develop and roll out:

@@ -23,6 +23,7 @@ from comity import __version__
 from comity.gossip.gossip import topic_of
 from comity.gossip.transport import Handler
 from comity.node.agents.runners import Runners
+from comity.node.api.period_ends import end_periods_within
 from comity.node.api.socket_server import serve_on_socket
 from comity.node.clock import Clock, RestartedClock, SystemClock
 from comity.node.coalition.invitations import Hosting, Invitations
@@ -295,7 +296,7 @@ class _Node:
             await self._take_part(house, service)
         self.invitations.resume()
         # A period may have ended while the node was down.
-        await leading.unharmed("this node", self._parts[leading].upkeep.end_periods)
+        await end_periods_within(leading, self.house.home)
         await self.nursery.start(self.serve)
         if config.metrics_listen:
             await self.nursery.start(self.serve_metrics)
@@ -409,6 +410,7 @@ class _Node:
         if notifier is not None:
             nursery.start_soon(self._notify, notifier)
         nursery.start_soon(part.upkeep.follow)
+        nursery.start_soon(part.upkeep.follow_periods)
         nursery.start_soon(self._witness, part.witnessing)
 
     async def _witness(self, witnessing: Witnessing) -> None:

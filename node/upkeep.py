@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -11,7 +12,7 @@ from typing import Final
 import structlog
 import trio
 
-from comity.node.api.context import in_turns
+from comity.node.api.period_ends import end_periods_within
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, read_coalition, write_coalition
 from comity.node.coalition.node_addresses import joined_addresses, state_addresses, stated_addresses
@@ -20,7 +21,6 @@ from comity.node.core.peers import ends_of, former_of, peers_from
 from comity.node.core.service import Service
 from comity.node.intents.runs.holding import withdraw_overtaken
 from comity.node.intents.runs.observing import note_alive
-from comity.node.intents.work.periods import end_periods
 from comity.node.maintenance.audit_mode import follow_audit_mode
 from comity.node.maintenance.home_coalition import Learned, bring_up_to_date
 from comity.node.maintenance.kept_proposals import files_of, keep_proposals
@@ -134,9 +134,14 @@ class Upkeep:
             write_coalition(home.coalition, file)
         return file
 
-    async def end_periods(self) -> None:
-        """Put the versions out of date whose period has ended, in all coalitions of the node."""
-        await in_turns(self.service, end_periods(self.core, self.house.home))
+    async def follow_periods(self) -> None:
+        """End the periods of lists when a policy arrives, and every minute. The first coalition keeps the time."""
+        while True:
+            changed = self.service.governance_changed()
+            with trio.move_on_after(FOLLOW_EVERY_S):
+                await changed.wait()
+            if changed.is_set() or self.core is self.core.coalitions.first:
+                await end_periods_within(self.service, self.house.home, math.inf)
 
     def _written(self) -> list[int]:
         """When the files were last written that people and commands change while the node runs."""
@@ -150,8 +155,8 @@ class Upkeep:
     async def follow(self) -> None:
         """Refresh when an epoch, a certificate or a policy arrives, when addresses may be new, and every minute.
 
-        Each time, the node also ends periods of lists, and withdraws its undecided intents that are overtaken. Every
-        `FORGET_EVERY_S` seconds it erases withheld values that are too old.
+        Each time, the node also withdraws its undecided intents that are overtaken. Every `FORGET_EVERY_S` seconds it
+        erases withheld values that are too old.
         """
         forget_at = trio.current_time()
         while True:
@@ -161,8 +166,6 @@ class Upkeep:
                 forget_at += FORGET_EVERY_S
             changed, written = self.service.governance_changed(), self._written()
             await self.service.unharmed("this node", self.refresh)
-            if self.core is self.core.coalitions.present()[0]:
-                await self.service.unharmed("this node", self.end_periods)
             if withdrawn := await self.service.call(partial(withdraw_overtaken, self.core)):
                 log.info("intents_withdrawn", intents=[intent.hex()[:16] for intent in withdrawn])
             with trio.move_on_after(FOLLOW_EVERY_S):

@@ -129,6 +129,7 @@ class Clinic(RuleBasedStateMachine):
                 if STUDY in self.operations.at.coalitions:
                     # It comes last, because most ways of writing are refused under its rule.
                     self.operations.do("settle")
+                    self.operations.do("end_period")
                     self.operations.do("approve_results")
                 self.operations.do("report")
                 self.operations.do("end")

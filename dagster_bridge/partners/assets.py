@@ -147,7 +147,7 @@ def newest_of_partners(
         NodeError: the node gives no answer.
     """
     published = _published(exchange) if exchange is not None else None
-    assets = _known(client, home, published)
+    assets = [row for row in _known(client, home, published) if not row.out_of_date]
     return assets if published is None else _lying_there(assets, published)
 
 
@@ -165,14 +165,19 @@ def client_and_place(
 
 def _known(client: NodeClient, home: NodePlace | None, published: _Published | None) -> list[PartnerAsset]:
     """The partner assets that the node knows, after it was shown the published assets that were new to it."""
-    assets = client.partner_assets()
+    assets = client.partner_assets(out_of_date=True)
     if published is not None and _show(client, home, published, assets):
-        assets = client.partner_assets()
+        assets = client.partner_assets(out_of_date=True)
     return assets
 
 
 def _lying_there(assets: Iterable[PartnerAsset], published: _Published) -> list[PartnerAsset]:
-    return [row for row in assets if (row.asset, row.partition) in published]
+    """The published assets, and those that are out of date: definitions that name them have to load without a copy."""
+    return [
+        replace(row, columns=[]) if row.out_of_date else row
+        for row in assets
+        if row.out_of_date or (row.asset, row.partition) in published
+    ]
 
 
 def _published(shared: Shared, home: NodePlace | None = None) -> _Published:

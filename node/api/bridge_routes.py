@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -14,6 +13,7 @@ from comity.node.api import step_requests as api_steps
 from comity.node.api.coalitions_out import remembered_partner_assets
 from comity.node.api.context import At, RecordId, RequestContext, id_of, in_turns, json_answer, routes_for
 from comity.node.api.openapi import answer_named, list_named
+from comity.node.api.period_ends import end_periods_within
 from comity.node.client.forms import (
     ActuationAnswer,
     ActuationForm,
@@ -135,9 +135,7 @@ async def actuate(at: At, form: ActuationForm) -> Response:
     answer = await at.answer(recorded)
     if form.subjects and not form.partition:
         # It may be a list, and the period may be 0.
-        await at.service.unharmed(
-            "this node", partial(in_turns, at.service, periods.end_periods(at.core, home))
-        )
+        await end_periods_within(at.service, home)
     return answer
 
 
@@ -186,7 +184,7 @@ async def kept_results(at: At) -> Response:
 
 
 @routes.get("/out-of-date", list_named("OldVersion"))
-async def out_of_date(at: At, place: Literal["exchange", "store"] = "store", after: str = "") -> Response:
+async def old(at: At, place: Literal["exchange", "store"] = "store", after: str = "") -> Response:
     """A page of the own versions that are out of date, after an id. A worker gets those of its assets."""
     while page := await in_turns(at.service, old_versions.old_versions(at.core, place, after)):
         if own := [each for each in page if at.worker is None or at.worker.covers(each.asset)]:
@@ -229,11 +227,12 @@ async def governed_assets(at: At) -> Response:
 
 
 @routes.get("/partner-assets", list_named("PartnerAsset"))
-async def partner_assets(at: At) -> Response:
-    """The assets that partners publish."""
+async def partner_assets(at: At, *, out_of_date: bool = False) -> Response:
+    """The assets that partners publish. With `out_of_date`, also those whose newest version is out of date."""
     for each in at.service.all():
         await api_steps.look_around(each)
-    answer = await at.answer(remembered_partner_assets, at.core, at.surroundings.home)
+    rows = await at.service.call(remembered_partner_assets, at.core, at.surroundings.home)
+    answer = json_answer([each for each in rows if out_of_date or not each.out_of_date])
     if left_out := await at.service.call(published_assets.slots_left_out, at.core):
         answer.headers[LEFT_OUT] = str(min(left_out, LEFT_OUT_MAX + 1))
     return answer

@@ -677,3 +677,5 @@ class PartnerAsset:
     partition: str = ""
     rows: int = 0
     columns: list[str] = field(default_factory=list[str])
+    out_of_date: bool = False
+    """Whether a withdrawal has reached the version. It is listed only on request, and no step can read it."""

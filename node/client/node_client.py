@@ -351,9 +351,9 @@ class NodeClient:
 
         return self._get("/v1/governed-assets", GovernedForm)
 
-    def partner_assets(self) -> list[PartnerAsset]:
-        """The assets that partners publish, as this node has verified them."""
-        return self._get("/v1/partner-assets", list[PartnerAsset])
+    def partner_assets(self, *, out_of_date: bool = False) -> list[PartnerAsset]:
+        """The assets that partners publish, as this node has verified them; perhaps with those that are out of date."""
+        return self._get("/v1/partner-assets" + "?out_of_date=true" * out_of_date, list[PartnerAsset])
 
     # Reader
 

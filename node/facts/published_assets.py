@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
+from comity.attestation.judgement.adverse import OUT_OF_DATE
+from comity.attestation.machines.aftermath import out_of_date
 from comity.node.client.forms import PartnerAsset
 from comity.node.core.core import Core
 from comity.node.core.heads import at_hand, standing
@@ -31,7 +34,8 @@ def all_partner_assets(core: Core) -> list[PartnerAsset]:
 def partner_assets(core: Core) -> list[PartnerAsset]:
     """The newest promoted versions of other members' assets whose lineage this node holds and finds sound.
 
-    The versions are those of the realm in which this node's runs usually work.
+    The versions are those of the realm in which this node's runs usually work. Those that are out of date are
+    among them, and say so.
     """
     rows: list[PartnerAsset] = []
     for head in _partner_heads(core)[0]:
@@ -39,8 +43,9 @@ def partner_assets(core: Core) -> list[PartnerAsset]:
         made = core.holdings.get(stands.actuation, Actuation) if stands is not None else None
         if made is None or made.header.governance is None:
             continue
-        if lineage_problem(core, made) is None:
-            rows.append(_partner_asset(made, made.header.governance))
+        if lineage_problem(core, made, frozenset({OUT_OF_DATE})) is None:
+            is_old = out_of_date(core.holdings, made.id, core.clock.now())
+            rows.append(replace(_partner_asset(made, made.header.governance), out_of_date=is_old))
     return sorted(rows, key=lambda row: (row.asset, row.partition))
 
 

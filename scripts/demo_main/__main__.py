@@ -30,6 +30,7 @@ from demo_main import (
     phases_studies,
     phases_values,
     phases_warehouse,
+    phases_withdrawal,
     phases_work,
     phases_wrong,
 )
@@ -66,6 +67,7 @@ PHASES_AFTER: Final = (
     phases_studies.second_coalition,
     phases_attested.attest,
     phases_values.link,
+    phases_withdrawal.withdraw,
     phases_faults.tamper,
     phases_faults.replay,
     phases_absence.lose_board,

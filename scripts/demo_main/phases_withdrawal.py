@@ -28,20 +28,31 @@ def withdraw(stage: Stage) -> None:
         until(is_refused, MEET_S, "the pooled result to be out of date")
         story.say(f"patient {ALSO_WITHDRAWS} withdraws at Clinic South, and the rule's period is 0 days")
         again = stage.make("make_linked", DEMO_LINKS="1")
-        story.say(f"the institute cannot pool the old referrals again: {', '.join(again.codes('comity/causes'))}")
+        story.say(
+            f"the institute cannot pool the old referrals again: {', '.join(again.codes('comity/causes'))}"
+        )
         was_kept = file.exists()
-        stage.comity(institute, "node", "prune", "--out-of-date", institute.assets, "--yes", "--home", institute.home)
+        stage.comity(
+            institute, "node", "prune", "--out-of-date", institute.assets, "--yes", "--home", institute.home
+        )
 
         def told() -> dict[str, Any]:
             old = at_south.made_from("referrals")["out_of_date"]
-            return next((dict(each) for each in old if each["asset"] == linked), {"versions": 0, "deleted": -1})
+            return next(
+                (dict(each) for each in old if each["asset"] == linked), {"versions": 0, "deleted": -1}
+            )
 
-        until(lambda: told()["deleted"] == told()["versions"], MEET_S, "Clinic South to learn of the deletion")
-        story.say(f"its operator deletes the {told()['deleted']} old versions, and Clinic South has its signed word")
+        until(
+            lambda: told()["deleted"] == told()["versions"], MEET_S, "Clinic South to learn of the deletion"
+        )
+        story.say(
+            f"its operator deletes the {told()['deleted']} old versions, and Clinic South has its signed word"
+        )
         story.claim(
             "withdrawal_reached",
             {
-                "the old referrals are refused": again.codes("comity/causes") == ["out_of_date"] and not again.made,
+                "the old referrals are refused": again.codes("comity/causes") == ["out_of_date"]
+                and not again.made,
                 "the result stays until the operator confirms": was_kept,
                 "then it is gone": not file.exists(),
             },

@@ -41,6 +41,7 @@ CLAIMS: Final = (
     "second_coalition",
     "evidence_decided",
     "pseudonyms_join",
+    "withdrawal_reached",
     "tampered_input_refused",
     "replayed_input_refused",
     "decided_with_one_member_down",

@@ -117,8 +117,8 @@ def test_everything_that_the_whole_story_claims_is_observed(served: ServedDemo) 
     assert said["organizations"] == 4
     # Each clinic's release, Clinic South's second, what it discarded, its run of dbt without one model, three releases
     # of pseudonyms, and the draft under the new rule; the click, the agent beyond its credential and twice after it was
-    # revoked.
-    assert (said["permits"]["restrict"], said["refusals"]) == (9, 4)
+    # revoked, and the referrals that are out of date.
+    assert (said["permits"]["restrict"], said["refusals"]) == (9, 5)
     assert said["permits"]["execute"] >= 7
     assert said["rows_released"] == 86 + 131
     assert {name: said[name] for name in TRUE} == dict.fromkeys(TRUE, True)

@@ -235,8 +235,8 @@ class FakeNode:
             return self._decide(self._forms[path.removeprefix("/v1/steps/")])
         if method == "GET" and path == "/v1/launches/held":
             return self.remembered
-        if method == "GET" and path == "/v1/partner-assets":
-            self.calls.append((path, None))
+        if method == "GET" and path.partition("?")[0] == "/v1/partner-assets":
+            self.calls.append((path.partition("?")[0], None))
             return self.published
         routes: dict[str, tuple[type, Callable[[Any], object]]] = {
             "/v1/steps": (StepForm, self._step),

@@ -12,7 +12,6 @@ from comity.node.cli.terminal.options import Here
 from comity.node.cli.terminal.output import Console, show_lines, table
 from comity.node.cli.terminal.progress import work
 from comity.node.cli.terminal.words import counted, own_name, slot_of
-from comity.node.client.governance_forms import DeletionForm
 from comity.node.messages.version_states import NOT_REACHED
 from comity.protocol.errors import ConfigError
 from comity.steps.storage.files.deleting import key_of, old_files
@@ -55,10 +54,7 @@ def delete_old_files(at: Here, folder: Path, *, yes: bool) -> None:
         with work("deleting files", as_json=at.as_json) as shown:
             for done, each in enumerate(due):
                 shown.told("deleting files", done, len(due))
-                named = each.version.actuation
-                files += each.delete(
-                    lambda count, named=named: client.deleted(DeletionForm(named, "store", count))
-                )
+                files += each.delete(client)
         said = (
             f"Deleted {counted(files, 'file')}. The node has signed that for {counted(len(due), 'version')}."
         )

@@ -74,6 +74,10 @@ class _Filtered:
     days: int | None
 
 
+_Under = tuple[_List, str, str]
+"""A version of a list, the code of the obligation, and the realm of the versions that it was applied to."""
+
+
 @dataclass(slots=True)
 class _Known:
     """The records that a node has read so far.
@@ -81,18 +85,20 @@ class _Known:
     Attributes:
         places: the rows of each store that were read for a list.
         regained: the versions that `_add_regained` has read.
-        filtered: the versions that are not out of date yet, by list, code of the obligation, and realm.
-        began: the results of `_began`, by list, code, and the newest list.
+        filtered: the versions that are not out of date yet.
+        began: the index of the newest list, with the result of `_began` for it.
+        excludes: by two indexes and a code, whether that change of a list excludes somebody.
     """
 
     revocations: int = -1
     places: defaultdict[tuple[Core, _List], set[int]] = field(default_factory=lambda: defaultdict(set))
     regained: set[tuple[str, bytes]] = field(default_factory=set[tuple[str, bytes]])
-    filtered: defaultdict[tuple[_List, str, str], set[_Filtered]] = field(
-        default_factory=lambda: defaultdict(set)
+    filtered: defaultdict[_Under, set[_Filtered]] = field(default_factory=lambda: defaultdict(set))
+    began: dict[_Under, tuple[bytes, int | None]] = field(
+        default_factory=dict[_Under, tuple[bytes, int | None]]
     )
-    began: dict[tuple[_List, str, _List], int | None] = field(
-        default_factory=dict[tuple[_List, str, _List], int | None]
+    excludes: dict[tuple[bytes, bytes, str], bool] = field(
+        default_factory=dict[tuple[bytes, bytes, str], bool]
     )
 
 
@@ -131,14 +137,16 @@ def end_periods(core: Core, home: Home) -> Iterator[bool | None]:
     """Fail the versions whose period has ended. Yields None while it reads, so that other work gets its turn."""
     names = () if core.is_set_back else sorted(_lists_named(core, PERIOD))
     revocations = sum(each.holdings.state.count("revocation") for each in core.coalitions)
-    known = _KNOWN.get(core.coalitions)
-    if known is None or known.revocations != revocations:
+    known = _KNOWN.setdefault(core.coalitions, _Known())
+    if known.revocations != revocations:
         # A report may have been withdrawn, although the list still excludes somebody.
-        known = _KNOWN[core.coalitions] = _Known(revocations, began=known.began if known else {})
+        known = _KNOWN[core.coalitions] = _Known(revocations, began=known.began, excludes=known.excludes)
     for asset in names:
         versions = yield from _versions_of(core, asset)
-        for each in versions:
+        for number, each in enumerate(versions, 1):
             yield from _read_filtered(core, known, each)
+            if number % READ_TOGETHER == 0:
+                yield None
         if versions:
             _add_regained(core, known, versions)
             yield from _end(core, home, known, versions)
@@ -239,28 +247,46 @@ def _end(core: Core, home: Home, known: _Known, versions: Sequence[_List]) -> It
         return None if None in found or not found else max(days or 0 for days in found)
 
     sound, now = [each for each in versions if not _is_taken_back(*each.record)], core.clock.now()
-    for (listed, code, realm), filtered in list(known.filtered.items()):
+    settled: dict[tuple[str, str, str], set[_List]] = {}
+    for key, filtered in list(known.filtered.items()):
+        listed, code, realm = key
         if not filtered or listed.slot[1] != versions[0].slot[1]:
             continue
-        realms = (realm, listed.realm)
-        later = [each for each in sound if each.slot > listed.slot and each.realm in realms]
+        seen = (each for each in sound if each.realm in (realm, listed.realm))
+        if (way := (code, realm, listed.realm)) not in settled:
+            settled[way] = yield from _since_last_exclusion(home, known, seen, code)
         periods = {
             each: min(days)
-            for each in filtered
+            for each in (() if listed in settled[way] else filtered)
             if (days := [d for d in (each.days, days_in_force(each.asset, code)) if d is not None])
         }
-        if not later or not periods or now < later[0].at + min(periods.values()) * DAY_S:
+        later = [e for e in (sound if periods else ()) if e.slot > listed.slot and e.realm in way[1:]]
+        if not later or now < later[0].at + min(periods.values()) * DAY_S:
             continue
-        if (key := (listed, code, later[-1])) not in known.began:
-            known.began[key] = yield from _began(home, listed, later, code)
-        if (began := known.began[key]) is not None:
-            ended = [
-                each for each, days in periods.items() if now >= began + days * DAY_S and not _goes_on(each)
-            ]
-            for first in range(0, len(ended), FAILED_TOGETHER):
-                _fail(ended[first : first + FAILED_TOGETHER])
-                filtered.difference_update(ended[first : first + FAILED_TOGETHER])
-                yield
+        if key not in known.began or known.began[key][0] != later[-1].index:
+            known.began[key] = later[-1].index, (yield from _began(home, listed, later, code))
+        began = known.began[key][1]
+        ended = [
+            e for e, days in periods.items() if began and now >= began + days * DAY_S and not _goes_on(e)
+        ]
+        for first in range(0, len(ended), FAILED_TOGETHER):
+            _fail(ended[first : first + FAILED_TOGETHER])
+            filtered.difference_update(ended[first : first + FAILED_TOGETHER])
+            yield
+
+
+def _since_last_exclusion(
+    home: Home, known: _Known, versions: Iterable[_List], code: str
+) -> Generator[None, None, set[_List]]:
+    """The versions of a list after which no change has excluded anybody. Each change is compared only once."""
+    found = list(versions)
+    for place in range(len(found) - 1, 0, -1):
+        if (key := (found[place - 1].index, found[place].index, code)) not in known.excludes:
+            known.excludes[key] = _excluded(home, found[place - 1], found[place], code) != set()
+            yield
+        if known.excludes[key]:
+            return set(found[place:])
+    return set(found)
 
 
 def _is_taken_back(core: Core, version: bytes) -> bool:

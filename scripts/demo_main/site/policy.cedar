@@ -35,9 +35,10 @@ unless { resource.named };
 @id("small-institutions") @mode("restrict") @reason("small_group") @obliges("min_group_rows(rows=5)")
 forbid (principal, action == Action::"materialize", resource in DataClass::"released");
 
-// Referrals name no patient, and still join those of the other clinic. Patients who have withdrawn are left out.
+// Referrals name no patient, and still join those of the other clinic. Patients who have withdrawn are left out,
+// and earlier versions are out of date at once.
 @id("referrals-unnamed") @mode("restrict") @reason("personal_values")
-@obliges("pseudonym(columns=patient_id, key=shared); coarser(columns=born, to=year); without_listed(column=patient_id, list=withdrawals)")
+@obliges("pseudonym(columns=patient_id, key=shared); coarser(columns=born, to=year); without_listed(column=patient_id, list=withdrawals, within_days=0)")
 forbid (principal, action == Action::"materialize", resource in DataClass::"referrals");
 
 // Nothing leaves a clinic that nobody there has asked for with an own key: a click, a schedule or a sensor has not.

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from comity.node.client.governance_forms import OldVersion
+from comity.node.client import NodeClient
+from comity.node.client.governance_forms import DeletionForm, OldVersion
 from comity.steps.storage.disk.asset_folder import (
     NEXT_FOLDER,
     SIDECAR_ENDING,
@@ -43,17 +44,18 @@ class OldFiles:
     def places(self) -> list[str]:
         return [str(each) for each in (*self.paths, *self.results)]
 
-    def delete(self, record: Callable[[int], object]) -> int:
+    def delete(self, client: NodeClient) -> int:
         """Delete the files, and have their number recorded. The sidecars go last, so that a second try finds them.
 
         Raises:
             FileError: the disk refuses.
+            NodeError: the node does not answer.
         """
         files = 0
         try:
             for path in (*self.results, *self.paths):
                 files += self._unlink(path, path)
-            record(files)
+            client.deleted(DeletionForm(self.version.actuation, "store", files))
             for path in self.paths:
                 self._unlink(path, sidecar_of(path))
         except OSError as exc:
@@ -89,8 +91,8 @@ def old_files(
         FileError: a folder cannot be listed.
     """
     of_slot: dict[tuple[str, str], list[OldFiles]] = {}
-    for key in sorted(old):
-        of_slot.setdefault(key[:2], []).append(OldFiles(old[key]))
+    for version in sorted(old.values(), key=key_of):
+        of_slot.setdefault(key_of(version)[:2], []).append(OldFiles(version))
     seen: set[tuple[str, str]] = set()
     for path in _beside_sidecars(root):
         key = _key_at(path)

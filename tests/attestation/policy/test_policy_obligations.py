@@ -117,6 +117,15 @@ def test_groups_of_rows_in_a_table_of_persons_are_doubted(column: str, given: st
         require_known_rules(BASE + obliging(hint), Edition.THIRD, "policy")
 
 
+def test_a_period_is_a_number_of_days_for_a_list_and_needs_the_fourth_edition() -> None:
+    known, listed = names(), "only_listed(column=k, list=gone, within_days={})"
+    assert "obligation_malformed" not in found(obliging(listed.format(0)), known)
+    for wrong in (*map(listed.format, (-1, 3_651, "30d")), "fixed(columns=k, within_days=3)"):
+        assert "obligation_malformed" in found(obliging(wrong), known)
+    with pytest.raises(ConfigError, match=r"the rule a uses `within_days`.*comity coalition upgrade"):
+        require_known_rules(BASE + obliging(listed.format(30)), Edition.THIRD, "policy")
+
+
 def test_each_count_of_a_wide_table_has_to_be_compared() -> None:
     wide = names(
         AssetRule(

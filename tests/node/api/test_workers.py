@@ -39,7 +39,7 @@ from comity.node.client import (
     worker_access,
 )
 from comity.node.client.forms import FailureForm, InputRead, RefusalForm
-from comity.node.client.governance_forms import ReleaseForm
+from comity.node.client.governance_forms import DeletionForm, ReleaseForm
 from comity.node.client.subject_client import permit_values
 from comity.node.home.config import read_config
 from comity.node.home.home import Home
@@ -148,13 +148,14 @@ def outside(intent: str, start: str, actuation: str) -> dict[str, Callable[[Node
         "/v1/failures": lambda its: its.failed(FailureForm(intent, "run-1")),
         "/v1/publications": lambda its: its.published(PublishedForm(actuation, "/copy", "/exchange")),
         "/v1/releases": lambda its: its.releasable(ReleaseForm(actuation, NORTH)),
+        "/v1/deletions": lambda its: its.deleted(DeletionForm(actuation, "exchange", 1)),
         "/v1/launches": lambda its: its.launch(launch),
         "/v1/values": lambda its: permit_values(its, intent),
     }
 
 
-UNBOUNDED = {"/v1/governed-assets", "/v1/partner-assets", "/v1/kept-results"}
-"""Every worker may read what policy covers, what partners publish, and the results of its own assets."""
+UNBOUNDED = {"/v1/governed-assets", "/v1/partner-assets", "/v1/kept-results", "/v1/out-of-date"}
+"""Every worker may read what policy covers, what partners publish, and the results and old versions of its assets."""
 OF_RUNS = {"/v1/launches/standings", "/v1/launches/held", "/v1/launches/ended"}
 
 
@@ -177,6 +178,8 @@ async def test_no_route_lets_a_worker_out_of_its_bounds(place: Path) -> None:
                 raised.value
             )
             assert "comity worker issue" in raised.value.hint
+        with pytest.raises(NotPermittedError, match="only the operator"):
+            await ask(access, lambda its: its.deleted(DeletionForm(lineage["target"], "store", 1)))
         # Nor does it learn what was withheld from a version that it has not read.
         failed = RefusalForm("run-1", "x", ["plain/a"], "failed", inputs=[InputRead(lineage["target"])])
         with pytest.raises(NotPermittedError, match=PLAIN_B):

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
-from comity.node.client import ActuationForm, OutputForm, StartForm
+from comity.node.client import ActuationForm, NodeError, OutputForm, StartForm
 from comity.node.client.earlier_values import OLDER_ROWS
 from comity.node.client.governance_forms import ReleaseForm
-from comity.node.client.subject_client import send_index
+from comity.node.client.subject_client import permit_values, send_index
 from comity.node.client.subject_index import Subjects
 from comity.node.clock import DAY_S, SystemClock
+from comity.node.coalition import founding
+from comity.protocol.editions import Edition
 from comity.protocol.identifiers import sha256
 from command_line import comity
 from houses import EarlierClock
 from studies import (
+    IN_STUDY,
     INSTITUTE,
     NORTH,
     Member,
@@ -194,3 +198,22 @@ def test_a_restored_node_fails_the_versions_that_its_backup_lacks(here: Studies)
     eventually(lambda: north.reader("study").ids(lost))
     record(north, "people", people="ab")
     eventually(lambda: why_not(institute, "pooled") == ["out_of_date"])
+
+
+def test_a_coalition_of_an_older_edition_gets_no_data_with_a_period(
+    here: Studies, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    north, institute = alone(here, rule() + rule(asset="cohort")), here.member(INSTITUTE)
+    for name in ("engine_id", "vectors_digest"):
+        monkeypatch.setattr(founding, name, partial(getattr(founding, name), Edition.THIRD))
+    here.found("study", [north, institute], IN_STUDY)
+    record(north, "people", people="a")
+    record(north, "cohort")
+    permitted = north.step([OutputForm("released", columns=["id"])])
+    for request in (
+        lambda: north.step("pooled", "cohort"),
+        lambda: permit_values(north.bridge, permitted.intent),
+    ):
+        with pytest.raises(NodeError, match="within_days") as raised:
+            request()
+        assert "comity coalition upgrade --coalition study" in raised.value.hint

@@ -13,7 +13,7 @@ import pytest
 
 import comity
 import command_line
-from comity.dagster_bridge import partner_sensor
+from comity.dagster_bridge import partner_assets, partner_sensor
 from comity.node.client import NodeError
 from comity.node.client.governance_forms import DeletionForm
 from s3_server import bucket, s3_server
@@ -64,6 +64,10 @@ def test_copies_are_deleted_and_own_files_wait_for_the_operator(tmp_path, monkey
         eventually(lambda: institute.bridge.out_of_date("exchange"))
         assert store.copy_approved(north.bridge) == pool.copy_approved(institute.bridge) == ([], [])
         assert (holding("shared"), north.bridge.out_of_date("exchange")) == ([], [])
+        assert not sensor.evaluate_tick(dg.build_sensor_context()).run_requests
+        assert [each.key.path[-1] for each in partner_assets(institute.home, exchange="shared")] == [
+            "released"
+        ]
         kept = holding("north")
         assert len(kept) == 3
         listed = north.comity("node", "prune", "--out-of-date", "north")
@@ -87,10 +91,6 @@ def test_copies_are_deleted_and_own_files_wait_for_the_operator(tmp_path, monkey
         had = [INSTITUTE, NORTH]
         expected = {RELEASED: (2, had, 2, 2, 2), f"{INSTITUTE}/pooled": (1, ["*", INSTITUTE], 1, 1, 1)}
         assert old(institute, RELEASED) == expected
-            institute.says("uses", RELEASED, "--made"),
-            old(north, RELEASED),
-            north.says("uses", "people", "--made"),
-        )
         eventually(lambda: old(north, RELEASED).get(f"{INSTITUTE}/pooled", [0])[-1])
         assert "backups, and whatever a reader kept" in north.says("uses", "released", "--made")
 

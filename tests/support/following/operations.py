@@ -195,6 +195,22 @@ class Operations:
             self.given["withdrawn"], self.oracle.withdrawn = ids, frozenset(numbers)
             self.done["change list"] += 1
 
+    def end_period(self):
+        """Somebody withdraws under a period of 0 days. The copy goes by itself, and the own file by the command."""
+        oracle, own = self.oracle, self.place / "own/out/files.parquet"
+        self.change_rules(replace(oracle.own, listed=True, days=0))
+        self.change_list(set(), next(iter(SPELLINGS)))
+        self.make("files")
+        self.change_list(set(PEOPLE), next(iter(SPELLINGS)))
+        self.at.sensor_looks()
+        copy = self.place / "copies/clinic.example/out/files.parquet"
+        oracle.expect(not copy.exists(), "a copy that is out of date stays", "the exchange")
+        oracle.expect(own.exists(), "own data are deleted without the operator", "out/files")
+        self.at.comity("node", "prune", "--out-of-date", self.place / "own", "--yes", status=None)
+        oracle.expect(not own.exists(), "an own file that is out of date stays", "out/files")
+        self.change_list(set(), next(iter(SPELLINGS)))
+        self.done["end period"] += 1
+
     def change_people(self, numbers):
         self.given["people"] = [person(each) for each in sorted(numbers)]
         run = self.at.materialize("people", given=self.given)

@@ -37,6 +37,7 @@ class Rules:
         agents: whether the same rules hold for the internal tables that agents read.
         wildcard: whether the sources get their classes by `column_classes`, without a list of all columns.
         each_version: whether the partner gets only versions that a person has approved.
+        days: the period of the list.
     """
 
     email: str = ""
@@ -45,6 +46,7 @@ class Rules:
     agents: bool = False
     wildcard: bool = False
     each_version: bool = False
+    days: int = 30
 
     def meet(self, other):
         return Rules(

@@ -53,7 +53,12 @@ def _rules(rules):
     if rules.agents:
         covered = f'({covered} || (resource is Asset && resource.name like "*/_extracts/*"))'
     if rules.listed:
-        yield _forbid("withdrawn", "materialize", covered, "without_listed(column=pid, list=withdrawals)")
+        yield _forbid(
+            "withdrawn",
+            "materialize",
+            covered,
+            f"without_listed(column=pid, list=withdrawals, within_days={rules.days})",
+        )
     if rules.pseudonym == "name":
         yield _forbid("ids", "materialize", covered, "pseudonym(columns=pid)")
     if rules.pseudonym == "class":

@@ -82,6 +82,7 @@ defs = govern(
             dg.define_asset_job("release_again", selection=[released]),
             dg.define_asset_job("follow", selection=[follow_up]),
             dg.define_asset_job("refer", selection=[withdrawals, referrals]),
+            dg.define_asset_job("withdraw", selection=[withdrawals]),
         ],
         executor=dg.in_process_executor,
         resources={
