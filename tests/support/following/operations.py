@@ -209,6 +209,7 @@ class Operations:
         self.at.comity("node", "prune", "--out-of-date", self.place / "own", "--yes", status=None)
         oracle.expect(not own.exists(), "an own file that is out of date stays", "out/files")
         self.change_list(set(), next(iter(SPELLINGS)))
+        self.change_rules(replace(oracle.own, days=Rules().days))
         self.done["end period"] += 1
 
     def change_people(self, numbers):
